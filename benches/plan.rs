@@ -53,6 +53,7 @@ fn main() {
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,
+            clear_proof: None,
             updates: None,
             instance: InstanceId(i),
             stamp: Stamp { incarnation: 0, version: 1 },

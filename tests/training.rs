@@ -277,8 +277,7 @@ fn a_node_wakes_with_the_weights_and_adapters_that_it_had() {
     assert_eq!(held.last().unwrap()["error"]["code"], "sleeping");
     assert_error(update(&node, &case.checkpoint(2)), 503, "the node is asleep");
     call(&node, "/wake_up", json!({}));
-    assert_eq!(get(&node, "/is_paused")["is_paused"], true);
-    call(&node, "/resume", json!({}));
+    assert_eq!(get(&node, "/is_paused")["is_paused"], false);
     assert_same(&node, &case.reference(1), version.as_str().unwrap());
     assert_eq!(tuned()["choices"], before["choices"]);
 }

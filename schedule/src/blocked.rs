@@ -58,6 +58,6 @@ fn holds(memory: &Memory) -> [usize; 3] {
 fn offers_more(new: &Lendable, old: &Lendable) -> bool {
     new.free + new.host_free > old.free + old.host_free
         || new.market.idle_blocks() > old.market.idle_blocks()
-        || new.cap != old.cap
+        || (new.cap, new.away) != (old.cap, old.away)
         || new.rival != old.rival
 }

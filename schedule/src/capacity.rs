@@ -8,6 +8,7 @@
 
 use distkv_kv::groups::LocalGroups;
 
+use crate::failure::RequestError;
 use crate::lendable::Avoided;
 
 /// Why the cluster can never hold a sequence.
@@ -71,17 +72,24 @@ impl Capacity {
         })
     }
 
-    /// The message for a sequence of `tokens` tokens that would fit if the `avoided` creditors worked, if it is one.
-    pub fn unavailable(&self, tokens: usize, avoided: &[Avoided]) -> Option<String> {
+    /// The error for a sequence of `tokens` tokens that fits only with the blocks that are `away`, or with those of the
+    /// `avoided` creditors too.
+    pub fn unavailable(&self, tokens: usize, away: usize, avoided: &[Avoided]) -> Option<RequestError> {
+        let fits_with = |more: usize| tokens <= Self { lendable: self.lendable.map(|it| it + more), ..*self }.tokens();
+        if fits_with(0) {
+            return None;
+        }
+        let need = format!("KV memory is unavailable: a context of {tokens} tokens needs borrowed memory");
+        if fits_with(away) {
+            let cause = "a node that lends it is swapping models, asleep or shutting down";
+            return Some(RequestError::MemoryAway(format!("{need}, but {cause}")));
+        }
         let more: usize = avoided.iter().map(|creditor| creditor.blocks).sum();
-        let with_them = Self { lendable: self.lendable.map(|blocks| blocks + more), ..*self };
         let failed = avoided
             .iter()
             .map(|Avoided { creditor, reason, .. }| format!("creditor {creditor} does not work ({reason})"));
-        (self.tokens() < tokens && tokens <= with_them.tokens()).then(|| {
-            let failed = failed.collect::<Vec<_>>().join("; ");
-            format!("KV memory is unavailable: a context of {tokens} tokens needs borrowed memory, but {failed}")
-        })
+        let failed = failed.collect::<Vec<_>>().join("; ");
+        fits_with(away + more).then(|| RequestError::MemoryUnavailable(format!("{need}, but {failed}")))
     }
 
     /// The local and the lendable rBlocks.

@@ -36,6 +36,9 @@ pub enum Rejected {
     /// The request needs the memory of a creditor that does not work at present. Has the message that names it.
     #[error("{0}")]
     Unavailable(String),
+    /// See [`RequestError::MemoryAway`].
+    #[error("{0}")]
+    MemoryAway(String),
 }
 
 /// Why a request that was accepted has failed. Each variant has the message for the client.
@@ -47,6 +50,9 @@ pub enum RequestError {
     /// It needs the memory of a creditor that does not work at present.
     #[error("{0}")]
     MemoryUnavailable(String),
+    /// It needs the memory of a node that is swapping, asleep or shutting down.
+    #[error("{0}")]
+    MemoryAway(String),
     /// One of its images is damaged, or cannot be used as it asks.
     #[error("{0}")]
     Image(String),
@@ -71,9 +77,15 @@ impl RequestError {
         !matches!(self, Self::Image(_))
     }
 
+    /// True if the cluster has the memory that the request needs, but cannot use it at present.
+    pub fn is_temporary_lack_of_memory(&self) -> bool {
+        matches!(self, Self::MemoryUnavailable(_) | Self::MemoryAway(_))
+    }
+
     pub fn message_mut(&mut self) -> &mut String {
         let (Self::TooLong(message)
         | Self::MemoryUnavailable(message)
+        | Self::MemoryAway(message)
         | Self::Image(message)
         | Self::Behind(message)
         | Self::NodeEnds(message)

@@ -38,6 +38,10 @@ pub struct Lendable {
     pub contention: Option<Contention>,
     /// The creditors whose memory is left out of all the above.
     pub avoided: Vec<Avoided>,
+    /// The most that nodes which are swapping, asleep or shutting down could lend. That is left out too.
+    pub away: usize,
+    /// The part of `cap` at nodes that wait for their loans to end. No new request may count on it.
+    pub retiring: usize,
 }
 
 /// A creditor that is a member of the cluster, but has failed too often.

@@ -103,7 +103,7 @@ impl Memory {
 
     /// Fails if the cluster can never hold the current tokens of `s` and the next one.
     pub fn check_fits(&self, s: &Sequence) -> Result<(), RequestError> {
-        self.unavailable(s).map(RequestError::MemoryUnavailable).map_or(Ok(()), Err)?;
+        self.unavailable(s).map_or(Ok(()), Err)?;
         let checked = match s.images.longest_step() {
             0 => self.capacity().check(s.tokens.len() + 1),
             tokens => self.check_image_fits(s, tokens),
@@ -116,9 +116,9 @@ impl Memory {
         })
     }
 
-    /// The message for `s` if it needs the memory of an avoided creditor.
-    pub fn unavailable(&self, s: &Sequence) -> Option<String> {
-        self.capacity().unavailable(s.tokens.len() + 1, &self.cluster.avoided)
+    /// The error for `s` if it needs memory that is away, or that of an avoided creditor.
+    pub fn unavailable(&self, s: &Sequence) -> Option<RequestError> {
+        self.capacity().unavailable(s.tokens.len() + 1, self.cluster.away, &self.cluster.avoided)
     }
 
     /// For a sequence that must compute an image of this many `tokens` in one step, all in local blocks.

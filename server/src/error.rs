@@ -108,7 +108,7 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "server_error", message)
     }
 
-    /// 503: the request needs a creditor that is avoided at present.
+    /// 503: the request needs a creditor that is avoided or away at present.
     fn unavailable(message: String) -> Self {
         Self {
             code: "memory_unavailable",
@@ -210,7 +210,7 @@ impl From<Rejected> for ApiError {
             }
             Rejected::Overloaded { .. } => Self::overloaded(message),
             Rejected::Draining => Self::draining(),
-            Rejected::Unavailable(_) => Self::unavailable(message),
+            Rejected::Unavailable(_) | Rejected::MemoryAway(_) => Self::unavailable(message),
         }
     }
 }
@@ -249,7 +249,7 @@ impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::TooLong(message) => Self { param: None, ..Self::too_long(message, "") },
-            RequestError::MemoryUnavailable(message) => Self::unavailable(message),
+            RequestError::MemoryUnavailable(message) | RequestError::MemoryAway(message) => Self::unavailable(message),
             RequestError::Image(message) => Self { code: "invalid_image", ..Self::invalid(message) },
             RequestError::Behind(message) => Self::not_ready(&message),
             RequestError::NodeEnds(message) => Self { code: "node_ends", ..Self::internal(message) },

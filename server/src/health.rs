@@ -34,24 +34,31 @@ type Shared = State<Arc<ServerState>>;
 /// Liveness probe: fails only if a restart would help. A draining node ends by itself, and must not be cut short.
 pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError> {
     let stats = state.stats();
-    match (&stats.lost, watchdog::stalled().or_else(|| stats.stuck()).filter(|_| !state.is_draining())) {
+    let stuck = watchdog::stalled().or_else(|| stats.stuck()).or_else(|| state.residence.as_ref()?.stuck());
+    match (&stats.lost, stuck.filter(|_| !state.is_draining())) {
         (Some(reason), _) => Err(ApiError::device_lost(reason)),
         (None, Some(reason)) => Err(ApiError::stuck(&reason)),
         (None, None) => Ok(Json(json!({"status": "ok"}))),
     }
 }
 
-/// Readiness probe: succeeds while the node accepts requests.
+/// Readiness probe: succeeds while the node accepts requests, and can have some of them answered.
 pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError> {
     if let Some(reason) = state.stats().lost {
         return Err(ApiError::device_lost(&reason));
     }
     state.check_ready()?;
     if let Some(residence) = &state.residence {
-        if residence.is_asleep() {
+        if residence.refuses_requests() {
             return Err(Refusal::Asleep.into());
         }
         state.check_started()?;
+        let table = state.catalog.table();
+        let can_forward =
+            || table.sites().any(|it| it.group.nodes.iter().any(|at| catalog::is_loaded(&state, &it, *at)));
+        if let Some(failure) = residence.failure().filter(|_| state.member.places_locally || !can_forward()) {
+            return Err(ApiError::not_ready(&format!("no model can be served: {}", ApiError::from(failure).message)));
+        }
     }
     Ok(Json(json!({"status": "ready"})))
 }

@@ -3,14 +3,16 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use distkv_cluster::control::residency_row::ModelId;
+use distkv_cluster::updates::keeper::Keeper;
 use distkv_cluster::updates::state::{Hash, State};
-use distkv_engine::node::Saved;
+use distkv_engine::node::Updates;
 
 use crate::catalog::{Facts, ListedAdapter, ListedModel, Listing};
 use crate::description::{Outline, Packed};
 use crate::instance::Instance;
 use crate::state::{ServerState, unix_time};
-use crate::updates::UpdateRoutes;
+use crate::updates::keeping::Content;
+use crate::updates::{Setup, UpdateRoutes};
 
 /// A model of the node's command line.
 pub struct OwnModel {
@@ -44,8 +46,12 @@ struct Inner {
 struct Latest {
     packed: Packed,
     facts: Option<Facts>,
-    state: Option<Arc<State>>,
-    saved: Option<Saved>,
+    /// The resident instance's state when it was last merged into the keeper.
+    observed: Option<Arc<State>>,
+    setup: Option<Setup>,
+    keeper: Keeper<Content>,
+    /// How often the keeper has got something new from another node.
+    received: u64,
 }
 
 impl Host {
@@ -54,7 +60,8 @@ impl Host {
         let (mut named, mut inner) = (Vec::new(), Inner::default());
         for (model, packed) in models {
             named.push((ModelId::of(key, &model.names[0]), model));
-            inner.latest.push(Latest { packed: inner.shared(packed), facts: None, state: None, saved: None });
+            let (packed, keeper) = (inner.shared(packed), Keeper::default());
+            inner.latest.push(Latest { packed, facts: None, observed: None, setup: None, keeper, received: 0 });
         }
         Self { models: named, started: unix_time(), inner: Mutex::new(inner) }
     }
@@ -70,20 +77,78 @@ impl Host {
     pub fn install(&self, instance: Arc<Instance>) {
         let mut inner = self.lock();
         inner.latest[instance.model].packed = inner.shared(instance.packed.clone());
+        inner.latest[instance.model].setup = Setup::of(&instance);
         (inner.resident, inner.listing) = (Some(instance), None);
     }
 
     /// Lets go of the resident instance, and keeps its desired state for the next one.
     pub fn vacate(&self) {
+        self.observe_adapters();
         let mut inner = self.lock();
         inner.observe();
-        if let Some(instance) = inner.resident.take() {
-            inner.latest[instance.model].saved = instance.updates.as_ref().map(|api| api.updates.save());
+        inner.resident = None;
+    }
+
+    /// Keeps the adapters of the resident instance, which may have got them after its state.
+    pub fn observe_adapters(&self) {
+        let Some(instance) = self.resident() else { return };
+        instance.updates.iter().for_each(|api| self.take_from(instance.model, &api.updates));
+    }
+
+    /// Keeps the state and the adapters of an instance of `model`.
+    pub fn take_from(&self, model: usize, updates: &Updates) {
+        let (state, adapters) = {
+            let snapshot = updates.snapshot();
+            (snapshot.state.clone(), snapshot.adapters.clone())
+        };
+        let mut inner = self.lock();
+        inner.observe();
+        let Inner { latest, listing, .. } = &mut *inner;
+        let Latest { keeper, observed, .. } = &mut latest[model];
+        if !observed.as_ref().is_some_and(|it| Arc::ptr_eq(it, &state)) && keeper.merge(updates.group(), &state) {
+            *listing = None;
+        }
+        keeper.hold(updates.group(), adapters.into_iter().map(|(id, adapter)| (id, Content::Checked(adapter))));
+    }
+
+    /// `access` must not change a state.
+    pub fn with_keeper<T>(&self, model: usize, access: impl FnOnce(&mut Keeper<Content>) -> T) -> T {
+        let mut inner = self.lock();
+        inner.observe();
+        access(&mut inner.latest[model].keeper)
+    }
+
+    /// Passes on what another node has sent. `add` returns true if that is new.
+    pub fn receive(&self, model: usize, add: impl FnOnce(&mut Keeper<Content>) -> bool) {
+        let mut inner = self.lock();
+        if add(&mut inner.latest[model].keeper) {
+            inner.latest[model].received += 1;
+            inner.listing = None;
         }
     }
 
-    pub fn saved(&self, model: ModelId, group: u64) -> Option<Saved> {
-        self.lock().latest[self.index_of(model)?].saved.clone().filter(|saved| saved.group == group)
+    /// Rises with everything new that is [received](Self::receive).
+    pub fn received(&self, model: usize) -> u64 {
+        self.lock().latest[model].received
+    }
+
+    /// The update group of the model's latest instance.
+    pub fn group(&self, model: usize) -> Option<u64> {
+        let mut inner = self.lock();
+        inner.observe();
+        inner.latest[model].facts?.group
+    }
+
+    /// The model's desired state, as far as this node knows it.
+    pub fn desired(&self, model: usize) -> Arc<State> {
+        let mut inner = self.lock();
+        inner.observe();
+        inner.latest[model].state()
+    }
+
+    /// `None` unless an instance of the model has taken updates.
+    pub fn setup(&self, model: usize) -> Option<Setup> {
+        self.lock().latest[model].setup
     }
 
     pub fn outline(&self, model: usize) -> Outline {
@@ -106,10 +171,8 @@ impl Host {
             outline: latest.packed.outline,
             reuses_prefixes: model.reuses_prefixes,
             takes_adapters: model.routes.takes_adapters,
-            adapters: match &latest.state {
-                Some(state) => ListedAdapter::all_of(state),
-                None => model.adapters.iter().map(ListedAdapter::initial).collect(),
-            },
+            adapters: ListedAdapter::all_of(&latest.state(), &model.adapters),
+            kept: latest.keeper.digests(),
             facts: latest.facts,
         };
         let build = || Listing {
@@ -127,6 +190,14 @@ impl Host {
     }
 }
 
+impl Latest {
+    /// Until the node has loaded the model, it does not know its update group.
+    fn state(&self) -> Arc<State> {
+        let kept = self.facts.map_or(self.keeper.latest(), |facts| self.keeper.get(facts.group?));
+        kept.map(|kept| kept.state.clone()).unwrap_or_default()
+    }
+}
+
 impl Inner {
     /// Fine-tunes of one model usually have the same description.
     fn shared(&self, packed: Packed) -> Packed {
@@ -138,8 +209,9 @@ impl Inner {
         let Some(instance) = &self.resident else { return };
         let (latest, facts) = (&mut self.latest[instance.model], Some(instance.facts()));
         let state = instance.read_updates(|snapshot| Some(snapshot.state.clone()));
-        if latest.facts != facts || latest.state.as_ref().map(Arc::as_ptr) != state.as_ref().map(Arc::as_ptr) {
-            (latest.facts, latest.state, self.listing) = (facts, state, None);
+        if latest.facts != facts || latest.observed.as_ref().map(Arc::as_ptr) != state.as_ref().map(Arc::as_ptr) {
+            instance.facts().group.zip(state.as_ref()).into_iter().for_each(|(at, it)| _ = latest.keeper.merge(at, it));
+            (latest.facts, latest.observed, self.listing) = (facts, state, None);
         }
     }
 }

@@ -28,7 +28,6 @@ mod generate;
 mod generation;
 mod health;
 mod host;
-mod inherit;
 mod instance;
 mod job;
 mod keys;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use distkv_cluster::control::message::Role;
 use distkv_engine::engine::EngineStats;
 use distkv_engine::node::{ClearReport, Snapshot, Updates};
+use futures_util::future::join_all;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -19,7 +20,6 @@ use super::dispatch::held::HeldAdapters;
 use super::dispatch::{self, Ingress, RequestStats};
 use super::error::ApiError;
 use super::host::{Host, OwnModel};
-use super::inherit::inherit;
 use super::instance::{Active, Activity, Instance, Monitor, NOT_JOINED};
 use super::job::blocking;
 use super::keys::{ApiKeys, Caller, Presented};
@@ -27,6 +27,7 @@ use super::peer::Member;
 use super::request::derive_seed;
 use super::residence::Residence;
 use super::responses::ResponseStore;
+use super::updates::keeping::{self, Keeping};
 
 /// Clears the cluster's cache, waiting for at most the given time.
 type ClearCache = Arc<dyn Fn(Duration) -> ClearReport + Send + Sync>;
@@ -102,6 +103,11 @@ impl ServerState {
         catalog::current(self);
         dispatch::start(self);
         tokio::spawn(catalog::follow(self.clone()));
+        self.updated_models().for_each(|model| drop(tokio::spawn(keeping::follow(self.clone(), model))));
+    }
+
+    fn updated_models(&self) -> impl Iterator<Item = usize> {
+        (0..self.host.models.len()).filter(|model| self.host.models[*model].1.routes.takes_updates())
     }
 
     /// Adds the metrics that outlive an instance.
@@ -176,10 +182,17 @@ impl ServerState {
         self
     }
 
-    /// Resolves once a new instance of the residence's `model` has applied all that the cluster knows of its `updates`.
-    pub async fn catch_up(&self, model: usize, updates: &Updates) {
-        updates.catch_up().await;
-        inherit(self, self.host.models[model].0, updates).await;
+    /// Resolves once a new instance of `model` has applied all that the cluster knows of its `updates`.
+    pub async fn catch_up(self: &Arc<Self>, model: usize, updates: &Updates) {
+        Keeping { state: self, model }.catch_up(updates).await;
+    }
+
+    /// Gets the updates of all the node's models from its peers. A rolling restart may stop those once this node is ready.
+    pub async fn gather_updates(self: &Arc<Self>) {
+        if self.updated_models().next().is_some() {
+            catalog::refresh(self, catalog::Ask::Announced).await;
+            join_all(self.updated_models().map(|model| Keeping { state: self, model }.round())).await;
+        }
     }
 
     /// Makes a node with a residence pass its readiness probe.

@@ -1,7 +1,9 @@
 //! The routes that change the cluster: adapters, pauses and new weights. Their names and bodies follow vLLM and the
 //! trainers that extend it.
 
+pub(crate) mod keeping;
 mod subject;
+mod unloaded;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -12,6 +14,7 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use distkv_cluster::updates::state::{self, Key};
 use distkv_engine::node::Updates;
 use distkv_engine::updates::{PauseMode, UpdateError};
 use serde_json::{Value, json};
@@ -20,6 +23,7 @@ use super::cache;
 use super::catalog::{self, Ask};
 use super::error::ApiError;
 use super::fields::Fields;
+use super::instance::Instance;
 use super::keys::Caller;
 use super::state::ServerState;
 use super::upload::Upload;
@@ -45,6 +49,10 @@ pub struct UpdateRoutes {
 }
 
 impl UpdateRoutes {
+    pub(crate) fn takes_updates(&self) -> bool {
+        self.takes_adapters || self.is_for_training
+    }
+
     fn has(&self, path: &str) -> bool {
         if ADAPTER_PATHS.contains(&path) { self.locate_adapter.is_some() } else { self.is_for_training }
     }
@@ -70,6 +78,36 @@ impl UpdateApi {
             "weight_version": snapshot.version,
             "is_catching_up": !snapshot.pending.is_empty(),
             "failure": snapshot.failure(),
+        })
+    }
+}
+
+/// What trainers ask about an instance. The node remembers it while it sleeps.
+#[derive(Clone, Copy)]
+pub(crate) struct Setup {
+    ranks: u32,
+    dtype: &'static str,
+    max_len: usize,
+    processes_logprobs: bool,
+    /// The highest rank of an adapter, and the most adapters in a batch.
+    adapters: Option<(usize, usize)>,
+}
+
+impl Setup {
+    /// `None` unless the instance takes updates.
+    pub(crate) fn of(instance: &Instance) -> Option<Self> {
+        let (UpdateApi { updates, ranks, dtype }, model) = (instance.updates.as_ref()?, &instance.description.settings);
+        Some(Self {
+            ranks: *ranks,
+            dtype,
+            max_len: model.max_len,
+            processes_logprobs: model.defaults.processed_logprobs,
+            adapters: updates
+                .config
+                .adapters
+                .as_ref()
+                .map(|reader| reader.targets().limits())
+                .map(|it| (it.rank, it.slots)),
         })
     }
 }
@@ -205,6 +243,22 @@ fn flag(parameters: &HashMap<String, String>, name: &str) -> Result<Option<bool>
     }
 }
 
+async fn set_pause(subject: &Subject, mode: Option<PauseMode>) -> Result<(), ApiError> {
+    match subject.is_asleep() {
+        true => subject.set_while_asleep(Key::Pause, mode.map_or(state::Value::None, state::Value::Pause)).await,
+        false => subject.operate(move |api| api.updates.pause(mode)).await,
+    }
+}
+
+/// Resumes the cluster if `model` is paused.
+pub(super) async fn end_pause(state: &Arc<ServerState>, model: usize) -> Result<(), ApiError> {
+    if state.host.desired(model).pause().is_some() {
+        set_pause(&Subject::of(state, model), None).await?;
+        tracing::info!("resumed the cluster");
+    }
+    Ok(())
+}
+
 async fn pause(subject: Subject, Query(parameters): Parameters) -> Reply {
     let mode = match parameters.get("mode").map(String::as_str) {
         // vLLM's earlier form.
@@ -216,7 +270,7 @@ async fn pause(subject: Subject, Query(parameters): Parameters) -> Reply {
     };
     // Unlike in vLLM this is off by default: cached KV is never stale, and clearing it would empty the disks too.
     let clears_cache = flag(&parameters, "clear_cache")?.unwrap_or(false);
-    subject.operate(move |api| api.updates.pause(Some(mode))).await?;
+    set_pause(&subject, Some(mode)).await?;
     tracing::info!(?mode, "paused the cluster");
     if clears_cache {
         cache::clear_all(&subject.state).await?;
@@ -225,23 +279,28 @@ async fn pause(subject: Subject, Query(parameters): Parameters) -> Reply {
 }
 
 async fn resume(subject: Subject) -> Reply {
-    subject.operate(|api| api.updates.pause(None)).await?;
+    set_pause(&subject, None).await?;
     tracing::info!("resumed the cluster");
     Ok(Json(json!({"status": "resumed"})))
 }
 
+/// As in vLLM, a node that sleeps counts as paused.
 async fn is_paused(subject: Subject) -> Reply {
-    Ok(Json(json!({"is_paused": subject.enter().await?.instance.is_paused()})))
+    Ok(Json(json!({"is_paused": subject.is_asleep() || subject.enter().await?.instance.is_paused()})))
 }
 
 async fn weight_info(subject: Subject) -> Reply {
-    Ok(Json(json!({"weight_version": subject.enter().await?.api().updates.snapshot().version})))
+    let version = match subject.is_asleep().then(|| subject.state.host.desired(subject.index)) {
+        Some(desired) => desired.version_of(&desired.get(&Key::Weights).confirmed),
+        None => subject.enter().await?.api().updates.snapshot().version.clone(),
+    };
+    Ok(Json(json!({"weight_version": version})))
 }
 
 async fn world_size(subject: Subject, Query(parameters): Parameters) -> Reply {
-    let (with_others, entered) = (flag(&parameters, "include_dp")?.unwrap_or(true), subject.enter().await?);
-    let api = entered.api();
-    Ok(Json(json!({"world_size": api.ranks.saturating_add(if with_others { api.updates.other_ranks() } else { 0 })})))
+    let (with_others, own) = (flag(&parameters, "include_dp")?.unwrap_or(true), subject.setup().await?.ranks);
+    let others = subject.other_instances(|row| row.profile.layout.tensor.saturating_mul(row.profile.layout.pipeline));
+    Ok(Json(json!({"world_size": others.into_iter().filter(|_| with_others).fold(own, u32::saturating_add)})))
 }
 
 /// The part of vLLM's configuration that trainers read.
@@ -251,21 +310,19 @@ async fn server_info(subject: Subject, Query(parameters): Parameters) -> Reply {
         Some("json") => false,
         Some(_) => return Err(ApiError::field("config_format", "`config_format` must be text or json")),
     };
-    let entered = subject.enter().await?;
-    let (api, own, model) = (entered.api(), subject.model(), &entered.instance.description.settings);
-    let limits = api.updates.config.adapters.as_ref().map(|reader| reader.targets().limits());
+    let (setup, own) = (subject.setup().await?, subject.model());
     let config = json!({
         "model_config": {
             "model": own.root,
             "served_model_name": own.names[0],
-            "max_model_len": model.max_len,
-            "dtype": api.dtype,
-            "logprobs_mode": if model.defaults.processed_logprobs { "processed_logprobs" } else { "raw_logprobs" },
+            "max_model_len": setup.max_len,
+            "dtype": setup.dtype,
+            "logprobs_mode": if setup.processes_logprobs { "processed_logprobs" } else { "raw_logprobs" },
             "return_sampling_mask": false,
         },
-        "lora_config": limits.map(|limits| json!({"max_lora_rank": limits.rank, "max_loras": limits.slots})),
+        "lora_config": setup.adapters.map(|(rank, slots)| json!({"max_lora_rank": rank, "max_loras": slots})),
         // Trainers take a larger size to mean that an adapter reaches only one replica.
-        "parallel_config": {"data_parallel_size": 1, "world_size": api.ranks},
+        "parallel_config": {"data_parallel_size": 1, "world_size": setup.ranks},
         "weight_transfer_config": null,
     });
     let config = if is_text { config.to_string().into() } else { config };
@@ -274,11 +331,15 @@ async fn server_info(subject: Subject, Query(parameters): Parameters) -> Reply {
 
 async fn rename_version(subject: Subject, body: Upload) -> Reply {
     let version = required(&Fields::from_body(body).await?, "new_version")?;
-    subject
-        .operate(move |api| {
-            api.updates.rename_version(&version).map(|()| Json(json!({"success": true, "new_version": version})))
-        })
-        .await
+    let name = version.clone();
+    if subject.is_asleep() {
+        Updates::check_version(&name)?;
+        let weights = subject.state.host.desired(subject.index).get(&Key::Weights).confirmed.order.counter;
+        subject.set_while_asleep(Key::Version, state::Value::Version { name, weights }).await?;
+    } else {
+        subject.operate(move |api| api.updates.rename_version(&name)).await?;
+    }
+    Ok(Json(json!({"success": true, "new_version": version})))
 }
 
 async fn reload(subject: &Subject, fields: &Fields, path: Option<String>) -> Result<(String, u32), ApiError> {

@@ -23,7 +23,7 @@ pub enum EngineEvent {
     /// One of the controller's outputs about loans, creditors or migrations.
     Action(ControlAction),
     /// The amount of memory that other instances can lend has changed.
-    Slack(Lendable),
+    Slack(Box<Lendable>),
     /// Lent blocks were freed.
     MemoryReturned,
 }
@@ -187,7 +187,7 @@ impl Control {
             self.output(output);
         }
         if !is_frequent {
-            self.events.extend(self.controller.poll_slack(now).map(EngineEvent::Slack));
+            self.events.extend(self.controller.poll_slack(now).map(|slack| EngineEvent::Slack(slack.into())));
         }
     }
 

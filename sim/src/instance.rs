@@ -448,7 +448,7 @@ impl Instance {
             EngineEvent::Action(output) => self.handle_output(output),
             EngineEvent::Slack(slack) => {
                 self.lendable = slack.cap + slack.avoided.iter().map(|avoided| avoided.blocks).sum::<usize>();
-                self.steps.iteration.scheduler.handle(Event::Lendable(slack));
+                self.steps.iteration.scheduler.handle(Event::Lendable(*slack));
             }
             // The next iteration finds the memory.
             EngineEvent::MemoryReturned => {}

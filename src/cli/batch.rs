@@ -24,7 +24,7 @@ use super::serve;
 #[command(mut_group("what", |group| group.arg("url")))]
 #[command(after_help = "Examples:
   distkv batch smollm2.gguf -i in.jsonl -o out.jsonl
-  srun distkv batch DIR --device cuda -i in.jsonl -o out.jsonl
+  srun distkv batch DIR --device cuda -i in.jsonl -o out.jsonl --cluster-key-file cluster.key
   distkv batch --url http://127.0.0.1:8000 -i in.jsonl -o out.jsonl
 
 Run the same command again to resume. The exit code is 0 once every line has a result or an error record.")]

@@ -6,6 +6,7 @@ pub mod chat_backend;
 mod clients;
 pub mod generate;
 pub mod http;
+pub mod keygen;
 pub mod launch;
 mod media;
 pub mod model;
@@ -24,7 +25,7 @@ use distkv_support::error_line;
 use distkv_support::log::{self, LogFormat};
 use distkv_tools::{doctor, status};
 
-use self::vllm::CommandLine;
+use self::vllm::{CommandLine, Line};
 
 /// The release and its commit.
 const VERSION: &str = env!("DISTKV_VERSION");
@@ -51,6 +52,8 @@ enum Command {
     Batch(Box<batch::Args>),
     /// Start a distkv command on several hosts, without mpirun or srun.
     Launch(launch::Args),
+    /// Create key files for a cluster and its clients.
+    Keygen(keygen::Args),
     /// Internal: run the ranks of one host for `launch`.
     #[command(hide = true)]
     LaunchHost(launch::HostArgs),
@@ -88,8 +91,9 @@ pub fn read() -> Result<CommandLine, ExitCode> {
 
 /// Parses the arguments and runs the subcommand. An error prints one line on stderr and exits with a nonzero code.
 pub fn main(line: CommandLine) -> ExitCode {
-    let (words, further, notes) = line.finish(|| distkv_engine::node::device::check_gpu().map_err(|error| error.0));
-    let cli = Cli::parse_from(words);
+    let (lines, notes) = line.finish(|| distkv_engine::node::device::check_gpu().map_err(|error| error.0));
+    let mut further = parse(lines);
+    let cli = further.remove(0);
     distkv_engine::qualify::set_build(VERSION);
     // The cluster check stops nodes on purpose, and reports what their warnings would say.
     let is_quiet = cli.log == "warn" && matches!(&cli.command, Command::Doctor(args) if args.cluster.cluster);
@@ -111,7 +115,7 @@ pub fn main(line: CommandLine) -> ExitCode {
         Command::Launch(args) => return launch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::LaunchHost(args) => return launch::run_host(&args).unwrap_or_else(|error| fail(&error)),
         Command::Serve(args) => {
-            let of_model = |words| match Cli::parse_from(words).command {
+            let of_model = |cli: Cli| match cli.command {
                 Command::Serve(args) => *args,
                 _ => unreachable!("all models have the same subcommand"),
             };
@@ -121,6 +125,7 @@ pub fn main(line: CommandLine) -> ExitCode {
         Command::Batch(args) => return batch::run(*args).unwrap_or_else(|error| fail(&error)),
         Command::Doctor(args) => return doctor::run(*args, VERSION).unwrap_or_else(|error| fail(&error)),
         Command::CheckGpu => distkv_engine::self_test::child::run(),
+        Command::Keygen(args) => keygen::run(&args),
         Command::Bench(args) => bench::run(*args),
         Command::Model(args) => model::run(args),
         Command::Generate(args) => generate::run(*args),
@@ -137,6 +142,27 @@ pub fn main(line: CommandLine) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
+}
+
+/// Exits like clap if a line is wrong. Unless all lines of several have the same error, it first names the model's entry.
+fn parse(lines: Vec<Line>) -> Vec<Cli> {
+    let parsed = Vec::from_iter(lines.iter().map(Line::parse::<Cli>));
+    let errors = Vec::from_iter(parsed.iter().map(|result| result.as_ref().err().map(ToString::to_string)));
+    let is_common = errors.len() > 1 && errors.iter().all(|error| *error == errors[0]);
+    let finish = |(result, Line { origin, .. }): (Result<Cli, clap::Error>, Line)| {
+        let mut cli = result.unwrap_or_else(|error| {
+            origin
+                .iter()
+                .filter(|_| !is_common && error.use_stderr())
+                .for_each(|it| log::status_line(format_args!("{it}:")));
+            error.exit()
+        });
+        if let Command::Serve(args) = &mut cli.command {
+            args.origin = origin;
+        }
+        cli
+    };
+    parsed.into_iter().zip(lines).map(finish).collect()
 }
 
 /// The clap definition of the command line, for the tests that check the docs.

@@ -3,6 +3,7 @@
 mod assemble;
 mod catalog;
 mod description;
+mod files;
 mod follower;
 mod instance;
 mod lifecycle;
@@ -25,6 +26,7 @@ use distkv_command::args::options::{EngineOptions, FabricOptions};
 use distkv_command::args::tower::TowerOptions;
 use distkv_command::join::JoinOptions;
 use distkv_command::rank;
+use distkv_engine::node::ApiKeys;
 use distkv_engine::node::rank::Rank;
 use distkv_support::Bytes;
 use distkv_support::log::status_line;
@@ -44,8 +46,11 @@ pub(super) use role::Role;
 /// The most requests that are tokenized or have their images fetched at once. Each thread has a stack.
 const BLOCKING_THREADS: usize = 128;
 
+/// An instance needs a KV pool to start, even if it will run no request.
+const FEWEST_KV_TOKENS: usize = 1024;
+
 /// Arguments of `distkv serve`.
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 #[command(group = ArgGroup::new("what").args(["MODEL", "model", "no_model"]).required(true).multiple(true))]
 #[command(after_help = "Examples:
   distkv serve smollm2.gguf --port 8000 --fabric-listen 127.0.0.1:7946
@@ -56,7 +61,7 @@ const BLOCKING_THREADS: usize = 128;
   distkv serve DIR -tp 2 -pp 2       # one instance of four ranks on this host
 
 Traffic between nodes is encrypted with the cluster key. Without --cluster-key-file, anyone who
-knows the cluster name can join.")]
+knows the cluster name can join; `distkv keygen FILE` creates a key.")]
 pub struct Args {
     #[command(flatten)]
     pub(super) model: ModelArg,
@@ -131,12 +136,34 @@ pub struct Args {
     /// The node knows further models.
     #[arg(skip)]
     is_one_of_several: bool,
+    /// The model's entry in a `--config` file.
+    #[arg(skip)]
+    pub(super) origin: Option<String>,
 }
 
 impl Args {
     /// True if the node's model may be unloaded before the node ends.
     pub(super) fn can_unload(&self) -> bool {
         self.is_one_of_several || self.residency.enable_sleep_mode || !self.residency.always_resident.is_empty()
+    }
+
+    /// For an instance that only takes updates while a trainer holds the memory for KV.
+    fn with_only_weights(&self) -> Self {
+        let kv_tokens = Some(self.kv_tokens.map_or(FEWEST_KV_TOKENS, |tokens| tokens.min(FEWEST_KV_TOKENS)));
+        Self { kv_tokens, lend: Some(0.0), ..self.clone() }
+    }
+
+    /// Adds the model's entry to an error.
+    fn blame(&self, error: anyhow::Error) -> anyhow::Error {
+        self.origin.iter().fold(error, |error, origin| error.context(origin.clone()))
+    }
+
+    fn api_keys(&self) -> ApiKeys {
+        match (&self.api_key, &self.clients.api_key_file) {
+            (Some(key), _) => ApiKeys::operator(key),
+            (None, Some(_)) => ApiKeys::OnlyFile,
+            (None, None) => ApiKeys::None,
+        }
     }
 
     /// The names by which requests select a model whose files have the name `default`. Several models' files may have

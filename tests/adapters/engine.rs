@@ -33,14 +33,8 @@ fn golden(name: &str) -> GoldenModel {
 /// Starts a cluster, and loads all adapters of `model`.
 fn start(setup: Setup, slots: usize, model: &str, files: &ModelFiles) -> Cluster {
     let adapters = Some(Arc::new(AdapterReader::new(files, AdapterLimits { slots, rank: 8, expert_rank: 2 })));
-    let updates = UpdateConfig {
-        adapters,
-        initial_adapters: Vec::new(),
-        checkpoint: None,
-        records_routing: false,
-        root: None,
-        secret: String::new(),
-    };
+    let updates =
+        UpdateConfig { adapters, initial_adapters: Vec::new(), checkpoint: None, records_routing: false, root: None };
     let cluster = Setup { updates: Some(updates), ..setup }.start(files);
     for name in expected(model).keys().filter(|name| *name != BASE) {
         cluster.node.updates().unwrap().load_adapter(name, false, || Ok(path(model, name))).unwrap();

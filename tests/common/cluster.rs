@@ -235,6 +235,7 @@ impl Setup {
             retained: None,
             disk: None,
             trust: Trust { cluster: format!("test-{}", unique_name()), key: None, insecure_fabric: false },
+            api_keys: Default::default(),
             rdma: Default::default(),
             // libfabric's tcp provider is available on every machine.
             ofi: ofi::Selection { provider: Some("tcp".into()), ..Default::default() },

@@ -332,8 +332,8 @@ fn a_sleeping_node_loads_nothing_and_its_requests_go_to_another() {
     assert_error(other.post(&request("a", 1)), 503, "the node is asleep");
     assert_error(other.post_to("/sleep", &json!({})), 404, "it exists with --enable-sleep-mode");
     assert_eq!(loads(&node), 2);
-    let woken = node.post_to("/wake_up?tags=weights", &json!({}));
-    assert_eq!((woken, loads(&node)), ((200, json!({"status": "awake", "tags": ["weights"]})), 3));
+    let woken = node.post_to("/wake_up?tags=weights&tags=kv_cache", &json!({}));
+    assert_eq!((woken, loads(&node)), ((200, json!({"status": "awake", "tags": ["weights", "kv_cache"]})), 3));
 }
 
 #[test]
@@ -435,7 +435,7 @@ fn a_swap_leaves_no_debtor_without_the_memory_that_it_needs() {
     let has_lent = |instance: &Value| instance["blocks_lent"].as_u64() > Some(16);
     until("the loans", || creditor.cluster()["instances"].as_array().unwrap().iter().any(has_lent));
     let waiting = creditor.stream(request("b", 1));
-    until("the wait", || status(&creditor).contains("once `a` has had its turn"));
+    until("the wait", || status(&creditor).contains("once the loans of `a` have ended"));
     running.wait_for_events(running.seen().events + 500);
     assert!(waiting.is_running() && loads(&creditor) == 1);
     let _lender = Node::serve(&case.1, Some(&creditor), &["--no-model", "--kv-memory", "256MiB"]);

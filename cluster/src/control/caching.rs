@@ -4,10 +4,12 @@
 use core::net::SocketAddr;
 use std::time::Duration;
 
+use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::CacheTier;
 
+use super::authority::Proof;
 use super::directory::Prefills;
-use super::event::ControlAction;
+use super::event::{ControlAction, Note};
 use super::hints::Advertiser;
 use super::lending::Lending;
 use super::message::{HintDelta, Packet};
@@ -21,6 +23,10 @@ pub(super) struct Caching {
     /// The latest known request to clear the cache, and the latest that has been carried out.
     pub clear_requested: u64,
     pub cleared_at: u64,
+    /// The proof of the latest request that this instance has accepted from a peer, with its time.
+    received: Option<(u64, Proof)>,
+    /// The latest request that it has refused.
+    refused: u64,
 }
 
 impl Caching {
@@ -30,6 +36,8 @@ impl Caching {
             advertised_prefills: Prefills::new(),
             clear_requested: cleared_at,
             cleared_at,
+            received: None,
+            refused: 0,
         }
     }
 
@@ -102,6 +110,27 @@ impl Caching {
         if let Some(version) = gap {
             peers.send_datagram(from, &Packet::HintsMissing { instance: peers.config.instance, version });
         }
+    }
+
+    /// The row of the peer `from` says that it has cleared its cache.
+    pub fn learn_of_clear(&mut self, from: InstanceId, (at_ms, proof): (u64, Option<Proof>), peers: &mut Peers) {
+        if at_ms == 0 || at_ms < self.clear_requested {
+            return;
+        }
+        if peers.config.authority.accepts_clear(at_ms, proof) {
+            self.received = proof.map(|proof| (at_ms, proof)).or(self.received);
+            self.request_clear(at_ms, peers);
+        } else if at_ms > self.clear_requested.max(self.refused) {
+            self.refused = at_ms;
+            peers.outputs.push_back(ControlAction::Note(Note::ClearRefused(from)));
+        }
+    }
+
+    /// For this instance's row. A memory-only node without an API key passes on the proof of its debtors, so that one of
+    /// them can restart.
+    pub fn proof(&self, peers: &Peers) -> Option<Proof> {
+        let received = self.received.filter(|(at_ms, _)| *at_ms == self.cleared_at).map(|(_, proof)| proof);
+        received.or_else(|| (self.cleared_at > 0).then(|| peers.config.authority.prove_clear(self.cleared_at))?)
     }
 
     pub fn request_clear(&mut self, at_ms: u64, peers: &mut Peers) {

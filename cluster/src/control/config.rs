@@ -8,6 +8,7 @@ use std::time::Duration;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::tiers::DiskIndex;
 
+use super::authority::Authority;
 use super::directory::Directory;
 use super::row::{MAX_ADDRESS, MAX_ADDRESSES, Profile, Tier};
 use super::seal::KEY_BYTES;
@@ -20,6 +21,8 @@ pub struct Config {
     pub cluster: [u8; 16],
     /// Key that encrypts and authenticates datagrams.
     pub key: [u8; KEY_BYTES],
+    /// Decides whose requests to clear the cache this instance carries out.
+    pub authority: Authority,
     /// The static part of this instance's ledger row.
     pub profile: Profile,
     /// KV shape of the model; `None` for an instance that only lends memory.
@@ -70,6 +73,7 @@ impl Config {
             instance,
             cluster,
             key: [0; KEY_BYTES],
+            authority: Authority::Open,
             profile,
             shape: None,
             top_k: None,

@@ -156,7 +156,7 @@ impl Controller {
             }
             Input::LocalRow(stats) => self.own_row.local = stats,
             Input::Residency(row) => {
-                let key = |row: &ResidencyRow| (row.stage, row.last(), row.is_pinned);
+                let key = |row: &ResidencyRow| (row.stage, row.last(), row.is_pinned, row.is_retiring);
                 if self.own_row.residency.as_deref().map(key) != Some(key(&row)) {
                     self.publish_soon();
                 }
@@ -293,7 +293,7 @@ impl Controller {
     // ---- this instance's row ----------------------------------------------------
 
     fn row(&self) -> Row {
-        self.own_row.row(&self.peers, &self.lending, self.loans.debts.borrowed(), self.caching.cleared_at)
+        self.own_row.row(&self.peers, &self.lending, self.loans.debts.borrowed(), &self.caching)
     }
 
     fn publish(&mut self) {
@@ -458,7 +458,7 @@ impl Controller {
     }
 
     fn learn(&mut self, now: Duration, row: Row) {
-        let (instance, cleared_at) = (row.instance, row.cleared_at);
+        let (instance, clear) = (row.instance, (row.cleared_at, row.clear_proof));
         let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
         let is_same_model = row.profile.model.is_some() && row.profile.model == self.peers.config.profile.model;
         let may_be_hosted = may_be_hosted(&row, &self.peers);
@@ -479,7 +479,7 @@ impl Controller {
         self.peers.copy_row_to_directory(instance);
         self.creditors.announce(instance, incarnation, &mut self.peers);
         self.creditors.announce(instance.host_tier(), incarnation, &mut self.peers);
-        self.caching.request_clear(cleared_at, &mut self.peers);
+        self.caching.learn_of_clear(instance, clear, &mut self.peers);
         // The engine cannot borrow here before it has a row that lists its shape.
         if engine_shape.is_some_and(|shape| may_be_hosted && self.lending.main.host(&shape, self.peers.config.tier)) {
             self.publish();

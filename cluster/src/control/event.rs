@@ -219,6 +219,8 @@ pub enum Note {
     },
     /// A connection was closed because of a malformed or unexpected message.
     Dropped { conn: u64, reason: String },
+    /// A member has cleared its cache, but has not proved the authority to have this one cleared.
+    ClearRefused(InstanceId),
     /// A creditor refused a loan request.
     CreditorRefused(InstanceId, Refusal),
     /// A creditor has failed too often, and its memory does not count for this long.

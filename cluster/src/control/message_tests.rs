@@ -125,6 +125,7 @@ fn row() -> BoxedStrategy<Row> {
             host_tier,
             backlog,
             cleared_at: wide[2],
+            clear_proof: (n[3] % 2 == 0).then(|| wide[1].to_le_bytes()),
             updates: serving.then_some(crate::control::row::UpdateRow {
                 known: wide[1],
                 is_applied: n[0] % 2 == 0,

@@ -14,6 +14,7 @@
 //! - [`plan`]: KV migration planning
 //! - [`slack`], [`view`]: summaries of the ledger for the scheduler and for users
 
+pub mod authority;
 mod borrowing;
 mod caching;
 mod config;

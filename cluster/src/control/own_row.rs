@@ -6,6 +6,7 @@ use std::time::Duration;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::lendable::Claim;
 
+use super::caching::Caching;
 use super::event::LocalStats;
 use super::lending::Lending;
 use super::message::{Role, Service};
@@ -67,7 +68,7 @@ impl OwnRow {
         peers.send_own_row(first.map(|(row, _)| row.instance).into_iter().collect());
     }
 
-    pub fn row(&self, peers: &Peers, lending: &Lending, borrowed: u32, cleared_at: u64) -> Row {
+    pub fn row(&self, peers: &Peers, lending: &Lending, borrowed: u32, caching: &Caching) -> Row {
         let largest_debts = |rmanager: &RManager, limit| {
             let mut debts = rmanager.debts();
             debts.sort_by_key(|debt| (std::cmp::Reverse(debt.blocks), debt.debtor));
@@ -106,7 +107,8 @@ impl OwnRow {
                 spare: host.rmanager.pool().map_or(0, |pool| pool.cache().spare() as u32),
             }),
             backlog: self.local.backlog,
-            cleared_at,
+            cleared_at: caching.cleared_at,
+            clear_proof: caching.proof(peers),
             updates: self.local.updates,
             residency: self.residency.clone(),
             listing: self.listing,

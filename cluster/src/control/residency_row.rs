@@ -42,6 +42,8 @@ pub struct TurnRow {
     pub model: u8,
     /// The number of requests.
     pub waiting: u32,
+    /// For how many seconds its files have been opening. Later turns pass one for which this is not 0.
+    pub opening_s: u8,
 }
 
 /// Models are named by their index in `models`.
@@ -54,7 +56,7 @@ pub struct ResidencyRow {
     pub current: Option<u8>,
     /// The expected rest of its load, or the rest of its stay.
     pub left_ms: u32,
-    /// For how long the opening, the unload or the load in progress has been late without progress.
+    /// For how long the unload or the load in progress has been late without progress.
     pub overdue_ms: u32,
     /// In queue order. While a model is loading, its entry is first.
     #[serde(deserialize_with = "at_most::<MAX_MODELS, _, _>")]
@@ -62,6 +64,10 @@ pub struct ResidencyRow {
     /// See [`Outlook`](crate::residency::Outlook).
     pub is_pinned: bool,
     pub is_needed: bool,
+    /// The resident model is due to go, and waits only for its loans to end.
+    pub is_retiring: bool,
+    /// What the node's latest instance could lend, in KiB.
+    pub lendable_kib: u32,
     /// The recent rate of requests for the current model.
     pub hourly_requests: u32,
     /// The recent mean of [`Pressure::occupancy`](crate::residency::price::Pressure::occupancy), in percent.

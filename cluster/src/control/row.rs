@@ -9,6 +9,7 @@ use std::num::NonZeroU16;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use serde::{Deserialize, Serialize};
 
+use super::authority::Proof;
 use super::message::{Role, Service};
 use super::perf::PerfModel;
 use super::residency_row::ResidencyRow;
@@ -279,6 +280,9 @@ pub struct Row {
     pub backlog: Backlog,
     /// The latest request to clear the cache that this instance has carried out, in ms since the Unix epoch; 0 if none.
     pub cleared_at: u64,
+    /// Nodes with an API key carry out that request only if it has this.
+    #[serde(skip)]
+    pub clear_proof: Option<Proof>,
     /// Set if the instance takes updates.
     #[serde(skip)]
     pub updates: Option<UpdateRow>,
@@ -492,6 +496,7 @@ impl Row {
             host_tier: None,
             backlog: Backlog::default(),
             cleared_at: 0,
+            clear_proof: None,
             updates: None,
             residency: None,
             listing: None,

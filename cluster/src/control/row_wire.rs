@@ -9,6 +9,7 @@ use distkv_codec::at_most;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::authority::Proof;
 use super::residency_row::ResidencyRow;
 use super::row::{GuestRow, ListingRow, MAX_GUESTS, OtherModels, Row, UpdateRow};
 
@@ -23,6 +24,7 @@ struct OptionalFields {
     is_recalling: bool,
     index_span: Option<NonZeroU16>,
     listing: Option<ListingRow>,
+    clear_proof: Option<Proof>,
 }
 
 #[derive(Serialize)]
@@ -44,6 +46,7 @@ impl Serialize for Row {
             is_recalling,
             index_span: self.index_span,
             listing: self.listing,
+            clear_proof: self.clear_proof,
         };
         Sent(self, (fields != OptionalFields::default()).then_some(fields)).serialize(serializer)
     }
@@ -52,10 +55,19 @@ impl Serialize for Row {
 impl<'de> Deserialize<'de> for Row {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let Received(mut row, fields) = Received::deserialize(deserializer)?;
-        let OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling, index_span, listing } =
-            fields.unwrap_or_default();
+        let OptionalFields {
+            updates,
+            parent,
+            residency,
+            guests,
+            is_isolated,
+            is_recalling,
+            index_span,
+            listing,
+            clear_proof,
+        } = fields.unwrap_or_default();
         (row.updates, row.profile.parent, row.residency, row.index_span) = (updates, parent, residency, index_span);
-        row.listing = listing;
+        (row.listing, row.clear_proof) = (listing, clear_proof);
         row.others = OtherModels { guests, is_isolated, is_recalling, ..row.others };
         Ok(row)
     }

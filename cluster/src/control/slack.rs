@@ -1,6 +1,7 @@
 //! Summary of the cluster's memory for the local scheduler: how much other instances can lend, and how much local
 //! memory to keep free for a claim of another instance.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, KvShape};
@@ -8,7 +9,7 @@ use distkv_kv::rblock::{InstanceId, KvShape};
 use super::creditors::CreditorsView;
 use super::debts::Debts;
 use super::gossip::ROUND;
-use super::message::Role;
+use super::message::{Role, Service};
 use super::own_row::{OwnRow, first_claim, precedence};
 use super::peers::Peers;
 use super::row::Row;
@@ -43,12 +44,20 @@ impl Reported {
 /// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
 pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) -> Lendable {
     let Some(shape) = view.peers.config.shape else { return Lendable::default() };
-    let mut slack = Lendable { market: view.market(), avoided: avoided(view, &shape), ..Lendable::default() };
+    let mut slack = Lendable {
+        market: view.market(),
+        avoided: avoided(view, &shape),
+        away: away(view, &shape),
+        ..Lendable::default()
+    };
     let mut contention = Contention { lent: view.lending.main.lent() as usize, ..Contention::default() };
     let (mut requests, mut engines) = (own_row.local.running + own_row.local.waiting, 1);
     for pool in view.reachable_creditors() {
         let (row, free, cap) = (pool.owner, pool.lendable(&shape) as usize, pool.capacity(&shape) as usize);
         slack.cap += cap;
+        let node = row.profile.parent.filter(|parent| Some(*parent) != view.peers.config.profile.parent);
+        let residency = node.and_then(|node| view.peers.gossip.ledger().get(node)?.residency.as_ref());
+        slack.retiring += if residency.is_some_and(|it| it.is_retiring) { cap } else { 0 };
         if pool.id.is_host_tier() {
             slack.host_free += free;
             slack.host_cap += cap;
@@ -97,6 +106,28 @@ fn avoided(view: CreditorsView<'_>, shape: &KvShape) -> Vec<Avoided> {
         Some(Avoided { creditor, blocks: view.pool_row(creditor)?.capacity(shape) as usize, reason })
     };
     view.creditors.announced.keys().filter_map(avoided).collect()
+}
+
+/// The rBlocks of the pools that are being drained, and of the nodes that are between two instances.
+fn away(view: CreditorsView<'_>, shape: &KvShape) -> usize {
+    let (config, ledger) = (&view.peers.config, view.peers.gossip.ledger());
+    let Some(own) = ledger.get(config.instance) else { return 0 };
+    let (mut blocks, mut nodes, mut present) = (0, Vec::new(), BTreeSet::from_iter(config.profile.parent));
+    for row in view.peers.peer_rows() {
+        match (row.residency.as_ref().filter(|_| row.profile.role == Role::Lender), row.service) {
+            (Some(residency), _) => nodes.push((row.instance, residency.lendable_kib)),
+            (None, Service::Serving) => present.extend(row.profile.parent.filter(|_| !row.will_answer(own))),
+            (None, Service::Draining) => {
+                let pools = row.pools().filter(|pool| view.creditors.announced.contains_key(&pool.id));
+                let drained: usize =
+                    pools.filter_map(|pool| pool.usage_for(shape)).map(|it| it.lend_cap as usize).sum();
+                present.extend(row.profile.parent);
+                blocks += drained;
+            }
+        }
+    }
+    let bytes = nodes.into_iter().filter(|(node, _)| !present.contains(node)).map(|(_, kib)| (kib as usize) << 10);
+    blocks + bytes.map(|bytes| bytes / shape.block_bytes()).sum::<usize>()
 }
 
 fn will_memory_be_released(peers: &Peers) -> bool {

@@ -155,6 +155,13 @@ impl Refusal {
             residency::Refusal::Pinned(model) => Self::Pinned(name(model)),
             residency::Refusal::Needed => Self::Needed,
             residency::Refusal::Full => Self::LoadQueueFull,
+            residency::Refusal::Unresponsive(model) => {
+                let (name, seconds) = (name(model), residency::OPEN_PATIENCE.as_secs());
+                Self::LoadFailed(format!(
+                    "cannot load `{name}`: opening its files has made no progress for {seconds} s"
+                ))
+            }
+            residency::Refusal::Hung(model) => Self::NotReady(format!("the load of `{}` hangs", name(model))),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_kv::rblock::InstanceId;
-use distkv_schedule::failure::{FinishReason, Rejected};
+use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 
 use super::message::{Frame, HEARTBEAT_TIMEOUT, Message, Offer, OfferId, Output, Refusal, Reply, Source, Status};
 use super::*;
@@ -283,6 +283,21 @@ fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
     assert_eq!(offers(ingress.reply(A, 1, [Reply::Refused(Refusal::Asleep)]))[0].0, own);
     ingress.nodes.0.push((B, Some(1)));
     assert_eq!(ingress.feed(Event::Closed(own, Loss::Down)), [Action::Fail(ID, Failure::Lost(Loss::Down))]);
+}
+
+#[test]
+fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete() {
+    let (mut ingress, away) =
+        (Ingress::running(Some(1), &[5]), || Refusal::Engine(Rejected::MemoryAway("away".into())));
+    ingress.nodes.0.pop();
+    let failed = Reply::Output { position: 1, output: Output::Failed(RequestError::MemoryAway("away".into())) };
+    let mut actions = ingress.reply(A, 1, [failed]);
+    while !matches!(actions.last(), Some(Action::Fail(..))) {
+        let [(A, offer)] = &offers(ingress.wait(4 * TICK))[..] else { panic!("{actions:?}") };
+        assert_eq!(offer.resume, [5]);
+        actions = ingress.reply(A, offer.id.attempt, [Reply::Refused(away())]);
+    }
+    assert_eq!((actions.last(), ingress.now.as_secs()), (Some(&Action::Fail(ID, Failure::Refused(away()))), 120));
 }
 
 #[test]

@@ -72,6 +72,7 @@ pub(crate) fn row(instance: u64) -> Row {
         host_tier: None,
         backlog: Backlog::default(),
         cleared_at: 0,
+        clear_proof: None,
         updates: None,
     }
 }

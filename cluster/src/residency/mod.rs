@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The files of the next model are opened while the current one still serves, so a model that cannot be opened
-//! displaces none.
+//! displaces none. Later turns pass one whose files are slow to open, for example because they are being downloaded.
 
 pub mod price;
 #[cfg(test)]
@@ -35,6 +35,13 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 const PINNING_DELAY: Duration = Duration::from_secs(1);
 /// How long a turn waits for loans that fit nowhere else, before the node declines it.
 pub const LOAN_PATIENCE: Duration = Duration::from_secs(60);
+
+/// Later turns pass one whose files have not opened within this time.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// The requests for a model fail once the opening of its files has made no progress for this long.
+pub const OPEN_PATIENCE: Duration = Duration::from_secs(60);
+/// A load hangs once it has made no progress for this long, or for [`STAY`] times its usual duration if that is longer.
+pub const LOAD_PATIENCE: Duration = Duration::from_secs(300);
 
 /// Identifies a request.
 pub type Ticket = u64;
@@ -66,6 +73,8 @@ pub struct Outlook {
     pub occupancy: f64,
     /// The part of the weights that a load has read, in percent.
     pub progress: u8,
+    /// What the resident instance can lend, if there is one.
+    pub lendable_kib: Option<u32>,
 }
 
 /// A request for a model.
@@ -82,15 +91,22 @@ pub struct Request {
 pub enum Input {
     /// Ends with [`ResidencyAction::Admit`] or [`ResidencyAction::Refuse`].
     Request(Ticket, Request),
+    /// The same for an operator's update of this model, which needs only its weights. No limit applies to it.
+    Update(Ticket, usize),
     /// The request was canceled, or the engine has it now.
     Release(Ticket),
     /// Gives a model a turn for which no request waits.
     Preload(usize),
-    Opened(Result<(), LoadFailed>),
+    /// The bytes that an opening has downloaded so far.
+    Downloaded(usize, u64),
+    Opened(usize, Result<(), LoadFailed>),
     /// Has the time for which the device has been idle.
     Unloaded(Duration),
     Loaded(Result<(), LoadFailed>),
-    Sleep,
+    /// The resident model goes once the loans that fit nowhere else have ended, or after this long.
+    Sleep(Duration),
+    /// A sleeping node may load weights for updates, but takes no memory for KV. The next request wakes it.
+    WakeWeights,
     Wake,
     /// Must arrive a few times per second.
     Tick(Outlook),
@@ -103,11 +119,13 @@ pub enum ResidencyAction {
     Refuse(Ticket, Refusal),
     /// Opens a model's files. Ends with [`Input::Opened`].
     Open(usize),
+    /// Closes the files of a model that has lost its turn.
+    Discard(usize),
     /// The instance is to take no further requests from its peers, and to recall its loans.
     Close,
     /// Lets the running requests finish, and frees the device. Ends with [`Input::Unloaded`].
     Unload,
-    /// Loads the model that was opened last. Ends with [`Input::Loaded`].
+    /// Loads a model whose files are open, [perhaps](Residency::has_only_weights) without memory for KV. Ends with [`Input::Loaded`].
     Load(usize),
 }
 
@@ -121,6 +139,23 @@ pub enum Refusal {
     Needed,
     /// Too many requests wait for loads.
     Full,
+    /// The opening of this model's files makes no progress.
+    Unresponsive(usize),
+    /// The load of this model makes no progress, and cannot be interrupted.
+    Hung(usize),
+}
+
+/// The files of a model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Files {
+    Closed,
+    Opening {
+        since: Duration,
+        progressed: Duration,
+        downloaded: u64,
+    },
+    /// Until its load has ended.
+    Open,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,13 +174,13 @@ struct Turn {
     tickets: BTreeMap<Ticket, (Duration, u64)>,
     /// It takes place even if no request waits.
     is_firm: bool,
-    is_open: bool,
     since: Duration,
 }
 
 struct Model {
     listed: Listed,
-    /// Until when the failure stands.
+    files: Files,
+    /// Set if its latest load has failed, with the time until which that stands.
     failure: Option<(Duration, LoadFailed)>,
     /// Requests per second.
     rate: f64,
@@ -157,14 +192,21 @@ pub struct Residency {
     phase: Phase,
     /// While a model loads, its turn is the first.
     turns: VecDeque<Turn>,
-    /// The model whose files are being opened.
-    opening: Option<usize>,
-    /// When the latest opening, unload or load has begun, or the load has read more.
+    /// When the latest unload or load has begun, or the load has read more.
     progressed: Duration,
     admitted: BTreeSet<Ticket>,
-    is_asleep: bool,
-    /// The time that unloading and failed loads have taken since a model was last resident; `None` unless one has had
-    /// to make room.
+    /// Set while the node is asleep: until when the resident model may wait for its loans.
+    asleep: Option<Duration>,
+    /// See [`Input::WakeWeights`].
+    is_half_awake: bool,
+    /// The model on the device was loaded in that state.
+    has_only_weights: bool,
+    is_retiring: bool,
+    /// The model that was resident last.
+    latest: Option<usize>,
+    /// The first load has ended. It has no deadline, because it waits for the cluster too.
+    has_started: bool,
+    /// The time that unloading has taken; `None` unless a model has had to make room.
     swapping: Option<Duration>,
     /// The latest one, with the mean occupancy, and its time.
     outlook: (Outlook, Duration),
@@ -174,14 +216,21 @@ pub struct Residency {
 impl Residency {
     pub fn new(models: impl IntoIterator<Item = Listed>, max_waiting: usize) -> Self {
         Self {
-            models: models.into_iter().map(|listed| Model { listed, failure: None, rate: 0.0 }).collect(),
+            models: models
+                .into_iter()
+                .map(|listed| Model { listed, files: Files::Closed, failure: None, rate: 0.0 })
+                .collect(),
             max_waiting,
             phase: Phase::Empty,
             turns: VecDeque::new(),
-            opening: None,
             progressed: Duration::ZERO,
             admitted: BTreeSet::new(),
-            is_asleep: false,
+            asleep: None,
+            is_half_awake: false,
+            has_only_weights: false,
+            is_retiring: false,
+            latest: None,
+            has_started: false,
             swapping: None,
             outlook: Default::default(),
             outputs: VecDeque::new(),
@@ -198,7 +247,48 @@ impl Residency {
 
     /// True from [`Input::Sleep`] on, even while the device is still in use.
     pub fn is_asleep(&self) -> bool {
-        self.is_asleep
+        self.asleep.is_some()
+    }
+
+    pub fn is_half_awake(&self) -> bool {
+        self.is_half_awake
+    }
+
+    /// True if the model on the device takes only updates, so that it needs hardly any memory for KV.
+    pub fn has_only_weights(&self) -> bool {
+        self.has_only_weights
+    }
+
+    /// The model whose load has exceeded its deadline. Only a restart frees the device.
+    pub fn hung_load(&self, now: Duration) -> Option<usize> {
+        let Phase::Loading { model, .. } = self.phase else { return None };
+        let patience = LOAD_PATIENCE.max(STAY * self.models[model].listed.load);
+        (self.has_started && now >= self.progressed + patience).then_some(model)
+    }
+
+    /// Why the node can serve none of its models, if that is so.
+    pub fn failure(&self, now: Duration) -> Option<Refusal> {
+        let failure = |model: usize| {
+            let failed = self.models[model].failure.as_ref().map(|(_, cause)| Refusal::Failed(cause.clone()));
+            self.is_unresponsive(now, model).then_some(Refusal::Unresponsive(model)).or(failed)
+        };
+        let all_fail = self.serving().is_none() && (0..self.models.len()).all(|model| failure(model).is_some());
+        self.hung_load(now).map(Refusal::Hung).or_else(|| failure(self.latest.unwrap_or(0)).filter(|_| all_fail))
+    }
+
+    /// The bytes that have been downloaded, if the model's files are being opened.
+    pub fn opening(&self, model: usize) -> Option<u64> {
+        if let Files::Opening { downloaded, .. } = self.models[model].files { Some(downloaded) } else { None }
+    }
+
+    fn is_unresponsive(&self, now: Duration, model: usize) -> bool {
+        matches!(self.models[model].files, Files::Opening { progressed, .. } if now >= progressed + OPEN_PATIENCE)
+    }
+
+    /// For how long the model's files have been opening, if later turns pass it for that reason.
+    fn slow_opening(&self, now: Duration, model: usize) -> Option<Duration> {
+        let Files::Opening { since, .. } = self.models[model].files else { return None };
+        Some(now - since).filter(|time| *time >= HEAD_START)
     }
 
     /// True if no model is on the device.
@@ -214,34 +304,59 @@ impl Residency {
     pub fn handle(&mut self, now: Duration, input: Input) {
         match input {
             Input::Request(ticket, request) => self.request(now, ticket, request),
+            Input::Update(ticket, model) => self.enqueue(now, ticket, Request { model, tenant: 0, has_place: true }),
             Input::Release(ticket) => {
                 self.admitted.remove(&ticket);
                 self.turns.iter_mut().for_each(|turn| _ = turn.tickets.remove(&ticket));
                 self.turns.retain(|turn| turn.is_firm || !turn.tickets.is_empty());
             }
             Input::Preload(model) => self.preload(now, model),
-            Input::Opened(result) => self.opened(now, result),
+            Input::Downloaded(model, bytes) => {
+                if let Files::Opening { progressed, downloaded, .. } = &mut self.models[model].files
+                    && std::mem::replace(downloaded, bytes) != bytes
+                {
+                    *progressed = now;
+                }
+            }
+            Input::Opened(model, result) => self.opened(now, model, result),
             Input::Unloaded(took) => {
                 assert!(matches!(self.phase, Phase::Unloading(_)), "nothing is being unloaded");
                 (self.phase, self.swapping) = (Phase::Empty, (!self.turns.is_empty()).then_some(took));
             }
             Input::Loaded(result) => self.loaded(now, result),
-            Input::Sleep => {
-                self.is_asleep = true;
+            Input::Sleep(patience) => {
+                self.asleep = Some(self.asleep.map_or(now + patience, |until| until.min(now + patience)));
+                self.is_half_awake = false;
                 self.refuse(|_| true, &Refusal::Asleep);
             }
-            Input::Wake => {
-                self.is_asleep = false;
-                self.models.iter_mut().for_each(|model| model.failure = None);
-            }
+            Input::WakeWeights => self.is_half_awake = self.is_asleep(),
+            Input::Wake => self.wake(),
             Input::Tick(outlook) => self.tick(now, outlook),
         }
         self.advance(now);
     }
 
-    fn request(&mut self, now: Duration, ticket: Ticket, Request { model, tenant, has_place }: Request) {
-        self.models[model].rate += 1.0 / MEMORY.as_secs_f64();
-        if self.serving() == Some(model) {
+    fn wake(&mut self) {
+        (self.asleep, self.is_half_awake) = (None, false);
+        self.models.iter_mut().for_each(|model| model.failure = None);
+    }
+
+    fn request(&mut self, now: Duration, ticket: Ticket, request: Request) {
+        self.models[request.model].rate += 1.0 / MEMORY.as_secs_f64();
+        if self.is_half_awake {
+            self.wake();
+        }
+        self.enqueue(now, ticket, request);
+    }
+
+    /// True if `model` is resident with the memory that the node may have at present.
+    fn admits(&self, model: usize) -> bool {
+        let is_resident = matches!(self.phase, Phase::Serving { model: resident, .. } if resident == model);
+        is_resident && if self.has_only_weights { self.is_half_awake } else { !self.is_asleep() }
+    }
+
+    fn enqueue(&mut self, now: Duration, ticket: Ticket, Request { model, tenant, has_place }: Request) {
+        if self.admits(model) {
             self.admitted.insert(ticket);
             return self.outputs.push_back(ResidencyAction::Admit(ticket));
         }
@@ -254,7 +369,7 @@ impl Residency {
     }
 
     fn preload(&mut self, now: Duration, model: usize) {
-        if self.serving() != Some(model) && self.refusal(now, model).is_none() {
+        if !self.is_asleep() && self.serving() != Some(model) && self.refusal(now, model).is_none() {
             self.turn(now, model).is_firm = true;
         }
     }
@@ -262,19 +377,29 @@ impl Residency {
     fn refusal(&self, now: Duration, model: usize) -> Option<Refusal> {
         let failure = self.models[model].failure.as_ref().filter(|(until, _)| now < *until);
         let failed = failure.map(|(_, cause)| Refusal::Failed(cause.clone()));
-        self.is_asleep.then_some(Refusal::Asleep).or(failed).or(self.pinned().map(Refusal::Pinned))
+        let unresponsive = self.is_unresponsive(now, model).then_some(Refusal::Unresponsive(model));
+        let stalled = self.hung_load(now).map(Refusal::Hung).or(unresponsive);
+        (self.is_asleep() && !self.is_half_awake)
+            .then_some(Refusal::Asleep)
+            .or(stalled)
+            .or(failed)
+            .or(self.pinned().map(Refusal::Pinned))
     }
 
     fn turn(&mut self, now: Duration, model: usize) -> &mut Turn {
         let position = self.turns.iter().position(|turn| turn.model == model).unwrap_or_else(|| {
-            self.turns.push_back(Turn { model, tickets: BTreeMap::new(), is_firm: false, is_open: false, since: now });
+            self.turns.push_back(Turn { model, tickets: BTreeMap::new(), is_firm: false, since: now });
             self.turns.len() - 1
         });
         &mut self.turns[position]
     }
 
     pub fn serving(&self) -> Option<usize> {
-        if let Phase::Serving { model, .. } = self.phase { Some(model) } else { None }
+        if let Phase::Serving { model, .. } = self.phase {
+            Some(model).filter(|_| !self.has_only_weights)
+        } else {
+            None
+        }
     }
 
     /// An outlook may be about an earlier model.
@@ -294,26 +419,27 @@ impl Residency {
         self.models[model].failure = Some((until, cause));
     }
 
-    fn opened(&mut self, now: Duration, result: Result<(), LoadFailed>) {
-        let model = self.opening.take().expect("no files are being opened");
-        match result {
-            Ok(()) => self.turns.front_mut().into_iter().for_each(|turn| turn.is_open = turn.model == model),
-            Err(cause) => self.fail(model, now + FAILURE_BACKOFF, cause),
-        }
+    fn opened(&mut self, now: Duration, model: usize, result: Result<(), LoadFailed>) {
+        assert!(self.opening(model).is_some(), "the model's files are not being opened");
+        self.models[model].files = if result.is_ok() { Files::Open } else { Files::Closed };
+        result.err().into_iter().for_each(|cause| self.fail(model, now + FAILURE_BACKOFF, cause));
     }
 
     fn loaded(&mut self, now: Duration, result: Result<(), LoadFailed>) {
         let Phase::Loading { model, since } = self.phase else { panic!("nothing is being loaded") };
         let (load, swapping) = (now - since, self.swapping.take().map(|before| before + (now - since)));
+        (self.models[model].files, self.has_started) = (Files::Closed, true);
         if let Err(cause) = result {
-            (self.phase, self.swapping) = (Phase::Empty, swapping.or(Some(load)));
+            // The next model stays in proportion to its own load alone.
+            (self.phase, self.swapping) = (Phase::Empty, Some(Duration::ZERO));
             return self.fail(model, now + FAILURE_BACKOFF + STAY * load, cause);
         }
-        self.models[model].listed.load = load;
+        let swapping = swapping.filter(|_| !self.has_only_weights);
+        (self.models[model].listed.load, self.models[model].failure, self.latest) = (load, None, Some(model));
         let least = if self.models[model].listed.is_always_resident { PINNING_DELAY } else { Duration::ZERO };
         self.phase = Phase::Serving { model, until: now + least.max(STAY * swapping.unwrap_or_default()) };
         self.outlook.0.occupancy = 0.0;
-        let position = self.turns.iter().position(|turn| turn.model == model);
+        let position = self.turns.iter().position(|turn| turn.model == model && self.admits(model));
         for ticket in position.and_then(|at| self.turns.remove(at)).into_iter().flat_map(|it| it.tickets.into_keys()) {
             self.admitted.insert(ticket);
             self.outputs.push_back(ResidencyAction::Admit(ticket));
@@ -327,48 +453,111 @@ impl Residency {
         if outlook.progress > self.outlook.0.progress && matches!(self.phase, Phase::Loading { .. }) {
             self.progressed = now;
         }
-        self.outlook = (Outlook { occupancy, ..outlook }, now);
+        let lendable_kib = outlook.lendable_kib.filter(|_| !self.has_only_weights).or(self.outlook.0.lendable_kib);
+        self.outlook = (Outlook { occupancy, lendable_kib, ..outlook }, now);
         outlook.missing.into_iter().for_each(|model| self.preload(now, model));
+        self.refuse_stalled(now);
+        if self.phase == Phase::Empty && self.turns.is_empty() {
+            self.refill(now);
+        }
+    }
+
+    /// Refuses the requests that wait for work which has exceeded its deadline. A firm turn stays, in case that ends.
+    fn refuse_stalled(&mut self, now: Duration) {
+        for index in 0..self.turns.len() {
+            if let Some(refusal @ (Refusal::Hung(_) | Refusal::Unresponsive(_))) =
+                self.refusal(now, self.turns[index].model)
+            {
+                let tickets = std::mem::take(&mut self.turns[index].tickets).into_keys();
+                self.outputs.extend(tickets.map(|ticket| ResidencyAction::Refuse(ticket, refusal.clone())));
+            }
+        }
+        self.turns.retain(|turn| turn.is_firm || !turn.tickets.is_empty());
+    }
+
+    /// A failed load has left the device empty, so the node lends nothing, and it gets no requests if it is not ready. The
+    /// model that has made room comes back. If all have failed, they are tried again in turn.
+    fn refill(&mut self, now: Duration) {
+        let failed_until = |model: &usize| self.models[*model].failure.as_ref().map(|(until, _)| *until);
+        let retried = || (0..self.models.len()).filter(|it| self.refusal(now, *it).is_none()).min_by_key(failed_until);
+        let model =
+            if self.failure(now).is_some() { retried() } else { self.latest.filter(|it| failed_until(it).is_none()) };
+        model.into_iter().for_each(|model| self.preload(now, model));
+    }
+
+    /// The position of the turn that is next, with the state of its model's files.
+    fn next_turn(&self, now: Duration) -> Option<(usize, Files)> {
+        let position = self.turns.iter().position(|turn| self.slow_opening(now, turn.model).is_none())?;
+        Some((position, self.models[self.turns[position].model].files))
+    }
+
+    /// Commits the node to a turn, and returns its model. A client that gives up now finds that when it tries again.
+    fn commit(&mut self, position: usize) -> usize {
+        let turn = self.turns.remove(position).expect("the turn exists");
+        self.turns.push_front(Turn { is_firm: true, ..turn });
+        self.turns[0].model
     }
 
     fn advance(&mut self, now: Duration) {
         if let Some(model) = self.pinned() {
             self.refuse(|_| true, &Refusal::Pinned(model));
         }
+        self.is_retiring = false;
         if let Phase::Serving { model, until } = self.phase {
             self.close_if_due(now, model, until);
         }
-        match (self.phase, self.turns.front_mut()) {
+        match (self.phase, self.next_turn(now)) {
             (Phase::Closing(model), _) if self.admitted.is_empty() => {
                 (self.phase, self.progressed) = (Phase::Unloading(model), now);
                 self.outputs.push_back(ResidencyAction::Unload);
             }
-            (Phase::Empty, Some(turn)) if turn.is_open => {
-                (self.phase, turn.is_firm) = (Phase::Loading { model: turn.model, since: now }, true);
-                (self.progressed, self.outlook.0.progress) = (now, 0);
-                self.outputs.push_back(ResidencyAction::Load(turn.model));
+            (Phase::Empty, Some((position, Files::Open))) => {
+                let model = self.commit(position);
+                (self.phase, self.progressed, self.outlook.0.progress) = (Phase::Loading { model, since: now }, now, 0);
+                self.has_only_weights = self.is_half_awake;
+                self.outputs.push_back(ResidencyAction::Load(model));
             }
             _ => {}
         }
-        let is_loading = matches!(self.phase, Phase::Loading { .. });
-        if let Some(turn) = self.turns.front().filter(|turn| !turn.is_open && !is_loading && self.opening.is_none()) {
-            (self.opening, self.progressed) = (Some(turn.model), now);
-            self.outputs.push_back(ResidencyAction::Open(turn.model));
+        self.open_and_discard(now);
+    }
+
+    fn open_and_discard(&mut self, now: Duration) {
+        if let Some((position, Files::Closed)) = self.next_turn(now) {
+            let model = self.turns[position].model;
+            self.models[model].files = Files::Opening { since: now, progressed: now, downloaded: 0 };
+            self.outputs.push_back(ResidencyAction::Open(model));
+        }
+        for (index, model) in self.models.iter_mut().enumerate().filter(|(_, model)| model.files == Files::Open) {
+            let is_loading = matches!(self.phase, Phase::Loading { model, .. } if model == index);
+            if !is_loading && self.turns.iter().all(|turn| turn.model != index) {
+                model.files = Files::Closed;
+                self.outputs.push_back(ResidencyAction::Discard(index));
+            }
         }
     }
 
     fn close_if_due(&mut self, now: Duration, model: usize, until: Duration) {
-        match self.turns.front_mut().filter(|turn| turn.is_open && now >= until) {
-            Some(turn) if self.outlook.0.is_needed => {
-                if now >= turn.since.max(until) + LOAN_PATIENCE {
+        if self.has_only_weights && self.is_half_awake && self.turns.is_empty() {
+            return;
+        }
+        let is_needed = self.outlook.0.is_needed;
+        match (self.next_turn(now).filter(|(_, files)| *files == Files::Open && now >= until), self.asleep) {
+            (Some((position, _)), _) if is_needed => {
+                self.is_retiring = now < self.turns[position].since.max(until) + LOAN_PATIENCE;
+                if !self.is_retiring {
                     self.refuse(|_| true, &Refusal::Needed);
                 }
                 return;
             }
-            // A client that gives up during the load finds the model when it tries again.
-            Some(turn) => turn.is_firm = true,
-            None if self.is_asleep => {}
-            None => return,
+            (Some((position, _)), _) => _ = self.commit(position),
+            (None, Some(until)) if is_needed && now < until => {
+                self.is_retiring = true;
+                return;
+            }
+            (None, Some(_)) => {}
+            (None, None) if self.has_only_weights => {}
+            (None, None) => return,
         }
         self.phase = Phase::Closing(model);
         self.outputs.push_back(ResidencyAction::Close);
@@ -382,29 +571,37 @@ impl Residency {
 
     pub fn row(&self, now: Duration) -> ResidencyRow {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let known = |model: &Model| KnownModel {
+        let known = |(index, model): (usize, &Model)| KnownModel {
             id: model.listed.id,
             load_ms: ms(model.listed.load),
-            has_failed: model.failure.as_ref().is_some_and(|(until, _)| now < *until),
+            has_failed: model.failure.as_ref().is_some_and(|(until, _)| now < *until)
+                || self.is_unresponsive(now, index),
         };
         let (stage, current, until) = match self.phase {
             Phase::Empty => (Stage::Empty, None, now),
             Phase::Loading { model, since } => (Stage::Loading, Some(model), self.end_of_load(model, since)),
+            Phase::Serving { model, .. } if self.has_only_weights => (Stage::Unloading, Some(model), now),
             Phase::Serving { model, until } => (Stage::Serving, Some(model), until),
             Phase::Closing(model) | Phase::Unloading(model) => (Stage::Unloading, Some(model), now),
         };
-        let is_working = self.opening.is_some() || matches!(self.phase, Phase::Loading { .. } | Phase::Unloading(_));
+        let is_working = matches!(self.phase, Phase::Loading { .. } | Phase::Unloading(_));
         let due = if stage == Stage::Loading { until.max(self.progressed) } else { self.progressed };
-        let turn = |turn: &Turn| TurnRow { model: turn.model as u8, waiting: turn.tickets.len() as u32 };
+        let turn = |turn: &Turn| TurnRow {
+            model: turn.model as u8,
+            waiting: turn.tickets.len() as u32,
+            opening_s: self.slow_opening(now, turn.model).map_or(0, |time| time.as_secs().min(u8::MAX.into()) as u8),
+        };
         ResidencyRow {
-            models: self.models.iter().map(known).collect(),
-            stage: if self.is_asleep { Stage::Asleep } else { stage },
+            models: self.models.iter().enumerate().map(known).collect(),
+            stage: if self.is_asleep() && !self.is_half_awake { Stage::Asleep } else { stage },
             current: current.map(|model| model as u8),
             left_ms: ms(until.saturating_sub(now)),
             overdue_ms: if is_working { ms(now.saturating_sub(due)) } else { 0 },
             turns: self.turns.iter().map(turn).collect(),
             is_pinned: self.pinned().is_some(),
             is_needed: self.outlook.0.is_needed,
+            is_retiring: self.is_retiring,
+            lendable_kib: self.outlook.0.lendable_kib.unwrap_or(0),
             hourly_requests: current.map_or(0, |model| advertised_rate(self.models[model].rate)),
             occupancy: (self.outlook.0.occupancy * 100.0).round() as u8,
             progress: if stage == Stage::Loading { self.outlook.0.progress } else { 0 },

@@ -97,9 +97,10 @@ impl ResidencyRow {
             Stage::Serving if self.is_needed => left + pressure.drain + LOAN_PATIENCE.as_secs_f64(),
             Stage::Serving | Stage::Unloading => left + pressure.drain,
         };
-        for turn in self.turns.iter().take_while(|turn| turn.model != index) {
+        for turn in self.turns.iter().take_while(|turn| turn.model != index).filter(|turn| turn.opening_s == 0) {
             wait += f64::from(1 + STAY) * self.load(turn.model);
         }
+        wait += self.turns.iter().find(|turn| turn.model == index).map_or(0.0, |turn| turn.opening_s.into());
         Some((wait + self.load(index)).max(0.0))
     }
 
@@ -189,6 +190,13 @@ pub fn outlook(own: &Site, models: impl Iterator<Item = Listed>, others: &[Site]
         }
     }
     outlook
+}
+
+/// What the pools of `instance` can lend, in KiB.
+pub fn lendable_kib(instance: &Row) -> u32 {
+    let blocks = u64::from(instance.lend_cap()) + instance.host_pool().map_or(0, |host| u64::from(host.usage.lend_cap));
+    let bytes = blocks.saturating_mul(instance.shape.map_or(0, |shape| shape.block_bytes() as u64));
+    u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
 /// True if the blocks that `creditor` has lent would not fit in the memory of its debtors and of the other creditors.

@@ -27,7 +27,7 @@ impl Node {
     fn serving(model: usize) -> Self {
         let mut node = Self { residency: Residency::new((0..4).map(listed), 3), now: Duration::ZERO };
         assert_eq!(node.feed(Input::Preload(model)), [Open(model)]);
-        assert_eq!(node.feed(Input::Opened(Ok(()))), [Load(model)]);
+        assert_eq!(node.feed(opened(model)), [Load(model)]);
         assert_eq!(node.after(LOAD, Input::Loaded(Ok(()))), []);
         node
     }
@@ -51,6 +51,10 @@ fn request(ticket: Ticket, model: usize) -> Input {
     Input::Request(ticket, Request { model, tenant: 0, has_place: false })
 }
 
+fn opened(model: usize) -> Input {
+    Input::Opened(model, Ok(()))
+}
+
 fn tick() -> Input {
     Input::Tick(Outlook::default())
 }
@@ -60,12 +64,12 @@ fn a_swap_waits_for_admitted_requests_and_the_next_for_the_stay() {
     let mut node = Node::serving(0);
     assert_eq!(node.feed(request(1, 0)), [Admit(1)]);
     assert_eq!(node.feed(request(2, 1)), [Open(1)]);
-    assert_eq!(node.feed(Input::Opened(Ok(()))), [Close]);
+    assert_eq!(node.feed(opened(1)), [Close]);
     assert_eq!(node.feed(request(3, 0)), []);
     assert_eq!(node.feed(Input::Release(1)), [Unload]);
     assert_eq!(node.after(LOAD, Input::Unloaded(LOAD / 10)), [Load(1)]);
     assert_eq!(node.after(LOAD, Input::Loaded(Ok(()))), [Admit(2), Open(0)]);
-    assert_eq!([Input::Release(2), Input::Opened(Ok(()))].map(|input| node.feed(input)), [[], []]);
+    assert_eq!([Input::Release(2), opened(0)].map(|input| node.feed(input)), [[], []]);
     assert_eq!(node.site(1).row.wait(id(0), Pressure::default()), Some(54.0));
     assert_eq!(node.after(Duration::from_millis(43_999), tick()), []);
     assert_eq!(node.after(Duration::from_millis(1), tick()), [Close, Unload]);
@@ -75,7 +79,7 @@ fn a_swap_waits_for_admitted_requests_and_the_next_for_the_stay() {
 fn a_model_that_cannot_be_opened_displaces_none_and_is_not_tried_again_at_once() {
     let (mut node, cause) = (Node::serving(0), LoadFailed("no such file".into()));
     node.feed(request(1, 1));
-    assert_eq!(node.feed(Input::Opened(Err(cause.clone()))), [Refuse(1, Refusal::Failed(cause.clone()))]);
+    assert_eq!(node.feed(Input::Opened(1, Err(cause.clone()))), [Refuse(1, Refusal::Failed(cause.clone()))]);
     assert_eq!(node.feed(request(2, 1)), [Refuse(2, Refusal::Failed(cause))]);
     assert_eq!(node.feed(request(3, 0)), [Admit(3)]);
     assert_eq!(node.after(FAILURE_BACKOFF, request(4, 1)), [Open(1)]);
@@ -87,7 +91,7 @@ fn a_canceled_request_starts_no_swap_and_the_queue_is_bounded() {
     let actions = (1..=4).flat_map(|ticket| node.feed(request(ticket, 1)));
     assert_eq!(Vec::from_iter(actions), [Open(1), Refuse(4, Refusal::Full)]);
     (1..=3).for_each(|ticket| drop(node.feed(Input::Release(ticket))));
-    assert_eq!(node.feed(Input::Opened(Ok(()))), []);
+    assert_eq!(node.feed(opened(1)), [Discard(1)]);
 }
 
 #[test]
@@ -103,7 +107,7 @@ fn each_key_has_a_share_of_the_queue_and_a_request_that_has_moved_keeps_its_plac
 fn a_load_that_hangs_grows_dearer() {
     let mut node = Node::serving(0);
     node.after(10 * LOAD, request(1, 1));
-    assert_eq!(node.feed(Input::Opened(Ok(()))), [Close, Unload]);
+    assert_eq!(node.feed(opened(1)), [Close, Unload]);
     assert_eq!(node.feed(Input::Unloaded(Duration::ZERO)), [Load(1)]);
     let waits = [0, 1, 3].map(|loads| {
         node.after(loads * LOAD, tick());
@@ -117,8 +121,69 @@ fn a_swap_waits_for_loans_that_fit_nowhere_else_and_is_then_declined() {
     let (mut node, needed) = (Node::serving(0), Input::Tick(Outlook { is_needed: true, ..Outlook::default() }));
     node.feed(needed.clone());
     node.feed(request(1, 1));
-    assert_eq!(node.feed(Input::Opened(Ok(()))), []);
-    assert_eq!(node.after(LOAN_PATIENCE, needed), [Refuse(1, Refusal::Needed)]);
+    assert_eq!(node.feed(opened(1)), []);
+    assert!(node.site(1).row.is_retiring);
+    assert_eq!(node.after(LOAN_PATIENCE, needed.clone()), [Refuse(1, Refusal::Needed), Discard(1)]);
+    assert!(!node.site(1).row.is_retiring);
+    // Sleep waits in the same way, but is never declined.
+    assert_eq!([Input::Sleep(LOAD), request(2, 0)].map(|it| node.feed(it)), [vec![], vec![Refuse(2, Refusal::Asleep)]]);
+    assert_eq!(node.after(LOAD, needed), [Close, Unload]);
+}
+
+#[test]
+fn a_download_holds_up_no_other_model_and_fails_only_without_progress() {
+    let mut node = Node::serving(0);
+    assert_eq!([request(1, 1), request(2, 2)].map(|input| node.feed(input)), [vec![Open(1)], vec![]]);
+    assert_eq!(node.after(HEAD_START, tick()), [Open(2)]);
+    assert_eq!(node.site(1).row.wait(id(2), Pressure::default()), Some(10.0));
+    assert_eq!(node.feed(opened(2)), [Close, Unload]);
+    assert_eq!(node.feed(Input::Unloaded(Duration::ZERO)), [Load(2)]);
+    assert_eq!(node.after(LOAD, Input::Loaded(Ok(()))), [Admit(2)]);
+    for bytes in [1, 2, 3, 3] {
+        assert_eq!([node.after(OPEN_PATIENCE / 2, Input::Downloaded(1, bytes)), node.feed(tick())], [[], []]);
+    }
+    assert_eq!(node.after(OPEN_PATIENCE / 2, tick()), [Refuse(1, Refusal::Unresponsive(1))]);
+    assert_eq!(node.feed(request(3, 1)), [Refuse(3, Refusal::Unresponsive(1))]);
+    assert_eq!([opened(1), request(4, 1)].map(|input| node.feed(input)), [[Discard(1)], [Open(1)]]);
+}
+
+#[test]
+fn a_load_that_exceeds_its_deadline_refuses_all_requests() {
+    let mut node = Node::serving(0);
+    [request(1, 1), opened(1), Input::Unloaded(LOAD), request(2, 2)]
+        .into_iter()
+        .for_each(|input| drop(node.feed(input)));
+    assert_eq!(node.after(LOAD_PATIENCE / 2, Input::Tick(Outlook { progress: 1, ..Outlook::default() })), []);
+    assert_eq!(node.after(LOAD_PATIENCE / 2, tick()), []);
+    assert_eq!(node.after(LOAD_PATIENCE / 2, tick()), [1, 2].map(|ticket| Refuse(ticket, Refusal::Hung(1))));
+    assert_eq!(node.residency.failure(node.now), Some(Refusal::Hung(1)));
+    node.feed(Input::Loaded(Ok(())));
+    assert_eq!((node.feed(request(3, 1)), node.residency.failure(node.now)), (vec![Admit(3)], None));
+}
+
+#[test]
+fn the_model_that_has_made_room_for_a_failed_load_returns_and_is_not_charged_for_it() {
+    let mut node = Node::serving(0);
+    [request(1, 1), opened(1), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
+    node.after(20 * LOAD, Input::Loaded(Err(LoadFailed("broken".into()))));
+    assert_eq!([tick(), opened(0)].map(|input| node.feed(input)), [[Open(0)], [Load(0)]]);
+    node.after(LOAD, Input::Loaded(Ok(())));
+    assert_eq!(u128::from(node.site(1).row.left_ms), (STAY * LOAD).as_millis());
+}
+
+#[test]
+fn a_partial_wake_loads_only_weights_and_only_for_updates_until_a_request_completes_it() {
+    let mut node = Node::serving(0);
+    [Input::Sleep(LOAD), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
+    assert_eq!(node.feed(Input::Update(1, 0)), [Refuse(1, Refusal::Asleep)]);
+    assert_eq!([Input::WakeWeights, tick()].map(|input| node.feed(input)), [[], []]);
+    let inputs = [Input::Update(2, 0), opened(0), Input::Loaded(Ok(()))];
+    assert_eq!(inputs.map(|input| node.feed(input)), [[Open(0)], [Load(0)], [Admit(2)]]);
+    assert!(node.residency.has_only_weights() && node.feed(Input::Release(2)).is_empty());
+    assert_eq!(node.feed(request(3, 0)), [Close, Unload, Open(0)]);
+    node.feed(Input::Unloaded(LOAD));
+    assert_eq!([opened(0), Input::Loaded(Ok(()))].map(|input| node.feed(input)), [[Load(0)], [Admit(3)]]);
+    assert!(!node.residency.has_only_weights() && !node.residency.is_asleep());
 }
 
 #[test]
@@ -154,6 +219,7 @@ fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
 #[test]
 fn the_row_of_an_idle_node_rarely_changes_while_its_request_rate_decays() {
     let mut node = Node::serving(0);
+    node.feed(tick());
     (0..1000).for_each(|ticket| drop([request(ticket, 0), Input::Release(ticket)].map(|input| node.feed(input))));
     let mut rates = Vec::from_iter((0..600).map(|_| {
         node.after(MEMORY / 600, tick());
@@ -180,12 +246,13 @@ fn the_largest_row_fits_in_a_datagram_and_a_wrong_index_is_rejected() {
 #[derive(Default)]
 struct Driver {
     device: Option<usize>,
-    opened: Option<usize>,
-    opening: Option<usize>,
+    opened: BTreeSet<usize>,
+    opening: BTreeSet<usize>,
     /// A load or an unload, and when it began.
     task: Option<(ResidencyAction, Duration)>,
     waiting: BTreeMap<Ticket, usize>,
     admitted: BTreeSet<Ticket>,
+    updates: BTreeSet<Ticket>,
 }
 
 impl Driver {
@@ -194,14 +261,17 @@ impl Driver {
             match action {
                 Admit(ticket) => {
                     assert!(self.task.is_none() && self.waiting.remove(&ticket) == self.device);
+                    assert!(self.updates.contains(&ticket) || !node.residency.has_only_weights());
                     self.admitted.insert(ticket);
                 }
                 Refuse(ticket, _) => assert!(self.waiting.remove(&ticket).is_some()),
-                Open(model) => assert_eq!(self.opening.replace(model), None),
+                Open(model) => assert!(self.opening.insert(model) && !self.opened.contains(&model)),
+                Discard(model) => assert!(self.opened.remove(&model)),
                 Close => assert!(self.device.is_some()),
                 Unload => assert!(self.admitted.is_empty() && self.task.replace((Unload, node.now)).is_none()),
                 Load(model) => {
-                    assert!(!node.residency.is_asleep() && self.device.is_none() && self.opened.take() == Some(model));
+                    assert_eq!(node.residency.is_asleep(), node.residency.has_only_weights());
+                    assert!(self.device.is_none() && self.opened.remove(&model));
                     assert!(self.task.replace((Load(model), node.now)).is_none());
                 }
             }
@@ -214,15 +284,17 @@ impl Driver {
             0 | 1 => {
                 let ticket = node.now.as_millis() as u64;
                 self.waiting.insert(ticket, value % 3);
-                request(ticket, value % 3)
+                self.updates.extend((value > 3).then_some(ticket));
+                if value > 3 { Input::Update(ticket, value % 3) } else { request(ticket, value % 3) }
             }
             2 => match self.admitted.pop_first().or_else(|| self.waiting.pop_first().map(|it| it.0)) {
                 Some(ticket) => Input::Release(ticket),
                 None => tick(),
             },
-            3 | 4 if self.opening.is_some() => {
-                self.opened = self.opening.take().filter(|_| result.is_ok());
-                Input::Opened(result)
+            3 | 4 if !self.opening.is_empty() => {
+                let model = if kind == 3 { self.opening.pop_first() } else { self.opening.pop_last() }.unwrap();
+                self.opened.extend(result.is_ok().then_some(model));
+                Input::Opened(model, result)
             }
             5 | 6 => match self.task.take() {
                 Some((Load(model), _)) => {
@@ -235,7 +307,8 @@ impl Driver {
                 }
                 None => tick(),
             },
-            7 if value == 0 => Input::Sleep,
+            7 if value < 2 => Input::Sleep(Duration::ZERO),
+            7 if value < 4 => Input::WakeWeights,
             7 => Input::Wake,
             _ => tick(),
         };
@@ -256,6 +329,6 @@ proptest! {
             [3, 5].into_iter().for_each(|kind| driver.step(&mut node, kind, 1));
         }
         prop_assert!(driver.waiting.is_empty());
-        prop_assert!(!node.residency.is_asleep() || driver.device.is_none());
+        prop_assert!(!node.residency.is_asleep() || node.residency.is_half_awake() || driver.device.is_none());
     }
 }

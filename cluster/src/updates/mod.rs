@@ -5,6 +5,7 @@
 //! state, and replicas whose digests differ [call](message) each other and merge. The replica that receives a request
 //! [proposes](proposal) the change, but any other can complete or undo it.
 
+pub mod keeper;
 mod local;
 pub mod message;
 mod proposal;

@@ -252,6 +252,15 @@ impl EngineOptions {
         self.with_kv_layout(config).kv_bytes(tokens, self.block_tokens, self.kv_dtype.into())
     }
 
+    /// Fails if the options do not suit the model.
+    pub fn check(&self, model: &ModelConfig) -> anyhow::Result<()> {
+        let (tokens, limit) = (self.max_model_len(model), model.max_positions);
+        if tokens > limit {
+            bail!("--max-model-len {tokens} exceeds the model's maximum context length of {limit} tokens");
+        }
+        Ok(())
+    }
+
     /// Combines these options with a model's files into the parameters of an engine node.
     pub fn model_parts(
         &self,
@@ -260,12 +269,7 @@ impl EngineOptions {
         threads: usize,
     ) -> anyhow::Result<ModelParts> {
         let max_model_len = self.max_model_len(&files.config);
-        if max_model_len > files.config.max_positions {
-            bail!(
-                "--max-model-len {max_model_len} exceeds the model's maximum context length of {} tokens",
-                files.config.max_positions
-            );
-        }
+        self.check(&files.config)?;
         let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
         let schedule = self.schedule(weights, files.config.mixture.is_some());
         let mut config = self.with_kv_layout(&files.config).with_max_len(max_model_len);
@@ -334,8 +338,8 @@ pub struct FabricOptions {
     /// Cluster name; nodes with a different name are ignored.
     #[arg(long, env = "DISTKV_CLUSTER", default_value = "default", help_heading = "Cluster")]
     pub cluster: String,
-    /// File containing the cluster key, any secret of at least 16 bytes; nodes with a different key are ignored.
-    /// Without a key, anyone who knows the cluster name can join.
+    /// File containing the cluster key, any secret of at least 16 bytes (`distkv keygen` creates one); nodes with a
+    /// different key are ignored. Without a key, anyone who knows the cluster name can join.
     #[arg(long, env = "DISTKV_CLUSTER_KEY_FILE", help_heading = "Cluster")]
     pub cluster_key_file: Option<PathBuf>,
     /// Disable encryption and authentication of connections between nodes; for trusted networks only. Must be the same
@@ -524,7 +528,7 @@ fn cluster_key(path: &Path) -> anyhow::Result<[u8; 32]> {
     let secret = bytes.trim_ascii_end();
     if secret.len() < 16 {
         bail!(
-            "--cluster-key-file {}: the secret has only {} bytes; write at least 16, e.g. with: openssl rand -hex 32",
+            "--cluster-key-file {}: the secret has only {} bytes; write at least 16, or create the file with `distkv keygen`",
             path.display(),
             secret.len()
         );

@@ -1,9 +1,10 @@
 //! The options of speculative decoding.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use distkv_engine::engine::speculation::{MAX_PROPOSED, SpeculationConfig};
+use distkv_model::hub::HubModel;
 use distkv_model::load::ModelFiles;
 
 use super::model;
@@ -44,9 +45,27 @@ impl SpeculationOptions {
 
     /// Opens the draft model for `target`, if one is given.
     pub fn open_draft(&self, target: &ModelFiles) -> anyhow::Result<Option<ModelFiles>> {
+        self.draft(target, model::open)
+    }
+
+    /// Like [`open_draft`](Self::open_draft), but downloads no weights.
+    pub fn check_draft(&self, target: &ModelFiles) -> anyhow::Result<()> {
+        self.draft(target, model::preview).map(drop)
+    }
+
+    /// The draft model, if it is given by its name on the Hub.
+    pub fn hub_draft(&self) -> Option<HubModel> {
+        HubModel::parse(self.draft_model.as_ref()?, None).ok()?
+    }
+
+    fn draft(
+        &self,
+        target: &ModelFiles,
+        open: fn(&Path, &model::Edition) -> anyhow::Result<ModelFiles>,
+    ) -> anyhow::Result<Option<ModelFiles>> {
         let Some(path) = &self.draft_model else { return Ok(None) };
         ensure!(self.speculative_tokens != Some(0), "--draft-model has no use with --speculative-tokens 0");
-        let draft = model::open(path, &model::Edition::default()).context("--draft-model")?;
+        let draft = open(path, &model::Edition::default()).context("--draft-model")?;
         if let Some((ours, theirs)) = target.tokenizer.as_ref().zip(draft.tokenizer.as_ref()) {
             // Relatives often differ in a few special tokens.
             let shared = ours.vocab_size().min(theirs.vocab_size());

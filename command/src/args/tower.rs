@@ -62,6 +62,12 @@ impl TowerOptions {
         Some(layout.ok()??.with_background(self.media_options()))
     }
 
+    /// Fails if `--mmproj` names no file.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let Some(path) = self.mmproj.as_ref().filter(|_| !self.language_model_only) else { return Ok(()) };
+        path.metadata().map(drop).with_context(|| format!("--mmproj {}", path.display()))
+    }
+
     fn overrides(&self) -> anyhow::Result<Map<String, Value>> {
         let overrides = self.mm_processor_kwargs.as_deref().map(json_object).transpose();
         Ok(overrides.map_err(anyhow::Error::msg).context("--mm-processor-kwargs")?.unwrap_or_default())

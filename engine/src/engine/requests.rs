@@ -212,11 +212,9 @@ impl Clients {
     }
 
     /// Ends a request that has no memory for its next token. That is an error only if it has generated nothing, or if
-    /// the memory exists but its creditor does not work.
+    /// the memory exists but cannot be used at present.
     pub(super) fn out_of_memory(&mut self, seq: SeqId, error: RequestError) {
-        if self.by_seq.get(&seq).is_some_and(|client| client.generated > 0)
-            && !matches!(error, RequestError::MemoryUnavailable(_))
-        {
+        if self.by_seq.get(&seq).is_some_and(|client| client.generated > 0) && !error.is_temporary_lack_of_memory() {
             tracing::info!(seq, %error, "a completion ends because the KV memory is exhausted");
             self.finish(seq, FinishReason::Length);
         } else {

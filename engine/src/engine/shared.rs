@@ -8,7 +8,8 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_schedule::capacity::Capacity;
 use distkv_schedule::failure::Rejected;
-use distkv_schedule::interface::Avoided;
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::interface::Lendable;
 
 use super::command::Command;
 use super::handle::{EngineStats, Submission, Submit};
@@ -21,8 +22,8 @@ pub(super) struct Shared {
     pub stats: Mutex<EngineStats>,
     pub draining: Arc<AtomicBool>,
     pub max_model_len: usize,
-    /// The most rBlocks that creditors may lend, and the creditors that do not count because they are avoided.
-    pub lendable: Mutex<(usize, Vec<Avoided>)>,
+    /// The latest report of what creditors may lend.
+    pub lendable: Mutex<Lendable>,
     /// If both are needed, `stats` is locked first.
     pub queue: Mutex<QueueLimit>,
     pub pool: Arc<KvPool>,
@@ -40,13 +41,31 @@ impl Shared {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn lock_lendable(&self) -> MutexGuard<'_, (usize, Vec<Avoided>)> {
+    pub fn lock_lendable(&self) -> MutexGuard<'_, Lendable> {
         self.lendable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn capacity(&self) -> Capacity {
         let (local, block_tokens) = (self.pool.blocks() as usize, self.pool.shape().block_tokens as usize);
-        Capacity { local, lendable: Some(self.lock_lendable().0), groups: self.local_groups, block_tokens }
+        Capacity { local, lendable: Some(self.lock_lendable().cap), groups: self.local_groups, block_tokens }
+    }
+
+    /// For a request that needs this many `tokens` of context for its next one.
+    fn check_fits(&self, tokens: usize, is_new: bool) -> Result<(), Rejected> {
+        let (capacity, lendable) = (self.capacity(), self.lock_lendable());
+        let closed = if is_new { lendable.retiring } else { 0 };
+        let open = Capacity { lendable: Some(lendable.cap - closed), ..capacity };
+        match open
+            .unavailable(tokens, lendable.away + closed, &lendable.avoided)
+            .filter(|_| tokens <= self.max_model_len)
+        {
+            Some(RequestError::MemoryAway(message)) => Err(Rejected::MemoryAway(message)),
+            Some(error) => Err(Rejected::Unavailable(error.to_string())),
+            None => match self.max_model_len.min(Capacity { lendable: Some(lendable.cap), ..capacity }.tokens()) {
+                limit if tokens > limit => Err(Rejected::TooLong { tokens, limit }),
+                _ => Ok(()),
+            },
+        }
     }
 
     fn enqueue(&self, submission: Submission, is_resumed: bool) -> Result<(), Rejected> {
@@ -55,13 +74,7 @@ impl Shared {
             return Err(Rejected::Draining);
         }
         let request = &submission.request;
-        let (capacity, avoided) = (self.capacity(), self.lock_lendable().1.clone());
-        let limit = self.max_model_len.min(capacity.tokens());
-        let tokens = request.prompt.len() + request.resume.len() + 1;
-        if tokens > limit {
-            let unavailable = capacity.unavailable(tokens, &avoided).filter(|_| tokens <= self.max_model_len);
-            return Err(unavailable.map_or(Rejected::TooLong { tokens, limit }, Rejected::Unavailable));
-        }
+        self.check_fits(request.prompt.len() + request.resume.len() + 1, request.resume.is_empty())?;
         let (mut queue, tenant) = (self.lock_queue(), request.flow.tenant);
         let is_admitted = is_resumed || queue.admits(tenant);
         if !is_admitted || self.inbox.try_send(Command::Submit(submission)).is_err() {

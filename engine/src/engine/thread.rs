@@ -269,7 +269,7 @@ where
             Command::Slack(_) if worker.backend.leader.as_ref().is_some_and(|leader| !leader.is_pooled) => {}
             Command::Slack(latest) => {
                 let Some(slack) = latest.take() else { return };
-                *worker.shared.lock_lendable() = (slack.cap, slack.avoided.clone());
+                worker.shared.lock_lendable().clone_from(&slack);
                 iteration.scheduler.handle(Event::Lendable(slack));
             }
             Command::LeaseUntil { creditor, until } => worker.backend.debtor.set_lease(creditor, until),

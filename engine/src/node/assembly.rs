@@ -140,6 +140,7 @@ impl Assembly {
         let control_config = Config {
             job: config.job.map(|job| job.id),
             key,
+            authority: config.authority(),
             join,
             is_isolated: config.is_isolated && role == Role::Engine,
             heartbeat: config.tuning.heartbeat,
@@ -189,8 +190,6 @@ impl Assembly {
             threads.start_creditors("creditor", &rmanager_pool, self.creditors, holders, self.creditor_spin)?;
         let (instance, Profile { model, updates, .. }) = (self.config.instance, &self.config.profile);
         let model = updates.as_ref().map(|group| group.runs).or(*model);
-        let mut peer_key = blake3::Hasher::new_derive_key("distkv key between ingress and runner v1");
-        peer_key.update(&self.config.key).update(&self.config.cluster);
         let control_address = self.config.profile.control[0].clone();
         let (host, directory) = (self.config.profile.host, self.config.directory.clone());
         let mut controller = Controller::new(self.config, self.rmanager, rand::random())?;
@@ -255,7 +254,6 @@ impl Assembly {
             pages: None,
             updates: None,
             model: ModelInfo { fingerprint: model, ..ModelInfo::default() },
-            peer_key: *peer_key.finalize().as_bytes(),
         })
     }
 }

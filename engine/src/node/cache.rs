@@ -53,7 +53,10 @@ impl Cache {
         assembly.config.profile.cache = service.addresses().iter().map(|address| address.0.clone()).collect();
         if let Some(disk) = disk.clone() {
             (assembly.config.disk, assembly.config.cleared_at) = (Some(disk.clone() as _), disk.cleared_at());
-            assembly.clear_disk = Some(Arc::new(move |at_ms| disk.clear(at_ms)));
+            assembly.clear_disk = Some(Arc::new(move |at_ms| {
+                disk.clear(at_ms);
+                true
+            }));
         }
         if let Some(retained) = config.retained.as_ref().filter(|_| disk.is_none()) {
             assembly.config.cleared_at = retained.cleared_at;

@@ -10,8 +10,9 @@ use super::control_loop::{NodeCommand, NodeLink};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Clears the disk tier and records the time of the request, given in ms since the Unix epoch. It may block.
-pub(super) type ClearDisk = Arc<dyn Fn(u64) + Send + Sync>;
+/// Clears the disk tier and records the time of the request, given in ms since the Unix epoch. It may block, and returns
+/// false if the earlier KV could still be used.
+pub(super) type ClearDisk = Arc<dyn Fn(u64) -> bool + Send + Sync>;
 
 /// The outcome of a request to clear the cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,8 +58,9 @@ pub(super) fn start_disk_clearer(clear: ClearDisk, link: NodeLink) -> std::io::R
     let (requests, inbox) = mpsc::channel();
     std::thread::Builder::new().name("clear-disk".into()).spawn(move || {
         for at_ms in inbox {
-            clear(at_ms);
-            link.send(NodeCommand::DiskCleared { at_ms });
+            if clear(at_ms) {
+                link.send(NodeCommand::DiskCleared { at_ms });
+            }
         }
     })?;
     Ok(requests)

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use distkv_cluster::control::authority::Authority;
 use distkv_cluster::control::seal::KEY_BYTES;
 use distkv_fabric::ofi;
 use distkv_fabric::secure::Security;
@@ -82,10 +83,28 @@ pub struct Trust {
     pub insecure_fabric: bool,
 }
 
+/// The keys that a node asks of its clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ApiKeys {
+    #[default]
+    None,
+    /// A file of clients' keys. Its contents may differ between nodes, so they prove nothing to a peer.
+    OnlyFile,
+    /// A hash of the key that may use all routes.
+    Operator([u8; 32]),
+}
+
+impl ApiKeys {
+    pub fn operator(key: &str) -> Self {
+        Self::Operator(derive("distkv operator key v1", key))
+    }
+}
+
 /// Configuration common to engine and lender nodes.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     pub trust: Trust,
+    pub api_keys: ApiKeys,
     /// RDMA ports to use.
     pub rdma: VerbsConfig,
     /// libfabric provider and domain selection.
@@ -133,6 +152,7 @@ impl NodeConfig {
     pub fn new(cluster: String, fabric_listen: SocketAddr) -> Self {
         Self {
             trust: Trust { cluster, key: None, insecure_fabric: false },
+            api_keys: ApiKeys::None,
             rdma: VerbsConfig::default(),
             ofi: ofi::Selection::default(),
             require_rdma: false,
@@ -162,6 +182,35 @@ impl NodeConfig {
     pub(super) fn credentials(&self) -> ([u8; 16], [u8; KEY_BYTES]) {
         let key = self.trust.key.unwrap_or_else(|| derive("distkv cluster key from its name v1", &self.trust.cluster));
         (derive("distkv cluster id v1", &self.trust.cluster), key)
+    }
+
+    /// Only nodes with the same one run each other's requests and take each other's changes. It includes the API key,
+    /// because the cluster key is not secret by default.
+    pub fn authority_key(&self) -> [u8; KEY_BYTES] {
+        let ((cluster, key), mut hasher) =
+            (self.credentials(), blake3::Hasher::new_derive_key("distkv authority key v1"));
+        hasher.update(&cluster).update(&key);
+        match &self.api_keys {
+            ApiKeys::None => hasher.update(&[0]),
+            ApiKeys::OnlyFile => hasher.update(&[1]),
+            ApiKeys::Operator(hash) => hasher.update(&[2]).update(hash),
+        };
+        hasher.finalize().into()
+    }
+
+    /// False if anyone can compute the [`authority_key`](Self::authority_key), although the node has API keys.
+    pub fn trusts_peers(&self) -> bool {
+        self.api_keys != ApiKeys::OnlyFile || self.trust.key.is_some()
+    }
+
+    pub(super) fn authority(&self) -> Authority {
+        match self.api_keys {
+            ApiKeys::None => Authority::Open,
+            _ if self.trusts_peers() => {
+                Authority::Secret(blake3::derive_key("distkv clear key v1", &self.authority_key()))
+            }
+            _ => Authority::Unprovable,
+        }
     }
 
     pub fn security(&self) -> Security {

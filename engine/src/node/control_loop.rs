@@ -12,6 +12,7 @@ use distkv_cluster::control::controller::{
     ControlAction, ControlStats, Controller, Input, Loan, LocalStats, Note, Report,
 };
 use distkv_cluster::control::ledger::Ledger;
+use distkv_cluster::control::row::Row;
 use distkv_cluster::control::view::LedgerView;
 use distkv_cluster::lane::iteration::with_control_input;
 use distkv_fabric::{Address, PeerId, Transport, Waker};
@@ -114,6 +115,13 @@ impl ClusterView {
     /// Number of other live nodes that have published their status. A parent and its instance count as one.
     pub fn members(&self) -> usize {
         self.read(|own, ledger| ledger.rows().filter(|row| row.instance != own && row.profile.parent.is_none()).count())
+    }
+
+    /// Number of live nodes that have a model or can load one, including this one.
+    pub fn nodes_with_models(&self) -> usize {
+        let has_models =
+            |row: &&Row| row.residency.is_some() || row.profile.model.is_some() && row.profile.parent.is_none();
+        self.read(|own, ledger| 1 + ledger.rows().filter(|row| row.instance != own).filter(has_models).count())
     }
 
     /// Whether `blocks`, the memory that the engine counts on, already includes all that the ledger shows as lendable.
@@ -440,6 +448,11 @@ fn log(note: &Note) {
             tracing::warn!(%from, reason, "ignoring datagrams from another node")
         }
         Note::Dropped { conn, reason } => tracing::warn!(conn, reason, "closed a control connection"),
+        Note::ClearRefused(instance) => tracing::warn!(
+            %instance,
+            "this node keeps its cache although that member has cleared its own, and the two share no cached KV until \
+             their caches are cleared together; give both the same --api-key"
+        ),
         Note::CreditorRefused(instance, reason) => tracing::debug!(%instance, ?reason, "a creditor refused a loan"),
         Note::CreditorAvoided { creditor, time, reason } => {
             tracing::warn!(%creditor, reason, seconds = time.as_secs(), "avoiding a creditor that does not work");

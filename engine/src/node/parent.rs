@@ -45,10 +45,15 @@ pub struct NotReleased;
 
 impl Node {
     pub fn parent(config: &NodeConfig) -> Result<Self, NodeError> {
-        let config = &NodeConfig { lend: 0.0, disk: None, ..config.clone() };
+        let (disk, config) = (config.disk.clone(), &NodeConfig { lend: 0.0, disk: None, ..config.clone() });
         let (sockets, source) = (Sockets::for_control(config)?, PoolSource::Memory(Memory::new(1)?, 0));
         let mut assembly = Assembly::new(config, sockets, source, (new_instance(), Role::Lender))?;
         let cache = Cache::start(config, &mut assembly, None, Vec::new())?;
+        // The disk has the KV of all the node's models, and no instance may be there to clear it.
+        assembly.clear_disk = disk.map(|disk| {
+            let failed = |error: &_| tracing::error!(%error, "cannot clear the disk cache");
+            Arc::new(move |at_ms| disk.clear(at_ms).inspect_err(failed).is_ok()) as _
+        });
         assembly.finish(config, None, cache, Vec::new(), Arc::default(), "no device".into())
     }
 

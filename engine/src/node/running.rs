@@ -10,7 +10,6 @@ use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::rmanager::LentPool;
 use distkv_cluster::control::row::{ListingRow, Row};
-use distkv_cluster::control::seal::KEY_BYTES;
 use distkv_fabric::Pages;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
@@ -49,7 +48,6 @@ pub struct Node {
     pub(super) threads: Threads,
     pub(super) describe: String,
     pub(super) pages: Option<Pages>,
-    pub(super) peer_key: [u8; KEY_BYTES],
     pub(super) updates: Option<Updates>,
     pub(super) model: ModelInfo,
 }
@@ -182,11 +180,6 @@ impl Node {
     pub fn listing_publisher(&self) -> impl Fn(ListingRow) + Send + Sync + use<> {
         let link = self.link.clone();
         move |row| link.send(NodeCommand::Input(Input::Listing(row)))
-    }
-
-    /// Key that protects requests forwarded between the nodes of this cluster.
-    pub fn peer_key(&self) -> [u8; KEY_BYTES] {
-        self.peer_key
     }
 
     /// The page type backing the KV cache, if it is in host memory.

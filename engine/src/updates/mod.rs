@@ -30,8 +30,6 @@ pub struct UpdateConfig {
     pub records_routing: bool,
     /// If set, the files of updates must be below this directory. It is canonical.
     pub root: Option<PathBuf>,
-    /// Only nodes that know it can update this one. The cluster key is not secret by default.
-    pub secret: String,
 }
 
 /// The files that a node has started with.

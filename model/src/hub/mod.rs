@@ -45,6 +45,13 @@ pub fn locate(model: &HubModel) -> Result<PathBuf> {
     complete(model, Check::Size)
 }
 
+/// The bytes that the cache has of the model's repository. They grow while any process downloads from it.
+pub fn cached_bytes(model: &HubModel) -> u64 {
+    let Ok(settings) = Settings::read(|name| std::env::var_os(name)) else { return 0 };
+    let blobs = Repository::new(&settings.cache, &model.repository).root.join("blobs").read_dir();
+    blobs.into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok()).map(|file| file.len()).sum()
+}
+
 fn complete(model: &HubModel, check: Check) -> Result<PathBuf> {
     let settings = Settings::read(|name| std::env::var_os(name))?;
     let repository = Repository::new(&settings.cache, &model.repository);

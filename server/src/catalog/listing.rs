@@ -1,6 +1,7 @@
 //! What a node tells its peers about its models. A change needs a new version of the [protocol](crate::peer).
 
 use distkv_cluster::control::residency_row::{MAX_MODELS, ModelId};
+use distkv_cluster::updates::keeper::MAX_GROUPS;
 use distkv_cluster::updates::state::{Hash, Key, Order, State, Value};
 use distkv_codec::{Result, at_most, ensure};
 use distkv_engine::node::ModelIdentity;
@@ -41,6 +42,9 @@ pub struct ListedModel {
     pub takes_adapters: bool,
     #[serde(deserialize_with = "at_most::<MAX_NAMES, _, _>")]
     pub adapters: Vec<ListedAdapter>,
+    /// See [`Keeper::digests`](distkv_cluster::updates::keeper::Keeper::digests).
+    #[serde(deserialize_with = "at_most::<MAX_GROUPS, _, _>")]
+    pub kept: Vec<(u64, u64)>,
     /// `None` until the node has loaded it once.
     pub facts: Option<Facts>,
 }
@@ -57,7 +61,7 @@ pub struct Facts {
     pub group: Option<u64>,
 }
 
-/// The latest that a node knows of an adapter's name. A node whose model is not loaded may be behind.
+/// The latest that a node knows of an adapter's name.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ListedAdapter {
     pub name: String,
@@ -70,11 +74,12 @@ pub struct ListedAdapter {
 
 impl ListedAdapter {
     /// One of `--lora-modules`, whose model has not been loaded yet.
-    pub(crate) fn initial((name, path): &(String, String)) -> Self {
+    fn initial((name, path): &(String, String)) -> Self {
         Self { name: name.clone(), order: Order::default(), path: Some(path.clone()), loaded: None }
     }
 
-    pub(crate) fn all_of(state: &State) -> Vec<Self> {
+    /// The adapters of `state`, and the `initial` ones whose names it lacks.
+    pub(crate) fn all_of(state: &State, initial: &[(String, String)]) -> Vec<Self> {
         let listed = state.0.iter().filter_map(|(key, register)| {
             let (Key::Adapter(name), entry) = (key, register.target()) else { return None };
             let (path, loaded) = match &entry.value {
@@ -83,7 +88,8 @@ impl ListedAdapter {
             };
             Some(Self { name: name.clone(), order: entry.order, path, loaded })
         });
-        listed.collect()
+        let initial = initial.iter().filter(|(name, _)| !state.0.contains_key(&Key::Adapter(name.clone())));
+        listed.chain(initial.map(Self::initial)).collect()
     }
 }
 

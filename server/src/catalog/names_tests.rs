@@ -13,6 +13,7 @@ fn model(names: &[&str], root: &str, weights: u8) -> ListedModel {
     let hash = [weights; 32];
     let identity = ModelIdentity { weights: hash, source: hash, fingerprint: hash, blocks: hash, sizes };
     ListedModel {
+        kept: Vec::new(),
         id: ModelId::of(&[0; 32], names[0]),
         names: names.iter().map(ToString::to_string).collect(),
         root: root.into(),

@@ -17,13 +17,14 @@ use tokio::time::timeout;
 
 use super::MAX_MESSAGE_BYTES;
 use super::channel::{Purpose, Receiver, Sender};
+use crate::catalog;
 use crate::conversation::images::Attachments;
 use crate::error::ApiError;
 use crate::job::blocking;
 use crate::keys::Presented;
 use crate::responses::StoreCall;
 use crate::state::ServerState;
-use crate::{catalog, inherit};
+use crate::updates::keeping;
 
 /// For a node that sends heartbeats, but no reply.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
@@ -48,7 +49,7 @@ pub enum Call {
         images: Attachments,
     },
     Store(Presented, StoreCall),
-    /// The desired state that the node has saved for a model and an update group.
+    /// The desired state that the node keeps for a model and an update group.
     State(ModelId, u64),
     /// An adapter of that state. The reply is empty if the node lacks it.
     Adapter(ModelId, u64, AdapterId),
@@ -191,10 +192,10 @@ async fn answer(state: &Arc<ServerState>, call: Call, size: usize) -> Vec<u8> {
             reply(load.await)
         }
         Call::Store(key, call) => reply(state.authorize(key).await.map(|it| state.responses.answer(call, it.tenant))),
-        Call::State(model, group) => inherit::saved_state(state, model, group),
+        Call::State(model, group) => keeping::kept_state(state, model, group),
         Call::Adapter(model, group, id) => {
             let state = state.clone();
-            blocking(move || Ok(inherit::saved_adapter(&state, model, group, id))).await.unwrap_or_default()
+            blocking(move || Ok(keeping::kept_adapter(&state, model, group, id))).await.unwrap_or_default()
         }
     }
 }

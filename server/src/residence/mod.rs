@@ -28,6 +28,7 @@ const DRAINING: Refusal = Refusal::Engine(Rejected::Draining);
 const TICK: Duration = Duration::from_millis(100);
 
 /// A model that the node may load, as far as that is known from its configuration.
+#[derive(Clone)]
 pub struct KnownModel {
     /// Its served name.
     pub name: String,
@@ -47,12 +48,13 @@ pub struct ResidenceConfig {
     pub publish: Box<dyn Fn(ResidencyRow) + Send + Sync>,
 }
 
-/// See [`ResidencyAction`]. Each but `Close` ends with the method of [`Residence`] that is named after it.
+/// See [`ResidencyAction`]. Each but `Close` and `Discard` ends with the method of [`Residence`] that is named after it.
 pub enum Order {
     Open(usize),
+    Discard(usize),
     Close,
     Unload,
-    Load(usize, Arc<LoadProgress>),
+    Load { model: usize, has_only_weights: bool, progress: Arc<LoadProgress> },
 }
 
 struct Inner {
@@ -138,7 +140,12 @@ impl Residence {
         self.counters.count_failure(&self.names[model], &result);
         // The resident model may be closed next, which has to see its latest loans.
         self.tick();
-        self.feed(Input::Opened(result));
+        self.feed(Input::Opened(model, result));
+    }
+
+    /// The opening of `model` has downloaded this many `bytes` so far.
+    pub fn downloaded(&self, model: usize, bytes: u64) {
+        self.feed(Input::Downloaded(model, bytes));
     }
 
     /// `instance` is the new instance's view of the cluster. `took` is the time of the load.
@@ -169,6 +176,24 @@ impl Residence {
         self.lock().residency.is_asleep()
     }
 
+    /// True if no request would wake the node.
+    pub(super) fn refuses_requests(&self) -> bool {
+        let inner = self.lock();
+        inner.residency.is_asleep() && !inner.residency.is_half_awake()
+    }
+
+    /// Says which load has exceeded its deadline, if one has.
+    pub(super) fn stuck(&self) -> Option<String> {
+        let model = self.lock().residency.hung_load(self.start.elapsed())?;
+        Some(format!("the load of `{}` makes no progress", self.names[model]))
+    }
+
+    /// Why the node can serve none of its models, if that is so.
+    pub(super) fn failure(&self) -> Option<Refusal> {
+        let failure = self.lock().residency.failure(self.start.elapsed())?;
+        Some(Refusal::of_load(failure, |model| self.names[model].clone()))
+    }
+
     /// The model that takes requests now.
     pub(super) fn serving(&self) -> Option<usize> {
         self.lock().residency.serving()
@@ -181,6 +206,15 @@ impl Residence {
 
     /// Returns when the request's model is resident. If it has to wait for that, `waits` is called.
     pub(super) async fn admit(self: &Arc<Self>, request: Request, waits: impl FnOnce()) -> Result<Place, Refusal> {
+        self.enter(request.model, |ticket| Input::Request(ticket, request), waits).await
+    }
+
+    async fn enter(
+        self: &Arc<Self>,
+        model: usize,
+        input: impl FnOnce(Ticket) -> Input,
+        waits: impl FnOnce(),
+    ) -> Result<Place, Refusal> {
         let (sender, mut decision) = oneshot::channel();
         let place = {
             let mut inner = self.lock();
@@ -188,10 +222,10 @@ impl Residence {
             let ticket = inner.last_ticket;
             if inner.is_draining {
                 // The resident model stays to the end, for the node's own requests.
-                _ = sender.send((inner.residency.serving() == Some(request.model)).then_some(()).ok_or(DRAINING));
+                _ = sender.send((inner.residency.serving() == Some(model)).then_some(()).ok_or(DRAINING));
             } else {
                 inner.waiters.insert(ticket, sender);
-                self.apply(&mut inner, Input::Request(ticket, request));
+                self.apply(&mut inner, input(ticket));
             }
             Place(self.clone(), ticket)
         };
@@ -205,9 +239,9 @@ impl Residence {
         Ok(place)
     }
 
-    /// Like [`admit`](Self::admit), for an operator's call, which no limit on the queue applies to.
-    pub(super) async fn load(self: &Arc<Self>, model: usize) -> Result<Place, Refusal> {
-        self.admit(Request { model, tenant: 0, has_place: true }, || {}).await
+    /// Like [`admit`](Self::admit), for an operator's call. See [`Input::Update`].
+    pub(super) async fn load_for_update(self: &Arc<Self>, model: usize) -> Result<Place, Refusal> {
+        self.enter(model, |ticket| Input::Update(ticket, model), || {}).await
     }
 
     fn tick(&self) {
@@ -216,11 +250,17 @@ impl Residence {
             (own, Vec::from_iter(parents.filter_map(|row| site_of(row, ledger))))
         });
         let mut inner = self.lock();
-        let load = |own, ledger: &Ledger| ledger.get(own).map(|row| (Pressure::of(row), price::is_needed(row, ledger)));
-        let (pressure, is_needed) = inner.resident_view.as_ref().and_then(|view| view.read(load)).unwrap_or_default();
+        let load = |own, ledger: &Ledger| {
+            ledger
+                .get(own)
+                .map(|row| (Pressure::of(row), price::is_needed(row, ledger), Some(price::lendable_kib(row))))
+        };
+        let (pressure, is_needed, lendable_kib) =
+            inner.resident_view.as_ref().and_then(|view| view.read(load)).unwrap_or_default();
         let own = Site { id, row: inner.residency.row(self.start.elapsed()), pressure };
         let progress = inner.progress.percent().unwrap_or(0);
-        let outlook = Outlook { is_needed, progress, ..price::outlook(&own, inner.residency.listed(), &others) };
+        let outlook =
+            Outlook { is_needed, progress, lendable_kib, ..price::outlook(&own, inner.residency.listed(), &others) };
         self.apply(&mut inner, Input::Tick(outlook));
     }
 
@@ -257,11 +297,16 @@ impl Residence {
                 (ticket, Err(Refusal::of_load(refusal, |model| self.names[model].clone())))
             }
             ResidencyAction::Open(model) => return Some(Order::Open(model)),
+            ResidencyAction::Discard(model) => return Some(Order::Discard(model)),
             ResidencyAction::Close => return Some(Order::Close),
             ResidencyAction::Unload => return Some(Order::Unload),
             ResidencyAction::Load(model) => {
                 (inner.latest, inner.progress) = (model, Arc::default());
-                return Some(Order::Load(model, inner.progress.clone()));
+                return Some(Order::Load {
+                    model,
+                    has_only_weights: inner.residency.has_only_weights(),
+                    progress: inner.progress.clone(),
+                });
             }
         };
         // This fails only if the request is being canceled.

@@ -68,14 +68,21 @@ impl Residence {
         let row = inner.residency.row(now);
         let current = row.current.map(|model| &self.names[usize::from(model)]);
         let wait = |(ticket, model, since): (_, usize, Duration)| {
-            let name = &self.names[model];
+            let (name, downloaded_mib) = (&self.names[model], inner.residency.opening(model).map(|bytes| bytes >> 20));
             let description = match (row.stage, current) {
+                _ if downloaded_mib == Some(0) => format!("the files of `{name}`"),
+                _ if downloaded_mib.is_some() => {
+                    format!("the download of `{name}`, which has {} MiB so far", downloaded_mib.unwrap_or(0))
+                }
                 (Stage::Loading, Some(current)) if current == name => {
                     format!("the load of `{name}`, which has read {}% of its weights", row.progress)
                 }
                 (Stage::Unloading, Some(current)) => format!("the load of `{name}`, once `{current}` has finished"),
+                (_, Some(current)) if row.is_retiring => {
+                    format!("the load of `{name}`, once the loans of `{current}` have ended")
+                }
                 (_, Some(current)) => format!("the load of `{name}`, once `{current}` has had its turn"),
-                (_, None) => format!("the files of `{name}`"),
+                (_, None) => format!("the load of `{name}`, once the files of an earlier model are open"),
             };
             json!({
                 "request": ticket, "tokens": null, "waited_ms": now.saturating_sub(since).as_millis() as u64,
@@ -117,6 +124,6 @@ impl Collector for Gauges {
             }
         }
         let sleeping = encoder.encode_descriptor("sleeping", "1 if the node is asleep", None, MetricType::Gauge)?;
-        ConstGauge::new(i64::from(row.stage == Stage::Asleep)).encode(sleeping)
+        ConstGauge::new(i64::from(residence.is_asleep())).encode(sleeping)
     }
 }

@@ -2,20 +2,23 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Query, State};
 use axum::middleware::from_fn;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use distkv_cluster::residency::Input;
+use distkv_cluster::residency::{Input, LOAN_PATIENCE};
 use serde_json::{Value, json};
 
 use super::Residence;
 use crate::error::ApiError;
 use crate::state::ServerState;
-use crate::updates::require_operator;
+use crate::updates::{end_pause, require_operator};
 
 pub(crate) const SLEEP_PATHS: [&str; 3] = ["/sleep", "/wake_up", "/is_sleeping"];
+
+const WOKEN: &str = "the node was woken before it had fallen asleep";
 
 type Shared = State<Arc<ServerState>>;
 type Parameters = Query<HashMap<String, String>>;
@@ -42,7 +45,10 @@ async fn sleep(State(state): Shared, Query(query): Parameters) -> Result<Json<Va
         Some(_) => return Err(ApiError::field("mode", "`mode` must be `wait` or `abort`")),
     };
     let mut changed = residence.changed.subscribe();
-    residence.feed(Input::Sleep);
+    // The loans of a paused cluster would not end.
+    let is_urgent = aborts || state.host.resident().is_some_and(|instance| instance.is_paused());
+    residence.tick();
+    residence.feed(Input::Sleep(if is_urgent { Duration::ZERO } else { LOAN_PATIENCE }));
     loop {
         {
             // A paused model would never finish its requests.
@@ -50,7 +56,8 @@ async fn sleep(State(state): Shared, Query(query): Parameters) -> Result<Json<Va
             let inner = residence.lock();
             match (inner.is_draining, inner.residency.is_asleep()) {
                 (true, _) => return Err(ApiError::draining()),
-                (_, false) => return Err(ApiError::conflict("the node was woken before it had fallen asleep")),
+                _ if inner.residency.is_half_awake() => return Err(ApiError::conflict(WOKEN)),
+                (_, false) => return Err(ApiError::conflict(WOKEN)),
                 _ if inner.residency.is_empty() => return Ok(Json(json!({"status": "sleeping", "level": level}))),
                 _ => held.into_iter().for_each(|instance| instance.activity.stop()),
             }
@@ -60,10 +67,16 @@ async fn sleep(State(state): Shared, Query(query): Parameters) -> Result<Json<Va
     }
 }
 
-/// Returns once the latest model is resident again. Any `tags` load all of it.
+/// Returns once the latest model is resident again, and ends a pause as vLLM does. The tag `weights` without `kv_cache`
+/// only allows updates.
 async fn wake_up(State(state): Shared, Query(query): Query<Vec<(String, String)>>) -> Result<Json<Value>, ApiError> {
     let (residence, _admitted) = (residence(&state), state.admit()?);
     let tags: Vec<_> = query.into_iter().filter(|(name, _)| name == "tags").map(|(_, tag)| tag).collect();
+    let reply = Json(json!({"status": "awake", "tags": (!tags.is_empty()).then_some(&tags)}));
+    if tags.iter().any(|tag| tag == "weights") && tags.iter().all(|tag| tag != "kv_cache") {
+        residence.feed(Input::WakeWeights);
+        return Ok(reply);
+    }
     let latest = {
         let mut inner = residence.lock();
         let latest = inner.latest;
@@ -72,9 +85,10 @@ async fn wake_up(State(state): Shared, Query(query): Query<Vec<(String, String)>
         }
         latest
     };
-    let _place = residence.load(latest).await?;
+    let _place = residence.load_for_update(latest).await?;
     state.host.resident().and_then(|it| it.unready()).map_or(Ok(()), |cause| Err(ApiError::not_ready(&cause)))?;
-    Ok(Json(json!({"status": "awake", "tags": (!tags.is_empty()).then_some(tags)})))
+    end_pause(&state, latest).await?;
+    Ok(reply)
 }
 
 async fn is_sleeping(State(state): Shared) -> Json<Value> {

@@ -1,69 +1,195 @@
-//! Gives a model that has just been loaded the [desired state](distkv_cluster::updates) that its earlier instances
-//! have left at any node. Instances that are running share theirs by themselves.
+//! Reconciles the node's [copies](distkv_cluster::updates::keeper) of its models' desired states with those of its peers,
+//! and passes them to its instances. Instances that are running also exchange their states by themselves.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use distkv_cluster::control::residency_row::ModelId;
-use distkv_cluster::control::row::Row;
 use distkv_cluster::dispatch::Loss;
 use distkv_cluster::updates::state::State;
 use distkv_engine::node::Updates;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
+use distkv_model::adapter::Adapter;
 use futures_util::future::join_all;
+use rand::seq::SliceRandom;
 
+use crate::catalog::{self, Ask, Site};
+use crate::job::blocking;
 use crate::peer::{self, Call};
 use crate::state::ServerState;
 
 const MAX_STATE_BYTES: usize = 16 << 20;
+/// A node that has not loaded a model does not know how large its adapters can be.
+const MAX_ADAPTER_BYTES: usize = 8 << 30;
+const TICK: Duration = Duration::from_millis(100);
+/// The pause after a round that has not got everything.
+const BACKOFF: Duration = Duration::from_secs(1);
+/// The most nodes that a round asks for one state or one adapter.
+const MAX_SOURCES: usize = 3;
 
-/// Call it once the instance has caught up with the running ones, which save their state before they leave.
-pub(crate) async fn inherit(state: &ServerState, model: ModelId, updates: &Updates) {
-    let own = state.host.saved(model, updates.group());
-    let mut held = own.as_ref().map(|saved| saved.adapters.clone()).unwrap_or_default();
-    let (id, authority) = (state.member.id(), state.member.authority());
-    let knows = |row: &&Row| {
-        let is_peer = row.instance != id && row.listing.is_some_and(|listing| listing.authority == authority);
-        is_peer && row.residency.as_ref().is_some_and(|row| row.index_of(model).is_some())
-    };
-    let nodes = Vec::from_iter(state.member.directory.read().ledger.rows().filter(knows).map(|row| row.instance));
-    let states = join_all(nodes.iter().map(|node| state_at(state, *node, model, updates.group()))).await;
-    let holders = Vec::from_iter(nodes.into_iter().zip(states).filter_map(|(node, state)| Some((node, state?))));
-    let mut merged = State::clone(&updates.snapshot().state);
-    for state in own.iter().map(|saved| &*saved.state).chain(holders.iter().map(|(_, state)| state)) {
-        merged.merge(state.clone());
-    }
-    for (node, saved) in &holders {
-        for id in adapters(saved).filter(|id| adapters(&merged).any(|wanted| wanted == *id)) {
-            if held.contains_key(&id) || updates.store.get(id).is_some() {
-                continue;
-            }
-            let call = Call::Adapter(model, updates.group(), id);
-            let bytes = peer::call(state, *node, &call, updates.max_adapter_bytes()).await;
-            // If no holder delivers it, the instance reports the adapter that it lacks.
-            held.extend(bytes.ok().and_then(|bytes| updates.decode_adapter(&bytes, id)).map(|it| (id, it)));
-        }
-    }
-    updates.restore(merged, held).await;
+/// An adapter in a copy. Only an instance can decode and check one.
+#[derive(Clone)]
+pub(crate) enum Content {
+    Checked(Arc<Adapter>),
+    Encoded(Arc<Vec<u8>>),
 }
 
-async fn state_at(state: &ServerState, node: InstanceId, model: ModelId, group: u64) -> Option<State> {
-    let bytes = peer::call(state, node, &Call::State(model, group), MAX_STATE_BYTES).await;
-    let decode = |bytes: Vec<u8>| distkv_codec::decode(&bytes).map_err(|_| Loss::Garbage("the state is not valid"));
-    bytes.and_then(decode).unwrap_or_else(|loss| {
-        tracing::warn!(%node, %loss, "a node has not said which updates it knows of");
-        None
-    })
+/// One of the node's models.
+#[derive(Clone, Copy)]
+pub(crate) struct Keeping<'a> {
+    pub state: &'a Arc<ServerState>,
+    pub model: usize,
+}
+
+/// Keeps a model's copies up to date for as long as the server runs.
+pub(crate) async fn follow(state: Arc<ServerState>, model: usize) {
+    let keeping = Keeping { state: &state, model };
+    let mut restored = None;
+    loop {
+        let is_complete = keeping.round().await;
+        let instance = state.host.resident().filter(|instance| instance.model == model);
+        if let Some((id, updates)) = instance.and_then(|it| Some((it.id, it.updates.as_ref()?.updates.clone()))) {
+            let now = Some((id, state.host.received(model)));
+            if std::mem::replace(&mut restored, now) != now {
+                keeping.restore(&updates).await;
+            }
+        }
+        tokio::time::sleep(if is_complete { TICK } else { BACKOFF }).await;
+    }
+}
+
+impl Keeping<'_> {
+    fn id(self) -> ModelId {
+        self.state.host.models[self.model].0
+    }
+
+    /// The other nodes that know the model, in random order.
+    fn peers(self) -> Vec<(InstanceId, Site)> {
+        let (table, mut peers) = (self.state.catalog.table(), Vec::new());
+        for site in table.sites().filter(|it| !it.group.is_own && it.id == self.id() && self.state.member.trusts_peers)
+        {
+            peers.extend(site.group.nodes.iter().map(|node| (*node, site.clone())));
+        }
+        peers.shuffle(&mut rand::rng());
+        peers
+    }
+
+    /// Gets what the peers advertise. Returns false if some of that is still missing.
+    pub async fn round(self) -> bool {
+        let host = &self.state.host;
+        host.observe_adapters();
+        let running = host.resident().filter(|it| it.model == self.model).and_then(|it| it.facts().group);
+        let mut sources = BTreeMap::<_, Vec<_>>::new();
+        for (node, site) in self.peers() {
+            let is_member = |group| Some(group) == running && catalog::is_loaded(self.state, &site, node);
+            for (group, digest) in site.kept.iter().filter(|(group, _)| !is_member(*group)) {
+                sources.entry((*group, *digest)).or_default().push(node);
+            }
+        }
+        let mut is_complete = true;
+        for (&(group, digest), nodes) in &sources {
+            let mut nodes = nodes.iter().take(MAX_SOURCES);
+            while host.with_keeper(self.model, |keeper| keeper.lacks(group, digest)) {
+                match nodes.next() {
+                    Some(node) if self.pull_state(*node, group).await => break,
+                    Some(_) => {}
+                    None => {
+                        is_complete = false;
+                        break;
+                    }
+                }
+            }
+        }
+        for (group, _) in host.with_keeper(self.model, |keeper| keeper.digests()) {
+            // Nodes with an earlier state still hold the adapters that have not changed since.
+            let nodes = sources.range((group, 0)..=(group, u64::MAX)).flat_map(|(_, it)| it.iter().take(MAX_SOURCES));
+            is_complete &= self.pull_adapters(group, &Vec::from_iter(nodes.copied())).await;
+        }
+        is_complete
+    }
+
+    /// Resolves once a new instance has applied all that its group and the nodes which keep its state know.
+    pub async fn catch_up(self, updates: &Updates) {
+        updates.catch_up().await;
+        let (group, nodes) = (updates.group(), self.ask_all(updates.group()).await);
+        self.state.host.take_from(self.model, updates);
+        self.pull_adapters(group, &nodes).await;
+        self.restore(updates).await;
+        updates.applied().await;
+    }
+
+    /// Merges the copies of all nodes that can unload the model, whatever their listings say, which lag behind. Returns
+    /// the nodes that have answered.
+    pub async fn ask_all(self, group: u64) -> Vec<InstanceId> {
+        catalog::refresh(self.state, Ask::Announced).await;
+        let keepers = self.peers().into_iter().filter(|(_, site)| !site.group.listing.is_fixed);
+        let ask = async |(node, _)| self.pull_state(node, group).await.then_some(node);
+        join_all(keepers.map(ask)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns false if the node has not answered.
+    async fn pull_state(self, node: InstanceId, group: u64) -> bool {
+        let bytes = peer::call(self.state, node, &Call::State(self.id(), group), MAX_STATE_BYTES).await;
+        let decode = |bytes: Vec<u8>| distkv_codec::decode::<State>(&bytes).or(Err(Loss::Garbage("it is not valid")));
+        let state = bytes.and_then(decode);
+        let state = state.inspect_err(|loss| tracing::debug!(%node, %loss, "cannot get the updates that a node keeps"));
+        state.map(|state| self.state.host.receive(self.model, |keeper| keeper.merge(group, &state))).is_ok()
+    }
+
+    /// Returns false if `nodes` were asked in vain.
+    async fn pull_adapters(self, group: u64, nodes: &[InstanceId]) -> bool {
+        let missing = || self.state.host.with_keeper(self.model, |keeper| keeper.missing(group));
+        for node in nodes {
+            for id in missing() {
+                match peer::call(self.state, *node, &Call::Adapter(self.id(), group, id), MAX_ADAPTER_BYTES).await {
+                    Ok(bytes) if bytes.is_empty() => {}
+                    Ok(bytes) => self.state.host.receive(self.model, |keeper| {
+                        keeper.hold(group, [(id, Content::Encoded(bytes.into()))]);
+                        true
+                    }),
+                    Err(_) => break,
+                }
+            }
+        }
+        nodes.is_empty() || missing().is_empty()
+    }
+
+    /// Merges the node's copy into an instance's state.
+    async fn restore(self, updates: &Updates) {
+        let (host, group, decoder) = (&self.state.host, updates.group(), updates.clone());
+        let Some(kept) = host.with_keeper(self.model, |keeper| keeper.get(group).cloned()) else { return };
+        let check = move |(id, content)| match content {
+            Content::Checked(adapter) => (id, Some(adapter)),
+            Content::Encoded(bytes) => (id, decoder.decode_adapter(&bytes, id)),
+        };
+        let Ok(checked) = blocking(move || Ok(Vec::from_iter(kept.adapters.into_iter().map(check)))).await else {
+            return;
+        };
+        // The instance reports an adapter that it lacks, and the next round asks for that again.
+        for (id, _) in checked.iter().filter(|(_, adapter)| adapter.is_none()) {
+            host.with_keeper(self.model, |keeper| keeper.discard(group, *id));
+        }
+        updates.restore(State::clone(&kept.state), checked.into_iter().filter_map(|(_, it)| it).collect()).await;
+    }
 }
 
 /// The reply to [`Call::State`].
-pub(crate) fn saved_state(state: &ServerState, model: ModelId, group: u64) -> Vec<u8> {
-    distkv_codec::to_vec(&state.host.saved(model, group).as_ref().map(|saved| &*saved.state))
+pub(crate) fn kept_state(state: &ServerState, model: ModelId, group: u64) -> Vec<u8> {
+    let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
+    let kept = model.and_then(|model| state.host.with_keeper(model, |keeper| Some(keeper.get(group)?.state.clone())));
+    distkv_codec::to_vec(&*kept.unwrap_or_default())
 }
 
 /// The reply to [`Call::Adapter`].
-pub(crate) fn saved_adapter(state: &ServerState, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
-    state.host.saved(model, group).and_then(|saved| Some(saved.adapters.get(&id)?.encode())).unwrap_or_default()
-}
-
-fn adapters(state: &State) -> impl Iterator<Item = AdapterId> {
-    state.0.values().flat_map(|register| [register.target(), &register.confirmed]).filter_map(|it| it.value.adapter())
+pub(crate) fn kept_adapter(state: &ServerState, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
+    state.host.observe_adapters();
+    let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
+    match model.and_then(|model| state.host.with_keeper(model, |keeper| keeper.get(group)?.adapters.get(&id).cloned()))
+    {
+        Some(Content::Checked(adapter)) => adapter.encode(),
+        Some(Content::Encoded(bytes)) => bytes.to_vec(),
+        None => Vec::new(),
+    }
 }

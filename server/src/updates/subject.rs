@@ -8,7 +8,8 @@ use axum::http::request::Parts;
 use distkv_engine::updates::{UpdateError, read_confined};
 use futures_util::future::OptionFuture;
 
-use super::{Parameters, UpdateApi, UpdateRoutes};
+use super::keeping::Keeping;
+use super::{Parameters, Setup, UpdateApi, UpdateRoutes};
 use crate::catalog::{self, Ask, Site, Table};
 use crate::error::ApiError;
 use crate::host::OwnModel;
@@ -21,7 +22,7 @@ use crate::state::ServerState;
 /// The `model` of the query, or else the node's first. A node with a fixed model ignores the query.
 pub(super) struct Subject {
     pub state: Arc<ServerState>,
-    index: usize,
+    pub index: usize,
 }
 
 /// Keeps the subject loaded.
@@ -57,18 +58,34 @@ impl FromRequestParts<Arc<ServerState>> for Subject {
                 table.holders(&target).find(|site| site.group.is_own).ok_or_else(elsewhere)?.index
             }
         };
-        let subject = Self { state: state.clone(), index };
+        let subject = Self::of(state, index);
         if subject.routes().has(head.uri.path()) { Ok(subject) } else { Err(missing_route(head.uri.path())) }
     }
 }
 
 impl Subject {
+    pub fn of(state: &Arc<ServerState>, index: usize) -> Self {
+        Self { state: state.clone(), index }
+    }
+
     pub fn model(&self) -> &OwnModel {
         &self.state.host.models[self.index].1
     }
 
     pub fn routes(&self) -> &UpdateRoutes {
         &self.model().routes
+    }
+
+    pub fn keeping(&self) -> Keeping<'_> {
+        Keeping { state: &self.state, model: self.index }
+    }
+
+    /// Loads the model only if the node never has.
+    pub async fn setup(&self) -> Result<Setup, ApiError> {
+        match self.state.host.setup(self.index) {
+            Some(setup) => Ok(setup),
+            None => Ok(Setup::of(&self.enter().await?.instance).expect("the routes exist only with updates")),
+        }
     }
 
     pub fn is_loaded(&self) -> bool {
@@ -119,7 +136,7 @@ impl Subject {
     pub async fn enter(&self) -> Result<Entered, ApiError> {
         let load = self.state.residence.as_ref().map(async |residence| {
             self.state.check_ready()?;
-            Ok::<_, ApiError>(residence.load(self.index).await?)
+            Ok::<_, ApiError>(residence.load_for_update(self.index).await?)
         });
         let _place = OptionFuture::from(load).await.transpose()?;
         let instance = self.state.host.resident().ok_or_else(ApiError::draining)?;

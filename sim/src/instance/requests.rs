@@ -176,7 +176,7 @@ impl Clients {
     pub fn give_up(&mut self, seq: SeqId, error: RequestError, actions: &mut Vec<SimAction>) {
         let Some(running) = self.0.remove(&seq) else { return };
         let Running { request, prompt, generated, .. } = running;
-        let is_exhausted = !matches!(error, RequestError::MemoryUnavailable(_));
+        let is_exhausted = !error.is_temporary_lack_of_memory();
         actions.extend(is_exhausted.then_some(SimAction::Exhausted { request, tokens: prompt + generated }));
         let end =
             if is_exhausted && generated > 0 { Output::Finished(FinishReason::Length) } else { Output::Failed(error) };

@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadFault {
     Fail,
-    /// They end with the fault.
+    /// They end with the fault. So does the opening of every other model's files.
     Hang,
 }
 
@@ -41,6 +41,8 @@ pub(super) struct Loads {
     residency: Residency,
     load: Duration,
     work: Option<Work>,
+    /// The models whose files do not respond, each with the end of that.
+    openings: Vec<(Duration, usize)>,
     /// With its end.
     pub fault: Option<(Duration, LoadFault)>,
     pub next_tick: Duration,
@@ -52,7 +54,7 @@ impl Loads {
         let listed = (0..paths.names).map(|name| Listed { id: model_id(0, name), load, is_always_resident: false });
         let mut residency = Residency::new(listed, paths.max_waiting);
         residency.handle(now, Input::Preload(slot % paths.names));
-        Self { residency, load, work: None, fault: None, next_tick: now }
+        Self { residency, load, work: None, openings: Vec::new(), fault: None, next_tick: now }
     }
 
     pub fn row(&self, now: Duration) -> ResidencyRow {
@@ -86,7 +88,9 @@ impl Loads {
         };
         self.work.take_if(|_| ended.is_some());
         let tick = Input::Tick(Outlook { occupancy: Pressure::new(&load, None).occupancy, ..Outlook::default() });
-        ended.into_iter().chain([tick]).for_each(|input| self.residency.handle(now, input));
+        let opened =
+            self.openings.extract_if(.., |(end, _)| *end <= now).map(|(_, model)| Input::Opened(model, Ok(())));
+        ended.into_iter().chain(opened).chain([tick]).for_each(|input| self.residency.handle(now, input));
     }
 
     pub fn poll(&mut self, now: Duration) -> Option<(u64, Decision)> {
@@ -96,8 +100,11 @@ impl Loads {
                 ResidencyAction::Refuse(ticket, refusal) => {
                     return Some((ticket, Decision::Refuse(Refusal::of_load(refusal, |model| model.to_string()))));
                 }
-                ResidencyAction::Open(_) => self.residency.handle(now, Input::Opened(Ok(()))),
-                ResidencyAction::Close => {}
+                ResidencyAction::Open(model) => match self.fault.filter(|_| model % 2 == 1) {
+                    Some((until, LoadFault::Hang)) if now < until => self.openings.push((until, model)),
+                    _ => self.residency.handle(now, Input::Opened(model, Ok(()))),
+                },
+                ResidencyAction::Close | ResidencyAction::Discard(_) => {}
                 ResidencyAction::Unload => self.work = Some(Work::Unloading),
                 ResidencyAction::Load(_) => self.work = Some(Work::Loading { end: now + self.load }),
             }

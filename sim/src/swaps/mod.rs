@@ -176,7 +176,9 @@ impl Node {
         let listed =
             (0..setup.models).map(|model| Listed { id: id(model), load: setup.load, is_always_resident: false });
         let mut residency = Residency::new(listed, usize::MAX);
-        [Input::Preload(model), Input::Opened(Ok(()))].into_iter().for_each(|it| residency.handle(Duration::ZERO, it));
+        [Input::Preload(model), Input::Opened(model, Ok(()))]
+            .into_iter()
+            .for_each(|it| residency.handle(Duration::ZERO, it));
         residency.handle(setup.load, Input::Loaded(Ok(())));
         while residency.poll_action().is_some() {}
         Self { gpu: Gpu::default(), work: Work::None, swapping: 0.0, residency, model, used: 0.0, held: Vec::new() }
@@ -254,8 +256,8 @@ impl World<'_> {
                     node.residency.handle(clock, Input::Release(ticket));
                 }
                 ResidencyAction::Refuse(_, refusal) => panic!("a request was refused: {refusal:?}"),
-                ResidencyAction::Open(_) => node.residency.handle(clock, Input::Opened(Ok(()))),
-                ResidencyAction::Close => {}
+                ResidencyAction::Open(model) => node.residency.handle(clock, Input::Opened(model, Ok(()))),
+                ResidencyAction::Close | ResidencyAction::Discard(_) => {}
                 ResidencyAction::Unload => node.work = Work::Draining,
                 ResidencyAction::Load(model) => {
                     assert_eq!(node.gpu.requests(), 0, "a swap has cut off a request");

@@ -99,7 +99,7 @@ pub fn node_config(
     config.disk = args.kv_disk.clone().map(|dir| DiskConfig { dir, limit_bytes });
     config.rank = rank.map_or(0, |r| r.rank);
     config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
-    config.job = bootstrap.job;
+    (config.job, config.api_keys) = (bootstrap.job, args.api_keys());
     config.is_isolated = args.isolate_model;
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     Ok(config)

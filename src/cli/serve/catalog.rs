@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use distkv_cluster::control::residency_row::MAX_MODELS;
+use distkv_model::load::ModelFiles;
 use distkv_model::share::Partition;
 use distkv_server::{KnownModel, OwnModel, Packed};
+use distkv_support::error_line;
 use distkv_support::log::status_line;
 
-use super::{Args, description};
+use super::{Args, description, instance, updates};
 
 /// The rate at which a model is assumed to load until it has been loaded once, and the further time that this takes.
 const ASSUMED_BYTES_PER_SECOND: f64 = 1e9;
@@ -36,7 +38,7 @@ pub struct Entry {
     pub known: KnownModel,
 }
 
-/// A model that the node's ranks cannot divide is left out, unless no other fits.
+/// Fails if a model cannot be described. One that can be described but not loaded is left out, unless that leaves none.
 pub fn check(models: &[Args]) -> Result<Vec<Entry>> {
     ensure!(models.len() <= MAX_MODELS, "a node can know at most {MAX_MODELS} models, but {} were given", models.len());
     ensure!(
@@ -46,18 +48,18 @@ pub fn check(models: &[Args]) -> Result<Vec<Entry>> {
     );
     let (mut known, mut names, mut misfit) = (Vec::new(), BTreeSet::new(), None);
     for (index, args) in models.iter().enumerate() {
-        let (model, fits) = describe(index, args)?;
+        let (model, fits) = describe(index, args).map_err(|error| args.blame(error))?;
         for name in model.own.names.iter().chain(model.own.adapters.iter().map(|(name, _)| name)) {
             ensure!(
                 names.insert(name.clone()),
                 "two models are named `{name}`; give each a `served-model-name` in --config"
             );
         }
-        match fits {
+        match fits.map_err(|error| args.blame(error)) {
             Ok(()) => known.push(model),
             Err(error) if models.len() == 1 => return Err(error),
             Err(error) => {
-                status_line(format_args!("this node does not serve `{}`: {error}", model.known.name));
+                status_line(format_args!("this node does not serve `{}`: {}", model.known.name, error_line(&error)));
                 misfit = Some(error);
             }
         }
@@ -69,23 +71,48 @@ pub fn check(models: &[Args]) -> Result<Vec<Entry>> {
     misfit.filter(|_| known.is_empty()).map_or(Ok(known), Err)
 }
 
-/// Also returns whether the node's ranks can divide the model.
+/// Also returns whether the node can load the model.
 fn describe(index: usize, args: &Args) -> Result<(Entry, Result<()>)> {
-    let (files, layout) = (args.model.preview()?, args.parallel.layout());
+    let files = args.model.preview()?;
     let own = description::own_model(args, &files)?;
     let pack = || {
         args.vllm.check(&files, &args.engine)?;
         anyhow::Ok(description::parts(args, &files, args.tower.preview(&args.model, &files))?.pack()?)
     };
-    let (packed, stages) = (pack().with_context(|| format!("--model {}", own.root))?, vec![1; layout.pipeline]);
-    let fits =
-        args.parallel.has_several_ranks().then(|| Partition::new(&files.config, &*files.weights, layout, &stages));
+    let packed = pack().with_context(|| format!("--model {}", own.root))?;
     let known = KnownModel {
         name: own.names[0].clone(),
         is_always_resident: own.names.iter().any(|name| args.residency.always_resident.contains(name)),
         load: ASSUMED_SETUP + Duration::from_secs_f64(files.weights.total_bytes() as f64 / ASSUMED_BYTES_PER_SECOND),
     };
-    Ok((Entry { index, own, packed, known }, fits.transpose().map(drop).map_err(Into::into)))
+    Ok((Entry { index, own, packed, known }, check_options(args, &files)))
+}
+
+/// What a load would find out, as far as that needs no weights and no download of any.
+fn check_options(args: &Args, files: &ModelFiles) -> Result<()> {
+    if args.parallel.has_several_ranks() {
+        let layout = args.parallel.layout();
+        instance::refuse_unsupported(args)?;
+        Partition::new(&files.config, &*files.weights, layout, &vec![1; layout.pipeline])?;
+    }
+    args.engine.check(&files.config)?;
+    args.engine.speculation.check_draft(files)?;
+    args.tower.check()?;
+    args.vllm.spare(args.engine.device)?;
+    updates::check(args, files)
+}
+
+/// Warns if always-resident models would take all of a job's `nodes`, so that some other model cannot be loaded.
+pub fn check_room(known: &[KnownModel], nodes: usize) {
+    let (resident, others): (Vec<_>, Vec<_>) = known.iter().partition(|model| model.is_always_resident);
+    let homeless = resident.iter().skip(nodes).chain(others.iter().filter(|_| resident.len() >= nodes));
+    let names = Vec::from_iter(homeless.map(|model| model.name.as_str())).join("`, `");
+    if !names.is_empty() {
+        status_line(format_args!(
+            "--always-resident leaves no node for `{names}`: the cluster has {nodes}, and needs {} for all its models",
+            resident.len() + usize::from(!others.is_empty())
+        ));
+    }
 }
 
 /// The model that instance number `instance` of a job starts with. The always-resident ones come first.

@@ -46,9 +46,9 @@ pub fn run(models: Arc<[Args]>, instance: Instance) -> anyhow::Result<ExitCode> 
         }
         // Every error ends the ranks' watch.
         let ranks = Ranks::new(group, config);
-        while let Ok(((model, host_tiers), group)) = ranks.follow() {
-            match models.get(model) {
-                Some(args) => follow(args, host_tiers, group),
+        while let Ok((load, group)) = ranks.follow() {
+            match load.args(&models) {
+                Some(args) => follow(&args, load.host_tiers, group),
                 None => drop(ranks.watch().fail("it knows fewer models than its leader")),
             }
             drop(regroup::release(Some(&ranks)));

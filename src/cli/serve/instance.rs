@@ -133,7 +133,7 @@ pub fn coordinator() -> Option<Address> {
     std::env::var(COORDINATOR_VARIABLE).ok().map(Address)
 }
 
-fn refuse_unsupported(args: &Args) -> Result<()> {
+pub fn refuse_unsupported(args: &Args) -> Result<()> {
     ensure!(!args.no_model, "--no-model takes no tensor- or pipeline-parallel size");
     let has_stages = args.parallel.layout().pipeline > 1;
     ensure!(

@@ -12,7 +12,7 @@ use distkv_compute::device::cuda::Features;
 use distkv_engine::node::host::Launcher;
 use distkv_engine::node::parallel::RankInfo;
 use distkv_engine::node::weights::Loaders;
-use distkv_engine::node::{Node, device::DeviceName, host};
+use distkv_engine::node::{ApiKeys, Node, device::DeviceName, host};
 use distkv_engine::parallel::{Ending, Group, Watch};
 use distkv_engine::watchdog;
 use distkv_server::{LoadProgress, Server, ServerState};
@@ -80,6 +80,10 @@ impl Entrance {
             Some(Instance { bootstrap, group, loaders, .. }) => (bootstrap, Some(group), loaders),
             None => (args.join.bootstrap(rank, &args.fabric.cluster)?, None, None),
         };
+        // All ranks have the same options, so one speaks for them.
+        if rank.is_none_or(|rank| rank.rank == 0) {
+            report_exposure(args, bootstrap.listen);
+        }
         let peers_only = (purpose == Purpose::Batch && args.http.address.is_none())
             .then(|| HttpAddress::Tcp(Endpoint { host: Some(bootstrap.listen.ip().to_string()), port: 0 }));
         // Bind before loading the model: a port in use fails at once, and probes see the progress.
@@ -95,6 +99,32 @@ impl Entrance {
             loaders = loaders::meet(args, rank, &mut bootstrap);
         }
         Ok(Self { bootstrap, group, loaders, server, address, url, progress, is_for_peers: peers_only.is_some() })
+    }
+}
+
+/// Says what the lack of a cluster key means for a node that `listens` for peers at this address.
+fn report_exposure(args: &Args, listens: SocketAddr) {
+    if args.fabric.cluster_key_file.is_some() {
+        return;
+    }
+    let keys = args.api_keys();
+    if !listens.ip().is_loopback() {
+        let more = if keys == ApiKeys::None {
+            ", run requests, clear the cache and make any update that is enabled"
+        } else {
+            ""
+        };
+        status_line(format_args!(
+            "the cluster has no key, so anyone who reaches {} and guesses the cluster's name can join it, read and \
+             supply KV{more}; create a key with `distkv keygen FILE`, and pass --cluster-key-file FILE to all nodes",
+            listens.ip()
+        ));
+    }
+    if keys == ApiKeys::OnlyFile {
+        status_line(format_args!(
+            "this node takes no updates and no requests to clear its cache from other nodes, because --api-key-file \
+             gives them no secret to prove; to allow that, give all nodes the same --api-key"
+        ));
     }
 }
 
@@ -122,18 +152,17 @@ impl Serving {
         let guard = ranks.clone().map(|ranks| runtime.spawn(exit_if_failed(ranks, LOAD_ABORT_DELAY)));
         let (config, launcher) =
             (assemble::node_config(args, rank, &bootstrap, (address, &url))?, rank.and_then(|_| Launcher::find()));
-        let files = args.model.path().map(|_| args.tower.open(&args.model)).transpose()?;
-        let takes_links = config.peers.is_some();
+        let files = args.model.path().map(|_| args.tower.open(&args.model)).transpose().map_err(|it| args.blame(it))?;
         let loaded = match &files {
             Some(files) => {
-                let load = || assemble::engine(args, (rank, group, loaders), config, (files, 1), progress);
+                let load = || assemble::engine(args, (rank, group, loaders), config.clone(), (files, 1), progress);
                 let own = description::own_model(args, files)?;
                 description::while_loading(args, files, load).map(|(node, described)| (node, Some((own, described))))
             }
             None => assemble::lender(args, rank, &config).map(|node| (node, None)),
         };
         guard.inspect(|guard| guard.abort());
-        let (node, model) = loaded?;
+        let (node, model) = loaded.map_err(|error| args.blame(error))?;
         if let Some(ranks) = &ranks {
             runtime.spawn(exit_if_failed(ranks.clone(), EXIT_DELAY));
         }
@@ -145,9 +174,9 @@ impl Serving {
             Some((own, described)) => {
                 let instance = state::instance(args, &node, (0, &own.names[0]), described, ready.clone())?;
                 let (monitor, models) = (instance.monitor.clone(), vec![(own, instance.packed.clone())]);
-                state::state(args, (&node, monitor), models, takes_links, ready.clone())?.with_instance(instance)
+                state::state(args, (&node, monitor), models, &config, ready.clone())?.with_instance(instance)
             }
-            None => state::state(args, (&node, state::monitor(&node, None)), Vec::new(), takes_links, ready.clone())?,
+            None => state::state(args, (&node, state::monitor(&node, None)), Vec::new(), &config, ready.clone())?,
         });
         match is_for_peers {
             true => server.open_to_peers(&state),
@@ -160,14 +189,14 @@ impl Serving {
 
     /// Joins the cluster and serves while `work` runs. Fails if the cluster cannot be joined.
     pub async fn run<T>(&mut self, work: impl Future<Output = T>) -> anyhow::Result<Result<T, Interrupt>> {
-        let Self { node, ready, signals, ranks, bootstrap, min_members, drain_limit, .. } = self;
+        let Self { node, state, ready, signals, ranks, bootstrap, min_members, drain_limit, .. } = self;
         let announce = async {
             if let Some(mut bootstrap) = bootstrap.take() {
                 join(&mut bootstrap, node, *min_members, node.updates().is_some()).await?;
             }
             node.wait_for_lendable_memory().await;
             if let Some(updates) = node.updates() {
-                updates.catch_up().await;
+                state.catch_up(0, updates).await;
             }
             ready.store(true, Ordering::Release);
             status_line(format_args!("ready"));

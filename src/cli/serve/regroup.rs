@@ -11,6 +11,7 @@ use distkv_engine::node::rank::Rank;
 use distkv_engine::node::{NodeConfig, parallel};
 use distkv_engine::parallel::formation::Assignment;
 use distkv_engine::parallel::{Group, Watch};
+use serde::{Deserialize, Serialize};
 
 use super::Args;
 use super::instance::Instance;
@@ -30,8 +31,22 @@ pub struct Ranks {
     config: RankConfig,
 }
 
-/// The index of a model, and the number of host tiers that the node keeps.
-type Load = (usize, usize);
+/// What all ranks of a load agree on.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Load {
+    /// The model's index among the arguments.
+    pub model: usize,
+    /// The number of host tiers that the node keeps.
+    pub host_tiers: usize,
+    pub has_only_weights: bool,
+}
+
+impl Load {
+    /// `None` if this rank knows fewer models.
+    pub fn args(self, models: &[Args]) -> Option<Args> {
+        models.get(self.model).map(|args| if self.has_only_weights { args.with_only_weights() } else { args.clone() })
+    }
+}
 
 impl Ranks {
     pub fn config(args: &Args, instance: &Instance) -> RankConfig {
@@ -47,8 +62,8 @@ impl Ranks {
         &self.watch
     }
 
-    pub fn lead(&self, model: usize, host_tiers: usize) -> Result<Group> {
-        Ok(self.regroup((model, host_tiers))?.1)
+    pub fn lead(&self, load: Load) -> Result<Group> {
+        Ok(self.regroup(load)?.1)
     }
 
     /// Waits for the leader's next load.

@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use distkv_engine::node::{CacheMetrics, ControlMetrics, Node, RankMetrics, cluster_json, host};
+use distkv_engine::node::{CacheMetrics, ControlMetrics, Node, NodeConfig, RankMetrics, cluster_json, host};
 use distkv_server::peer::Member;
 use distkv_server::{Activity, ImageReader, Instance, Monitor, OwnModel, Packed, ServerState};
 
@@ -25,13 +25,14 @@ pub fn state(
     args: &Args,
     (node, monitor): (&Node, Monitor),
     models: Vec<(OwnModel, Packed)>,
-    takes_links: bool,
+    config: &NodeConfig,
     ready: Arc<AtomicBool>,
 ) -> Result<ServerState> {
     let member = Member {
         directory: node.directory().clone(),
-        key: member_key(node, args),
-        takes_links,
+        key: config.authority_key(),
+        trusts_peers: config.trusts_peers(),
+        takes_links: config.peers.is_some(),
         places_locally: args.place == Placement::Local,
         publish: Box::new(node.listing_publisher()),
     };
@@ -94,14 +95,4 @@ pub fn instance(
         discovers_until: Instant::now() + DISCOVERY_PERIOD,
         activity: Activity::default(),
     })
-}
-
-/// The key of the channels between HTTP servers. It includes the API key, so that a cluster key derived from the cluster
-/// name alone cannot be used to bypass authentication. A node that needs no API key must not list the models of one that
-/// does.
-pub fn member_key(node: &Node, args: &Args) -> [u8; 32] {
-    let has_only_file = args.api_key.is_none() && args.clients.api_key_file.is_some();
-    let mut hasher = blake3::Hasher::new_derive_key("distkv key between nodes of one api key v2");
-    hasher.update(&node.peer_key()).update(&[has_only_file.into(), args.api_key.is_some().into()]);
-    *hasher.update(args.api_key.as_deref().unwrap_or_default().as_bytes()).finalize().as_bytes()
 }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -15,7 +15,6 @@ use distkv_engine::node::parent::Retained;
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::weights::Loaders;
 use distkv_engine::node::{ClusterView, Node, NodeConfig};
-use distkv_model::load::ModelFiles;
 use distkv_server::{Instance, LoadProgress, Order, Residence, ResidenceConfig, ServerState};
 use distkv_support::error_line;
 use distkv_support::log::status_line;
@@ -23,8 +22,9 @@ use futures_util::future::OptionFuture;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::files::Opener;
 use super::lifecycle::{self, Entrance, Purpose};
-use super::regroup::{self, Ranks};
+use super::regroup::{self, Load, Ranks};
 use super::{Args, Role, assemble, catalog, description, state};
 
 /// The host tier is divided among this many models at most, which are those that were resident last.
@@ -57,7 +57,7 @@ struct Swapper {
     has_joined: watch::Receiver<bool>,
     /// True once the first load has ended.
     has_started: watch::Sender<bool>,
-    opened: Arc<Mutex<Option<ModelFiles>>>,
+    opener: Arc<Opener>,
     resident: Option<Resident>,
     /// The result of an unload in progress.
     unloading: Option<oneshot::Receiver<Result<Option<Retained>>>>,
@@ -69,7 +69,7 @@ struct Swapper {
 pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result<ExitCode> {
     let args = &arguments[0];
     let entries = catalog::check(&arguments)?;
-    let models = entries.iter().map(|entry| (entry.index, entry.known.name.clone())).collect();
+    let models: Vec<_> = entries.iter().map(|entry| (entry.index, entry.known.name.clone())).collect();
     let (own, known): (_, Vec<_>) = entries.into_iter().map(|entry| ((entry.own, entry.packed), entry.known)).unzip();
     let ranks = role.instance.as_ref().map(|instance| Ranks::config(args, instance));
     let Entrance { mut bootstrap, group, loaders, server, address, url, .. } =
@@ -81,22 +81,23 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
     let parent = Arc::new(Node::parent(&config)?);
     let min_members = lifecycle::min_members(args, &bootstrap, &parent, role.nodes);
     let first = catalog::first(&known, config.rank as usize / args.parallel.layout().ranks());
-    let _entered = runtime.enter();
+    let (_entered, config_rank, job_nodes) = (runtime.enter(), config.rank, role.nodes);
     let mut signals = Signals::watch(role.rank.as_ref().and_then(|_| Launcher::find()))?;
     let settings = ResidenceConfig {
-        models: known,
-        key: state::member_key(&parent, args),
+        models: known.clone(),
+        key: config.authority_key(),
         max_waiting: args.engine.max_waiting,
         can_sleep: args.residency.enable_sleep_mode,
         view: parent.view().clone(),
         publish: Box::new(parent.residency_publisher()),
     };
-    let ((residence, mut orders), ready) = (Residence::start(settings, first), Arc::new(AtomicBool::new(false)));
-    let state =
-        state::state(args, (&parent, state::monitor(&parent, None)), own, config.peers.is_some(), ready.clone())?;
+    let ((residence, orders), ready) = (Residence::start(settings, first), Arc::new(AtomicBool::new(false)));
+    let state = state::state(args, (&parent, state::monitor(&parent, None)), own, &config, ready.clone())?;
     let state = Arc::new(state.with_residence(residence.clone()));
     server.open(&state);
     let ((joined, has_joined), (has_started, mut started)) = (watch::channel(false), watch::channel(false));
+    let opener = Opener::new(arguments.clone(), models.clone(), residence.clone(), has_started.clone());
+    let mut orders = opener.intercept(orders);
     let mut swapper = Swapper {
         arguments: arguments.clone(),
         models,
@@ -110,7 +111,7 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
         residence,
         has_joined,
         has_started,
-        opened: Arc::default(),
+        opener,
         resident: None,
         unloading: None,
         retained: VecDeque::new(),
@@ -118,6 +119,10 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
     let announce = async {
         lifecycle::join(&mut bootstrap, &parent, min_members, arguments.iter().any(|it| it.updates.are_taken()))
             .await?;
+        state.gather_updates().await;
+        if config_rank == 0 {
+            catalog::check_room(&known, parent.view().nodes_with_models().max(job_nodes));
+        }
         ready.store(true, Ordering::Release);
         joined.send_replace(true);
         drop(started.wait_for(|has_started| *has_started).await);
@@ -156,32 +161,22 @@ impl Swapper {
                 order = orders.recv() => order.context("the server has ended")?,
             };
             match order {
-                Order::Open(model) => self.open(model),
+                Order::Open(_) | Order::Discard(_) => unreachable!("the opener takes these"),
                 Order::Close => self.resident.iter().for_each(|resident| resident.node.withdraw()),
                 Order::Unload => self.unload().await?,
-                Order::Load(model, progress) => self.load(model, progress).await?,
+                Order::Load { model, has_only_weights, progress } => {
+                    let load = Load { model: self.models[model].0, host_tiers: self.host_tiers(), has_only_weights };
+                    self.load((model, load), progress).await?
+                }
             }
         }
     }
 
-    /// The resident model goes on serving meanwhile, because this may download the next.
-    fn open(&self, model: usize) {
-        let (arguments, (index, name)) = (self.arguments.clone(), self.models[model].clone());
-        let files = on_thread("open", move || arguments[index].tower.open(&arguments[index].model));
-        let (opened, residence, has_started) = (self.opened.clone(), self.residence.clone(), self.has_started.clone());
-        tokio::spawn(async move {
-            let store = |files| *opened.lock().unwrap_or_else(PoisonError::into_inner) = Some(files);
-            let result = outcome(files).await.map(store).map_err(|error| failure(&name, &error));
-            has_started.send_if_modified(|has_started| result.is_err() && !std::mem::replace(has_started, true));
-            residence.opened(model, result);
-        });
-    }
-
-    async fn load(&mut self, model: usize, progress: Arc<LoadProgress>) -> Result<()> {
+    async fn load(&mut self, (model, load): (usize, Load), progress: Arc<LoadProgress>) -> Result<()> {
         let (started, is_first) = (Instant::now(), !*self.has_started.borrow());
-        let loaded = match self.start_instance(model, progress).await {
+        let loaded = match self.start_instance((model, load), progress).await {
             Ok(instance) => Ok(instance),
-            Err(error) if is_first && self.arguments.len() == 1 => return Err(error),
+            Err(error) if is_first && self.arguments.len() == 1 => return Err(self.arguments[0].blame(error)),
             Err(error) => {
                 self.release().await?;
                 Err(failure(&self.models[model].1, &error))
@@ -201,18 +196,23 @@ impl Swapper {
     }
 
     /// Returns when the instance can take requests, or has failed to catch up with its model's updates.
-    async fn start_instance(&mut self, model: usize, progress: Arc<LoadProgress>) -> Result<ClusterView> {
-        let files = self.opened.lock().unwrap_or_else(PoisonError::into_inner).take().context("no files are open")?;
+    async fn start_instance(
+        &mut self,
+        (model, load): (usize, Load),
+        progress: Arc<LoadProgress>,
+    ) -> Result<ClusterView> {
+        let files = self.opener.take(model).context("no files are open")?;
         let retained = self.retained.iter().find(|(of, _)| *of == model).map(|(_, it)| it.clone());
-        let (config, tiers) = (self.parent.child_config(&self.config, retained), self.host_tiers());
-        let (arguments, index, rank) = (self.arguments.clone(), self.models[model].0, self.rank.clone());
+        let (args, rank) = (load.args(&self.arguments).context("the model is not listed")?, self.rank.clone());
+        let config = self.parent.child_config(&self.config, retained);
+        let config = NodeConfig { lend: args.lend.unwrap_or(config.lend), ..config };
         let (ranks, loaders, name) = (self.ranks.clone(), self.loaders.take(), self.models[model].1.clone());
         let ready = Arc::new(AtomicBool::new(false));
         let is_ready = ready.clone();
-        let load = on_thread("load", move || {
-            let (args, group) = (&arguments[index], ranks.map(|ranks| ranks.lead(index, tiers)).transpose()?);
+        let loading = on_thread("load", move || {
+            let (args, group) = (&args, ranks.map(|ranks| ranks.lead(load)).transpose()?);
             let (node, described) = description::while_loading(args, &files, || {
-                assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, tiers), progress)
+                assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, load.host_tiers), progress)
             })?;
             match state::instance(args, &node, (model, &name), described, is_ready) {
                 Ok(instance) => Ok((node, Arc::new(instance))),
@@ -222,7 +222,7 @@ impl Swapper {
                 }
             }
         });
-        let (node, instance) = outcome(load).await?;
+        let (node, instance) = outcome(loading).await?;
         let Resident { node, .. } = self.resident.insert(Resident { model, node, instance: instance.clone() });
         self.retained.retain(|(of, _)| *of != model);
         self.has_joined.wait_for(|has_joined| *has_joined).await?;
@@ -291,14 +291,14 @@ impl Swapper {
     }
 }
 
-fn failure(model: &str, error: &anyhow::Error) -> LoadFailed {
+pub(super) fn failure(model: &str, error: &anyhow::Error) -> LoadFailed {
     let cause = format!("cannot load `{model}`: {}", error_line(error));
     tracing::error!("{cause}");
     LoadFailed(cause)
 }
 
 /// A thread of its own keeps the core affinity and the buffers of one load from the next.
-fn on_thread<T: Send + 'static>(
+pub(super) fn on_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> oneshot::Receiver<Result<T>> {
@@ -310,6 +310,6 @@ fn on_thread<T: Send + 'static>(
     receiver
 }
 
-async fn outcome<T>(result: oneshot::Receiver<Result<T>>) -> Result<T> {
+pub(super) async fn outcome<T>(result: oneshot::Receiver<Result<T>>) -> Result<T> {
     result.await.map_err(|_| anyhow!("a thread has panicked or could not start"))?
 }

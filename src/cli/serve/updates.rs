@@ -98,6 +98,11 @@ impl UpdateOptions {
         self.allowed_update_path.as_ref().map(canonical).transpose()
     }
 
+    /// Those of `--lora-modules` that are given by their names on the Hub.
+    pub fn hub_modules(&self) -> Vec<HubModel> {
+        self.lora_modules.iter().filter_map(|module| HubModel::parse(&module.path, None).ok()?).collect()
+    }
+
     /// The names and paths of `--lora-modules`.
     pub fn modules(&self) -> impl Iterator<Item = (String, String)> {
         self.lora_modules.iter().map(|module| (module.name.clone(), module.path.display().to_string()))
@@ -115,16 +120,31 @@ pub fn policy(args: &Args, config: &ModelConfig) -> Policy {
     }
 }
 
+/// Checks the options for a model whose `files` may have no weights.
+pub fn check(args: &Args, files: &ModelFiles) -> Result<()> {
+    for Module { name, path } in &args.updates.lora_modules {
+        if HubModel::parse(path, None)?.is_none() {
+            path.metadata().with_context(|| format!("--lora-modules {name}={}", path.display()))?;
+        }
+    }
+    check_routing(args, files)
+}
+
+fn check_routing(args: &Args, files: &ModelFiles) -> Result<()> {
+    if args.updates.enable_return_routed_experts {
+        let option = "--enable-return-routed-experts";
+        ensure!(files.config.mixture.is_some(), "{option}: the model is not a mixture of experts");
+        ensure!(args.updates.are_taken(), "{option} needs --enable-training-api or --enable-lora");
+        ensure!(args.parallel.layout().pipeline == 1, "{option}: pipeline stages do not report their experts");
+    }
+    Ok(())
+}
+
 /// What every rank needs. `None` if the node takes no updates.
 pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
     let options @ UpdateOptions { enable_lora, enable_training_api, max_lora_rank: rank, .. } = &args.updates;
     let records_routing = options.enable_return_routed_experts;
-    if records_routing {
-        let option = "--enable-return-routed-experts";
-        ensure!(files.config.mixture.is_some(), "{option}: the model is not a mixture of experts");
-        ensure!(*enable_lora || *enable_training_api, "{option} needs --enable-training-api or --enable-lora");
-        ensure!(args.parallel.layout().pipeline == 1, "{option}: pipeline stages do not report their experts");
-    }
+    check_routing(args, files)?;
     if !enable_lora && !enable_training_api {
         return Ok(None);
     }
@@ -142,7 +162,6 @@ pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
         checkpoint: enable_training_api.then(checkpoint).transpose()?,
         records_routing,
         root: options.root()?,
-        secret: args.api_key.clone().unwrap_or_default(),
     }))
 }
 

@@ -10,11 +10,12 @@ mod options;
 mod table;
 mod values;
 mod words;
+mod yaml;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use clap::{ArgAction, Command};
+use clap::{Arg, ArgAction, Command};
 
 use models::Entry;
 pub use options::VllmOptions;
@@ -37,8 +38,33 @@ pub struct CommandLine {
     /// vLLM's options that have no effect.
     accepted: Vec<String>,
     device: DeviceChoice,
+    /// See [`Line`].
+    overridden: Vec<String>,
+    origin: Option<String>,
     /// The lines for the node's other models, if it has several.
     further: Vec<Self>,
+}
+
+/// The arguments for clap, for the whole program or for one of a node's models.
+pub(super) struct Line {
+    pub words: Vec<OsString>,
+    /// The options whose environment variables do not apply, because the model's entry overrides them.
+    overridden: Vec<String>,
+    /// The model's entry in a `--config` file.
+    pub origin: Option<String>,
+}
+
+impl Line {
+    pub fn parse<T: clap::Parser>(&self) -> Result<T, clap::Error> {
+        let is_overridden = |long: &str| self.overridden.iter().any(|name| name.strip_prefix("--") == Some(long));
+        let hide = |arg: Arg| if arg.get_long().is_some_and(is_overridden) { arg.env(None) } else { arg };
+        let mut program = T::command();
+        if !self.overridden.is_empty() {
+            program = program.mut_subcommands(|subcommand| subcommand.mut_args(hide));
+        }
+        let mut matches = program.try_get_matches_from_mut(&self.words)?;
+        T::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut program))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,7 +96,7 @@ impl CommandLine {
         let (files, options): (Vec<_>, Vec<_>) = options.into_iter().partition(|option| option.name == "--config");
         let mut listed = Vec::new();
         for file in files {
-            let config::File { options: from_file, models } = config::read(file.text()?, own)?;
+            let config::File { options: from_file, models } = config::Reader { path: file.text()?, own, env }.read()?;
             listed.extend(models);
             // The command line overrides the file, also where it has a list or a positional model.
             let has_model = !line.words.models.is_empty();
@@ -87,7 +113,8 @@ impl CommandLine {
         }
         if !line.words.models.is_empty() || line.words.options.iter().any(|option| option.name == "--model") {
             let models = line.words.models.iter();
-            listed = models.map(|model| Entry { model: model.clone(), options: Vec::new() }).collect();
+            listed =
+                models.map(|model| Entry { model: model.clone(), options: Default::default(), origin: None }).collect();
         }
         if subcommand == "batch" && listed.len() > 1 {
             return Err("a batch job runs one model; for several, start them with `serve` and use --url".into());
@@ -96,24 +123,33 @@ impl CommandLine {
         lines.extend(lines.is_empty().then_some(line));
         let is_vllm = is_link || env(DEFAULTS_VARIABLE).is_some();
         lines.iter_mut().for_each(|line| line.add_defaults(own, env, is_vllm));
+        // All models have one device, which an option of any of them may have chosen.
+        if lines.iter().any(|line| line.device == DeviceChoice::Auto) {
+            for line in lines.iter_mut().filter(|line| line.device == DeviceChoice::Default) {
+                line.words.options.push(Given::new("--device", ["auto"]));
+                line.device = DeviceChoice::Auto;
+            }
+        }
         let first = lines.remove(0);
         Ok(Self { further: lines, ..first })
     }
 
     /// The line for one of the node's models, whose own options replace the node's.
-    fn with_model(&self, Entry { model, options }: Entry, own: &Command) -> Result<Self, String> {
+    fn with_model(&self, entry: Entry, own: &Command) -> Result<Self, String> {
         let (mut line, mut specific) = (self.clone(), Self::default());
-        options.into_iter().try_for_each(|option| specific.add(option, own))?;
+        let in_entry = |error: String| format!("{}: {error}", entry.origin.as_deref().unwrap_or_default());
+        entry.options.given.iter().try_for_each(|option| specific.add(option.clone(), own)).map_err(in_entry)?;
         let names = specific.words.options.iter().map(|option| option.name.as_str());
         let mut names = names.chain(specific.environment.iter().map(|(name, _)| *name));
         if let Some(name) = names.find(|name| !models::PER_MODEL.contains(name)) {
-            return Err(format!("{}: {name} applies to the whole node; give it outside `models`", model.display()));
+            return Err(in_entry(format!("{name} applies to the whole node; give it outside `models`")));
         }
-        line.words.options.retain(|option| specific.words.options.iter().all(|other| other.name != option.name));
+        let overridden = entry.overrides(&specific.words.options, own);
+        line.words.options.retain(|option| !overridden.contains(&option.name));
         line.words.options.extend(specific.words.options);
-        line.words.models = vec![model];
+        line.words.models = vec![entry.model];
         line.accepted.extend(specific.accepted);
-        Ok(line)
+        Ok(Self { overridden, origin: entry.origin, ..line })
     }
 
     fn add(&mut self, option: Given, own: &Command) -> Result<(), String> {
@@ -163,8 +199,13 @@ impl CommandLine {
     /// The value of one of our options, from the command line or its variable. It is empty for a switch.
     fn value(&self, name: &str, own: &Command, env: Env<'_>) -> Option<OsString> {
         let given = self.words.options.iter().rfind(|option| option.name == name);
-        let inherited = || env(words::find(own, name)?.get_env()?.to_str()?).filter(|value| !value.is_empty());
+        let arg = words::find(own, name).filter(|_| !self.overrides(name));
+        let inherited = || env(arg?.get_env()?.to_str()?).filter(|value| !value.is_empty());
         given.map(|option| option.values.first().cloned().unwrap_or_default()).or_else(inherited)
+    }
+
+    fn overrides(&self, name: &str) -> bool {
+        self.overridden.iter().any(|other| other == name)
     }
 
     fn add_defaults(&mut self, own: &Command, env: Env<'_>, is_vllm: bool) {
@@ -179,7 +220,8 @@ impl CommandLine {
             let key = env("VLLM_API_KEY").filter(|key| !key.is_empty());
             defaults.extend(key.map(|key| Given::new("--api-key", [key])));
         }
-        if !has("--batch-invariant") && env("VLLM_BATCH_INVARIANT").is_some_and(|value| value == "1") {
+        let is_unset = !has("--batch-invariant") && !self.overrides("--batch-invariant");
+        if is_unset && env("VLLM_BATCH_INVARIANT").is_some_and(|value| value == "1") {
             defaults.push(Given::switch("--batch-invariant"));
         }
         if is_vllm && own.get_name() == "serve" && !has("--host") && !has("--listen") {
@@ -203,12 +245,8 @@ impl CommandLine {
         self.words.options.extend(defaults);
     }
 
-    /// Returns the arguments for clap, those for each further model, and the lines to log. `check_gpu` says why no GPU
-    /// is usable.
-    pub(super) fn finish(
-        mut self,
-        check_gpu: impl Fn() -> Result<(), String>,
-    ) -> (Vec<OsString>, Vec<Vec<OsString>>, Vec<String>) {
+    /// Returns a line for each model, or else one, and the notes to log. `check_gpu` says why no GPU is usable.
+    pub(super) fn finish(mut self, check_gpu: impl Fn() -> Result<(), String>) -> (Vec<Line>, Vec<String>) {
         let mut notes = Vec::new();
         match self.device {
             DeviceChoice::Default if check_gpu().is_ok() => {
@@ -232,12 +270,13 @@ impl CommandLine {
         if !self.accepted.is_empty() {
             notes.push(format!("these vLLM options have no effect here: {}", self.accepted.join(", ")));
         }
-        let further = std::mem::take(&mut self.further).into_iter().map(Self::join).collect();
-        (self.join(), further, notes)
+        let further = std::mem::take(&mut self.further);
+        ([self].into_iter().chain(further).map(Self::join).collect(), notes)
     }
 
-    fn join(self) -> Vec<OsString> {
-        self.head.into_iter().chain(self.words.join()).collect()
+    fn join(self) -> Line {
+        let Self { head, words, overridden, origin, .. } = self;
+        Line { words: head.into_iter().chain(words.join()).collect(), overridden, origin }
     }
 }
 

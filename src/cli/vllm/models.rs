@@ -2,14 +2,15 @@
 
 use std::ffi::OsString;
 
-use clap::Command;
+use clap::{Arg, Command};
 use serde_json::Value;
 
-use super::config;
-use super::words::Given;
+use super::config::{Options, Reader};
+use super::words::{self, Given};
+use super::yaml::Node;
 
 /// The options that may differ between the models of a node. All others belong to the node.
-pub(super) const PER_MODEL: [&str; 42] = [
+pub(super) const PER_MODEL: [&str; 43] = [
     "--always-speculate",
     "--batch-invariant",
     "--block-tokens",
@@ -21,6 +22,7 @@ pub(super) const PER_MODEL: [&str; 42] = [
     "--dtype",
     "--enable-lora",
     "--generation-config",
+    "--gpu-memory-utilization",
     "--hf-overrides",
     "--host-experts",
     "--kv-dtype",
@@ -54,24 +56,65 @@ pub(super) const PER_MODEL: [&str; 42] = [
     "--tool-call-parser",
 ];
 
+/// Our options that one of vLLM's stands for, if it has another name.
+const EQUIVALENTS: [(&str, &[&str]); 7] = [
+    ("--block-size", &["--block-tokens"]),
+    ("--enable-prefix-caching", &["--no-enable-prefix-caching"]),
+    ("--kv-cache-dtype", &["--kv-dtype"]),
+    ("--kv-cache-memory-bytes", &["--kv-memory"]),
+    ("--max-num-batched-tokens", &["--chunk-tokens"]),
+    ("--max-num-seqs", &["--max-sequences"]),
+    ("--speculative-config", &["--speculative-tokens", "--draft-model"]),
+];
+
 /// A model and its own options.
 pub(super) struct Entry {
     pub model: OsString,
-    pub options: Vec<Given>,
+    pub options: Options,
+    /// Where it is in its file, for errors.
+    pub origin: Option<String>,
+}
+
+impl Entry {
+    /// The node's options that do not apply to this model: those that it names, even as off or null, and those that cannot
+    /// be combined with the ones that it has been `given`.
+    pub(super) fn overrides(&self, given: &[Given], own: &Command) -> Vec<String> {
+        let ours = |name: &str| match EQUIVALENTS.iter().find(|(theirs, _)| *theirs == name) {
+            Some((_, ours)) => Vec::from_iter(ours.iter().map(ToString::to_string)),
+            None => vec![name.into()],
+        };
+        let mut names = Vec::from_iter(self.options.named.iter().flat_map(|name| ours(name)));
+        names.retain(|name| PER_MODEL.contains(&name.as_str()));
+        let excludes = |a: &Arg, b: &Arg| own.get_arg_conflicts_with(a).contains(&b);
+        for arg in given.iter().filter_map(|option| words::find(own, &option.name)) {
+            let others = own.get_arguments().filter(|other| excludes(arg, other) || excludes(other, arg));
+            let others = others.filter_map(Arg::get_long).map(|long| format!("--{long}"));
+            names.extend(others.filter(|name| PER_MODEL.contains(&name.as_str())));
+        }
+        names
+    }
 }
 
 /// Each item of `list` is a path or name, or a mapping with `model` and further options.
-pub(super) fn entries(list: Value, own: &Command) -> Result<Vec<Entry>, String> {
-    let entry = |item: Value| match item {
-        Value::String(model) => Ok(Entry { model: model.into(), options: Vec::new() }),
-        Value::Object(mut options) => match options.shift_remove("model") {
-            Some(Value::String(model)) => Ok(Entry { model: model.into(), options: config::options(options, own)? }),
-            _ => Err("each entry of `models` needs a `model`".to_owned()),
-        },
-        other => Err(format!("`{other}` in `models` is neither a model nor a mapping of options")),
+pub(super) fn entries(list: Node, reader: Reader<'_>) -> Result<Vec<Entry>, String> {
+    let entry = |(item, number): (Node, usize)| {
+        let (model, options) = match item {
+            Node::Map(mut options) => {
+                let model = options.extract_if(.., |(key, _)| key == "model").next();
+                (model.map(|(_, model)| model), options)
+            }
+            model => (Some(model), Vec::new()),
+        };
+        let Some(model @ (Node::Scalar(Value::String(_)) | Node::Number(..))) = model else {
+            return Err(format!("entry {number} of `models` needs a `model`"));
+        };
+        let model = reader.word("--model", model);
+        let place = format!("entry {number} (`{}`)", model.display());
+        let options = reader.options(options).map_err(|error| format!("{place}: {error}"))?;
+        Ok(Entry { model, options, origin: Some(format!("--config {}: {place}", reader.path)) })
     };
     match list {
-        Value::Array(items) if !items.is_empty() => items.into_iter().map(entry).collect(),
+        Node::List(items) if !items.is_empty() => items.into_iter().zip(1..).map(entry).collect(),
         _ => Err("`models` must be a list of at least one model".into()),
     }
 }

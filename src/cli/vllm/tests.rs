@@ -1,7 +1,5 @@
 use std::collections::BTreeSet;
 
-use clap::Parser;
-
 use super::*;
 use crate::cli::Cli;
 
@@ -29,12 +27,12 @@ fn run(line: &str, has_gpu: bool) -> Result<(String, String), String> {
     let variables: Vec<_> = words.iter().map_while(|word| word.split_once('=')).collect();
     let env = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
     let line = CommandLine::translate(words[variables.len()..].iter().map(Into::into).collect(), &env)?;
-    let (words, further, notes) = line.finish(|| if has_gpu { Ok(()) } else { Err("none".into()) });
-    let join = |words: &Vec<OsString>| match Cli::try_parse_from(words) {
-        Ok(_) => Ok(words[2..].join(" ".as_ref()).into_string().unwrap()),
+    let (lines, notes) = line.finish(|| if has_gpu { Ok(()) } else { Err("none".into()) });
+    let join = |line: &Line| match line.parse::<Cli>() {
+        Ok(_) => Ok(line.words[2..].join(" ".as_ref()).into_string().unwrap()),
         Err(error) => Err(error.to_string()),
     };
-    let lines = [&words].into_iter().chain(&further).map(join).collect::<Result<Vec<_>, _>>()?;
+    let lines = lines.iter().map(join).collect::<Result<Vec<_>, _>>()?;
     Ok((lines.join(" | "), notes.join("\n")))
 }
 
@@ -112,7 +110,7 @@ fn the_command_line_overrides_a_config_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let with = |yaml: &str, more: &str| {
         std::fs::write(file.path(), yaml).unwrap();
-        run(&format!("distkv serve --config {}{more}", file.path().display()), false).map(|(words, _)| words)
+        run(&format!("HOME=/home distkv serve --config {}{more}", file.path().display()), false).map(|(words, _)| words)
     };
     let yaml = "model: A\nmax_model_len: 2k\nserved-model-name: [a, b]\nno-pin: yes\ncpu-moe: false\nrevision:\n\
                 enable-prefix-caching: false\nspeculative-config:\n  method: ngram\n  num_speculative_tokens: 2\n";
@@ -130,7 +128,7 @@ fn the_command_line_overrides_a_config_file() {
         ("api-keys: false", "`api-keys` is not an option"),
         ("api-key: [a, b]", "`api-key` takes one value"),
         ("cpu-offload-gb: 4", "--host-experts"),
-        ("- port", "invalid type"),
+        ("- port", "must be a mapping"),
     ] {
         assert!(with(yaml, " B").unwrap_err().contains(reason), "{yaml}");
     }
@@ -214,7 +212,7 @@ fn each_model_gets_the_options_of_the_node_and_its_own() {
     let with = |config: &str, more: &str| {
         let path = folder.path().join("models.yaml");
         std::fs::write(&path, config).unwrap();
-        run(&format!("distkv serve --config {}{more}", path.display()), false).map(|(words, _)| words)
+        run(&format!("HOME=/home distkv serve --config {}{more}", path.display()), false).map(|(words, _)| words)
     };
     let config = "max-model-len: 64\nmodels:\n- a\n- {model: b, max_model_len: 2k, kv-cache-dtype: fp8}";
     let expected = "a --max-model-len=32 | b --kv-dtype=fp8 --max-model-len=2000";
@@ -222,10 +220,41 @@ fn each_model_gets_the_options_of_the_node_and_its_own() {
         |lines: &str| Vec::from_iter(lines.split(" | ").map(|it| BTreeSet::from_iter(it.split(' ').map(String::from))));
     assert_eq!(sorted(&with(config, " -c 32").unwrap()), sorted(expected));
     assert_eq!(with(config, " c d").unwrap(), "c --max-model-len=64 | d --max-model-len=64");
+    for (config, expected) in [
+        (
+            "x-base: &b {max_model_len: 8, dtype: half}\nmodels: [{<<: *b, model: a, max-model-len: 9}]",
+            "a --dtype=half --max-model-len=9",
+        ),
+        ("models: [&a {model: a, math: exact}, {<<: [{math: fast}, *a], model: b}]", "a --math=exact | b --math=fast"),
+        (
+            "models: [2024, {model: 1e3, served-model-name: [3.10, 0x1F]}]",
+            "2024 | 1e3 --served-model-name=3.10 --served-model-name=0x1F",
+        ),
+        ("port: 0x10\nmodels: [{model: a, hf-overrides: {b: 1.50}}]", r#"a --port=16 --hf-overrides={"b":1.5}"#),
+        (
+            "models: [~/a, {model: b, chat-template: ~/c, revision: ~/d}]",
+            "/home/a | b --chat-template=/home/c --revision=~/d",
+        ),
+        ("enable-lora: on\nlora-modules: x=~/y\nmodel: a", "--enable-lora --lora-modules=x=/home/y --model=a"),
+        ("kv-memory: 1MiB\nmodels: [a, {model: b, kv-tokens: 64}]", "a --kv-memory=1MiB | b --kv-tokens=64"),
+        (
+            "gpu-memory-utilization: 0.5\ndevice: cuda\nmodels: [{model: a, kv-tokens: 64}]",
+            "a --device=cuda --kv-tokens=64",
+        ),
+        ("cpu-moe: true\nmodels: [{model: a, cpu-moe: no}, {model: b, host-experts: 2}]", "a | b --host-experts=2"),
+        ("kv-dtype: fp8\nmodels: [{model: a, kv-dtype: ~}, {model: b, kv-cache-dtype: auto}]", "a | b"),
+        ("enable-prefix-caching: false\nmodels: [{model: a, enable-prefix-caching: true}]", "a"),
+    ] {
+        assert_eq!(sorted(&with(config, "").unwrap()), sorted(expected), "{config}");
+    }
     assert_eq!(with(config, " --model c").unwrap(), "--max-model-len=64 --model=c");
     for (config, error) in [
-        ("models: [{model: a, port: 1}]", "a: --port applies to the whole node"),
+        ("models: [{model: a, port: 1}]", "models.yaml: entry 1 (`a`): --port applies to the whole node"),
         ("models: [{served-model-name: a}]", "needs a `model`"),
+        ("models: [a, {model: b, speed: 1}]", "models.yaml: entry 2 (`b`): `speed` is not an option"),
+        ("models:\n- model: a\n  dtype: auto\n  model: b", "the key `model` appears a second time at line 4"),
+        ("port: 1\nport: 2", "the key `port` appears a second time at line 2"),
+        ("models: [{<<: a, model: b}]", "`<<` takes a mapping"),
         ("models: []", "at least one model"),
         ("model: a\nmodels: [b]", "either `model` or `models`"),
     ] {

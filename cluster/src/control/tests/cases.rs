@@ -435,6 +435,7 @@ impl MockPeer {
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,
+            clear_proof: None,
             updates: None,
             instance: PEER_ID,
             stamp: Stamp { incarnation: 0, version },

@@ -26,6 +26,8 @@ pub fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
+use crate::control::authority::Authority;
+
 /// Configuration of a test node.
 #[derive(Clone)]
 pub struct NodeSpec {
@@ -44,6 +46,7 @@ pub struct NodeSpec {
     pub host_blocks: u32,
     pub disk: Option<Arc<dyn DiskIndex>>,
     pub cleared_at: u64,
+    pub authority: Authority,
 }
 
 impl NodeSpec {
@@ -62,6 +65,7 @@ impl NodeSpec {
             host_blocks: 0,
             disk: None,
             cleared_at: 0,
+            authority: Authority::Open,
         }
     }
 }
@@ -208,6 +212,7 @@ impl World {
             is_isolated: plan.is_isolated,
             disk: plan.disk.clone(),
             cleared_at: plan.cleared_at,
+            authority: plan.authority,
             ..Config::new(instance, [plan.cluster; 16], profile, gossip(&plan.address))
         };
         let seed = self.rng.random();

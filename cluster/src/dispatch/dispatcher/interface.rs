@@ -144,6 +144,13 @@ impl Failure {
         )
     }
 
+    pub(super) fn is_memory_away(&self) -> bool {
+        matches!(
+            self,
+            Self::Failed(RequestError::MemoryAway(_)) | Self::Refused(Refusal::Engine(Rejected::MemoryAway(_)))
+        )
+    }
+
     /// If several nodes have failed a request, its client gets the failure with the lowest rank: one after which another
     /// try may succeed, or else one from a node that could have run the request.
     pub(super) fn rank(&self) -> u8 {
@@ -151,6 +158,7 @@ impl Failure {
         match self {
             Self::Refused(LoadQueueFull | Engine(Rejected::Overloaded { .. })) => 0,
             Self::Refused(Engine(Rejected::Unavailable(_))) | Self::Failed(RequestError::MemoryUnavailable(_)) => 1,
+            _ if self.is_memory_away() => 1,
             _ if self.is_lack_of_memory() => 2,
             Self::Failed(RequestError::NodeEnds(_)) => 6,
             Self::Refused(LoadFailed(_) | BrokenAdapter(_)) | Self::Failed(_) => 3,

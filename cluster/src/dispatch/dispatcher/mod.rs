@@ -434,7 +434,7 @@ impl<R: Payload> Dispatcher<R> {
         let (request, is_local) = (self.requests.get_mut(&id).expect("the request exists"), node == self.own);
         // An error of the node's own engine or link is final, so a request that breaks engines does not go round the cluster.
         let is_final = match &failure {
-            Failure::Failed(error) => is_local || !error.may_retry(),
+            Failure::Failed(error) => is_local && !failure.is_memory_away() || !error.may_retry(),
             Failure::Lost(_) => is_local,
             _ => false,
         };
@@ -451,7 +451,8 @@ impl<R: Payload> Dispatcher<R> {
             }
             Failure::Refused(Refusal::NotReady(_)) => peer.shunned_until = peer.shunned_until.max(now + BRIEF_BACKOFF),
             Failure::Refused(Refusal::Engine(Rejected::Draining)) | Failure::Leaving(_) | Failure::Failed(_) => {
-                peer.shunned_until = if failure.is_lack_of_memory() { peer.shunned_until } else { now + BACKOFF };
+                let is_blameless = failure.is_lack_of_memory() || failure.is_memory_away();
+                peer.shunned_until = if is_blameless { peer.shunned_until } else { now + BACKOFF };
             }
             _ => {}
         }

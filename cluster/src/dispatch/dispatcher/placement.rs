@@ -26,6 +26,8 @@ const MAX_TOO_LONG: u32 = 4;
 const MAX_RETURNS: u32 = 4;
 /// How long a request that was accepted waits for a refusal to pass.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// The same for memory that is away, which a swap brings back within this time.
+const AWAY_PATIENCE: Duration = Duration::from_secs(120);
 /// The time for which two nodes may each believe that they keep an always-resident model.
 const PIN_PATIENCE: Duration = Duration::from_millis(600);
 
@@ -52,6 +54,10 @@ pub(super) struct Search {
 impl Search {
     pub fn failed(&mut self, node: InstanceId, failure: Failure, was_accepted: bool) {
         use Refusal::*;
+        if failure.is_memory_away() {
+            self.refusing.push(node);
+            return self.note(failure);
+        }
         self.runners += u32::from(was_accepted);
         self.too_long += u32::from(failure.is_lack_of_memory());
         self.losses +=
@@ -104,6 +110,7 @@ impl Search {
             {
                 PATIENCE
             }
+            Some(failure) if failure.is_memory_away() && is_accepted => AWAY_PATIENCE,
             Some(failure) if failure.is_lack_of_memory() && planted(Bug::RetryExhausted) => return true,
             _ => return false,
         };

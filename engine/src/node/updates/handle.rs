@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::SystemTime;
 
-use distkv_cluster::control::row::{Row, UpdateRow};
+use distkv_cluster::control::row::UpdateRow;
 use distkv_cluster::updates::state::{Key, Register, State, Value};
 use distkv_cluster::updates::{Change, Serving};
 use distkv_kv::name::AdapterId;
@@ -15,7 +15,6 @@ use distkv_model::adapter::Adapter;
 use tokio::sync::{oneshot, watch};
 
 use super::worker::{Command, Inbox};
-use crate::node::ClusterView;
 use crate::updates::{AdapterStore, PauseMode, Result, UpdateConfig, UpdateError, read_confined};
 
 /// Why this node lacks an adapter that the cluster has.
@@ -35,7 +34,7 @@ pub struct Snapshot {
     /// The keys whose target has not been applied, with the cause if that has failed.
     pub pending: BTreeMap<Key, Option<String>>,
     pub(super) serving: Option<Serving>,
-    pub(super) adapters: BTreeMap<AdapterId, Arc<Adapter>>,
+    pub adapters: BTreeMap<AdapterId, Arc<Adapter>>,
     pub(super) has_joined: bool,
     pub(in crate::node) row: UpdateRow,
 }
@@ -56,14 +55,6 @@ impl Snapshot {
     }
 }
 
-/// The desired state that an instance leaves behind when its model is unloaded.
-#[derive(Clone)]
-pub struct Saved {
-    pub group: u64,
-    pub state: Arc<State>,
-    pub adapters: BTreeMap<AdapterId, Arc<Adapter>>,
-}
-
 /// A handle to the node's part in its group. Cheap to clone.
 #[derive(Clone)]
 pub struct Updates {
@@ -71,8 +62,7 @@ pub struct Updates {
     pub store: AdapterStore,
     pub(super) snapshots: watch::Receiver<Snapshot>,
     pub(super) inbox: Inbox,
-    /// The ledger, and the id of the group.
-    pub(super) members: (ClusterView, u64),
+    pub(super) group: u64,
 }
 
 impl Updates {
@@ -92,17 +82,6 @@ impl Updates {
         )
     }
 
-    /// The number of processes in the group's other instances.
-    pub fn other_ranks(&self) -> u32 {
-        let (view, group) = &self.members;
-        view.read(|own, ledger| {
-            let is_other =
-                |row: &&Row| row.instance != own && row.profile.updates.as_ref().is_some_and(|it| it.id == *group);
-            let layouts = ledger.rows().filter(is_other).map(|row| &row.profile.layout);
-            layouts.map(|layout| layout.tensor.saturating_mul(layout.pipeline)).fold(0, u32::saturating_add)
-        })
-    }
-
     /// Resolves once the instance has got the group's state and applied it. It must not take requests before.
     pub async fn catch_up(&self) {
         self.inbox.send(Command::Join);
@@ -111,25 +90,15 @@ impl Updates {
 
     /// The id of the instance's group.
     pub fn group(&self) -> u64 {
-        self.members.1
+        self.group
     }
 
-    pub fn save(&self) -> Saved {
-        let snapshot = self.snapshot();
-        Saved { group: self.group(), state: snapshot.state.clone(), adapters: snapshot.adapters.clone() }
-    }
-
-    /// Merges a [saved](Self::save) state, and resolves once the instance has applied the result.
-    pub async fn restore(&self, state: State, adapters: BTreeMap<AdapterId, Arc<Adapter>>) {
+    /// Merges the node's [copy](distkv_cluster::updates::keeper) of the state, with its `adapters`. Resolves once the
+    /// snapshot has the result.
+    pub async fn restore(&self, state: State, adapters: Vec<Arc<Adapter>>) {
         let (done, is_merged) = oneshot::channel();
-        self.inbox.send(Command::Restore(state, adapters.into_values().collect(), done));
+        self.inbox.send(Command::Restore(state, adapters, done));
         drop(is_merged.await);
-        self.applied().await;
-    }
-
-    /// The most bytes of an encoded adapter.
-    pub fn max_adapter_bytes(&self) -> usize {
-        self.config.adapters.as_ref().map_or(0, |reader| reader.targets().max_bytes())
     }
 
     /// `None` unless `bytes` are the adapter `id`, and that suits this instance.
@@ -137,7 +106,8 @@ impl Updates {
         self.config.adapters.as_ref()?.targets().decode(bytes).ok().filter(|it| it.id() == id).map(Arc::new)
     }
 
-    async fn applied(&self) {
+    /// Resolves once the instance has applied all of the state that it knows.
+    pub async fn applied(&self) {
         let (mut snapshots, mut logged) = (self.snapshots.clone(), None);
         let is_done = |snapshot: &Snapshot| {
             if let Some(cause) =
@@ -153,6 +123,10 @@ impl Updates {
 
     pub fn check_adapter_name(name: &str) -> Result<()> {
         check_name("an adapter's name", name)
+    }
+
+    pub fn check_version(name: &str) -> Result<()> {
+        check_name("a version", name)
     }
 
     /// Loads an adapter under `name`. One that has the name is `replaced`, or else is an error. `locate` gives its path.
@@ -184,7 +158,7 @@ impl Updates {
     /// Replaces the weights by the checkpoint at `path`, or else by what the current checkpoint's path has now. Returns
     /// their version, which is the number of updates unless it is given.
     pub fn update_weights(&self, path: Option<&Path>, version: Option<&str>) -> Result<String> {
-        version.map_or(Ok(()), |version| check_name("a version", version))?;
+        version.map_or(Ok(()), Self::check_version)?;
         let (key, replaces) = (Key::Weights, self.known(&Key::Weights));
         let current = match &replaces.confirmed.value {
             Value::Weights { path, .. } => Path::new(path),
@@ -198,7 +172,7 @@ impl Updates {
 
     /// Gives the current weights another version.
     pub fn rename_version(&self, name: &str) -> Result<()> {
-        check_name("a version", name)?;
+        Self::check_version(name)?;
         self.set(
             Key::Version,
             Value::Version { name: name.into(), weights: self.known(&Key::Weights).confirmed.order.counter },

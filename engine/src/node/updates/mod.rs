@@ -21,7 +21,7 @@ use crate::parallel::formation::{self, Member};
 use crate::parallel::reload::{Reloader, ShareReads};
 use crate::updates::{AdapterStore, Fit, UpdateError};
 
-pub use self::handle::{Saved, Snapshot, Updates};
+pub use self::handle::{Snapshot, Updates};
 pub(super) use self::worker::Start;
 
 /// `hash` is the hash of the weights that have been loaded.
@@ -39,18 +39,18 @@ pub(super) fn prepare(
 ) -> Result<Option<(Start, Intake)>, NodeError> {
     let (slots, reloader) = (parts.adapter_limits().map_or(0, |it| it.slots), reloader(parts, node, hash));
     let Some(config) = parts.updates.take() else { return Ok(None) };
-    let (fit, (cluster, key)) = (reloader.as_ref().map(|it| it.fit.clone()), node.credentials());
+    let fit = reloader.as_ref().map(|it| it.fit.clone());
     // Weights that can be replaced do not identify a model: a node may restart on any of its checkpoints.
     let model = fit.as_ref().map_or(hash, |fit| fit.identity);
-    let mut hasher = blake3::Hasher::new_derive_key("distkv update group key v2");
-    hasher.update(&cluster).update(&key).update(&model).update(&[config.adapters.is_some().into()]);
-    let key = *hasher.update(config.secret.as_bytes()).finalize().as_bytes();
+    let mut hasher = blake3::Hasher::new_derive_key("distkv update group key v3");
+    hasher.update(&node.authority_key()).update(&model).update(&[config.adapters.is_some().into()]);
+    let key = *hasher.finalize().as_bytes();
     let transport = transports::bind(Kind::Tcp, node.fabric_listen.ip(), node.ports, &node.security().into())?;
     let id = short_hash(&blake3::derive_key("distkv update group id v1", &key));
     let group = UpdateGroup { id, address: transport.address().0, runs: fingerprint(parts, Hash::default()) };
     let store = AdapterStore::default();
     let intake = Intake::new(slots, store.clone(), reloader);
-    Ok(Some((Start::new(config, (group, transport, Codec(key)), (fit, hash), store), intake)))
+    Ok(Some((Start::new(config, (group, transport, Codec(key)), (fit, hash), store, node.trusts_peers()), intake)))
 }
 
 /// Opens the transports over which this rank shares the reading of a checkpoint.

@@ -75,6 +75,7 @@ pub(in crate::node) struct Start {
     /// Set if the node takes weights, and the hash of those that it has started with.
     weights: (Option<Arc<Fit>>, Hash),
     store: AdapterStore,
+    trusts_peers: bool,
 }
 
 impl Start {
@@ -83,13 +84,14 @@ impl Start {
         (group, transport, codec): (UpdateGroup, Box<dyn Transport>, Codec),
         weights: (Option<Arc<Fit>>, Hash),
         store: AdapterStore,
+        trusts_peers: bool,
     ) -> Self {
-        Self { group, snapshots: watch::Sender::default(), config, transport, codec, weights, store }
+        Self { group, snapshots: watch::Sender::default(), config, transport, codec, weights, store, trusts_peers }
     }
 
     /// Starts the thread.
     pub fn finish(self, node: &mut Node, engine: SyncSender<engine::Command>) -> std::io::Result<Updates> {
-        let Self { group, snapshots, mut config, transport, codec, weights: (fit, hash), store } = self;
+        let Self { group, snapshots, mut config, transport, codec, weights: (fit, hash), store, trusts_peers } = self;
         let (messenger, (sender, commands)) = (Messenger::new(transport, MAX_CALL_BYTES), channel());
         let (inbox, initial) = (Inbox(sender, messenger.waker()), std::mem::take(&mut config.initial_adapters));
         let path = config.checkpoint.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
@@ -99,7 +101,7 @@ impl Start {
             store: store.clone(),
             snapshots: snapshots.subscribe(),
             inbox: inbox.clone(),
-            members: (node.view.clone(), group.id),
+            group: group.id,
         };
         node.threads.wakers.push(messenger.waker());
         let mut worker = Worker {
@@ -118,6 +120,7 @@ impl Start {
             proposals: BTreeMap::new(),
             snapshots,
             has_warned: false,
+            trusts_peers,
         };
         worker.execute();
         let stop = node.threads.stop.clone();
@@ -145,6 +148,8 @@ struct Worker {
     proposals: BTreeMap<u64, Sender<Result<String>>>,
     snapshots: watch::Sender<Snapshot>,
     has_warned: bool,
+    /// Otherwise the instance neither calls the members of its group nor answers them.
+    trusts_peers: bool,
 }
 
 impl Worker {
@@ -172,7 +177,7 @@ impl Worker {
 
     fn read_ledger(&mut self) {
         let members: Vec<_> = self.view.read(|own, ledger| {
-            let others = ledger.rows().filter(|row| row.instance != own);
+            let others = ledger.rows().filter(|row| row.instance != own && self.trusts_peers);
             let members =
                 others.filter_map(|row| Some((row, row.profile.updates.as_ref().filter(|it| it.id == self.group)?)));
             members.map(|(row, group)| (row.instance, group.address.clone(), row.updates.unwrap_or_default())).collect()
@@ -265,7 +270,7 @@ impl Worker {
     fn answer(&mut self, peer: PeerId, sealed: &[u8]) {
         let Tasks { codec, .. } = self.tasks;
         let envelope = codec.open_call(sealed).inspect_err(|problem| tracing::warn!(%problem, "refused an update"));
-        match envelope.ok().filter(|envelope| envelope.to == self.own) {
+        match envelope.ok().filter(|envelope| envelope.to == self.own && self.trusts_peers) {
             // It leaves with the next poll, after the outputs have been executed.
             Some(Envelope { id, from, request: Request::Report(call), .. }) => {
                 let report = self.replica.answer(self.start.elapsed(), from, call);

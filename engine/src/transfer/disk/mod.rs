@@ -176,6 +176,16 @@ impl Shared {
     }
 }
 
+impl DiskConfig {
+    /// Clears the directory without a running tier, unless that has been done at `cleared_at` or later.
+    pub fn clear(&self, cleared_at: u64) -> Result<(), DiskError> {
+        let directory = Directory::open(&self.dir, rustix::process::geteuid().as_raw())?;
+        let is_done = |name: &format::FileName| matches!(name, format::FileName::Cleared(time) if *time >= cleared_at);
+        let clear = || if directory.list()?.iter().any(is_done) { Ok(()) } else { directory.clear(cleared_at) };
+        clear().map_err(|cause| DiskError::Io { path: self.dir.clone(), cause })
+    }
+}
+
 /// Turns the tier off if its thread panics, so that every request still completes.
 struct PanicGuard(Arc<Shared>);
 
