@@ -1,4 +1,5 @@
-//! A node's own models: their names, which never change, and what outlasts each load of one.
+//! A node's own models: their names, and what outlasts each load of one. A model keeps its index for as long as the node
+//! runs, even if it leaves the list.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,6 +16,7 @@ use crate::updates::keeping::Content;
 use crate::updates::{Setup, UpdateRoutes};
 
 /// A model of the node's command line.
+#[derive(Clone)]
 pub struct OwnModel {
     /// The served name, which responses use, and then the aliases.
     pub names: Vec<String>,
@@ -28,7 +30,8 @@ pub struct OwnModel {
 }
 
 pub(crate) struct Host {
-    pub models: Vec<(ModelId, OwnModel)>,
+    /// The models get their IDs from the [member's](crate::peer::Member) key.
+    key: [u8; 32],
     started: u64,
     inner: Mutex<Inner>,
 }
@@ -37,6 +40,8 @@ pub(crate) struct Host {
 struct Inner {
     /// One for each model.
     latest: Vec<Latest>,
+    /// The indices of the models that are listed, in the order of the list.
+    list: Vec<usize>,
     resident: Option<Arc<Instance>>,
     /// `None` if it is outdated.
     listing: Option<Arc<Listing>>,
@@ -44,6 +49,10 @@ struct Inner {
 
 /// What is known of a model from its latest instance, or else from its files.
 struct Latest {
+    id: ModelId,
+    own: Arc<OwnModel>,
+    /// A task keeps its updates.
+    is_followed: bool,
     packed: Packed,
     facts: Option<Facts>,
     /// The resident instance's state when it was last merged into the keeper.
@@ -55,19 +64,65 @@ struct Latest {
 }
 
 impl Host {
-    /// The models get their IDs from the [member's](crate::peer::Member) `key`.
     pub fn new(models: Vec<(OwnModel, Packed)>, key: &[u8; 32]) -> Self {
-        let (mut named, mut inner) = (Vec::new(), Inner::default());
-        for (model, packed) in models {
-            named.push((ModelId::of(key, &model.names[0]), model));
-            let (packed, keeper) = (inner.shared(packed), Keeper::default());
-            inner.latest.push(Latest { packed, facts: None, observed: None, setup: None, keeper, received: 0 });
-        }
-        Self { models: named, started: unix_time(), inner: Mutex::new(inner) }
+        let host = Self { key: *key, started: unix_time(), inner: Mutex::default() };
+        host.relist(models.into_iter().map(|(own, packed)| (own, packed, true)));
+        host
     }
 
+    /// Replaces the list. Each model is marked if it is new or has changed. A new one gets the next index.
+    pub fn relist(&self, models: impl Iterator<Item = (OwnModel, Packed, bool)>) {
+        let mut inner = self.lock();
+        (inner.list, inner.listing) = (Vec::new(), None);
+        for (own, packed, has_changed) in models {
+            let (id, own, packed) = (ModelId::of(&self.key, &own.names[0]), Arc::new(own), inner.shared(packed));
+            let index = inner.latest.iter().position(|it| it.id == id).unwrap_or(inner.latest.len());
+            match inner.latest.get_mut(index) {
+                Some(known) if has_changed => {
+                    (known.own, known.packed, known.facts, known.setup) = (own, packed, None, None)
+                }
+                Some(_) => {}
+                None => {
+                    let (is_followed, facts, observed, setup, keeper, received) = Default::default();
+                    inner.latest.push(Latest {
+                        id,
+                        own,
+                        is_followed,
+                        packed,
+                        facts,
+                        observed,
+                        setup,
+                        keeper,
+                        received,
+                    });
+                }
+            }
+            inner.list.push(index);
+        }
+    }
+
+    /// The indices of the listed models, in the order of the list.
+    pub fn list(&self) -> Vec<usize> {
+        self.lock().list.clone()
+    }
+
+    pub fn own(&self, model: usize) -> Arc<OwnModel> {
+        self.lock().latest[model].own.clone()
+    }
+
+    pub fn id(&self, model: usize) -> ModelId {
+        self.lock().latest[model].id
+    }
+
+    /// Returns true only the first time.
+    pub fn begin_following(&self, model: usize) -> bool {
+        !std::mem::replace(&mut self.lock().latest[model].is_followed, true)
+    }
+
+    /// `None` unless the model is listed.
     pub fn index_of(&self, id: ModelId) -> Option<usize> {
-        self.models.iter().position(|(other, _)| *other == id)
+        let inner = self.lock();
+        inner.list.iter().copied().find(|index| inner.latest[*index].id == id)
     }
 
     pub fn resident(&self) -> Option<Arc<Instance>> {
@@ -163,8 +218,8 @@ impl Host {
     pub fn listing(&self, state: &ServerState) -> Arc<Listing> {
         let mut inner = self.lock();
         inner.observe();
-        let Inner { latest, listing, .. } = &mut *inner;
-        let listed = |((id, model), latest): (&(ModelId, OwnModel), &Latest)| ListedModel {
+        let Inner { latest, list, listing, .. } = &mut *inner;
+        let listed = |latest @ Latest { id, own: model, .. }: &Latest| ListedModel {
             id: *id,
             names: model.names.clone(),
             root: model.root.clone(),
@@ -176,7 +231,7 @@ impl Host {
             facts: latest.facts,
         };
         let build = || Listing {
-            models: self.models.iter().zip(&*latest).map(listed).collect(),
+            models: list.iter().map(|index| listed(&latest[*index])).collect(),
             is_fixed: state.residence.is_none(),
             stores_responses: state.responses.is_enabled(),
             isolates_keys: state.api_keys.separates_caches(),

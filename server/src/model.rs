@@ -70,7 +70,11 @@ impl Model {
     pub async fn named(state: &Arc<ServerState>, name: Option<&str>) -> Result<Arc<Self>, ApiError> {
         let (table, target) = resolve(state, name).await?;
         let target = table.draw(target, rand::random(), |site, node| catalog::is_loaded(state, site, node));
-        let own = table.holders(&target).next().filter(|site| site.group.is_own).map(|site| site.index);
+        let own = table
+            .holders(&target)
+            .next()
+            .filter(|site| site.group.is_own)
+            .and_then(|site| state.host.index_of(site.id));
         let instance = state.host.resident().filter(|instance| Some(instance.model) == own);
         let (updates, metrics) = (
             instance.as_ref().and_then(|instance| instance.mark()),

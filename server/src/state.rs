@@ -25,7 +25,7 @@ use super::job::blocking;
 use super::keys::{ApiKeys, Caller, Presented};
 use super::peer::Member;
 use super::request::derive_seed;
-use super::residence::Residence;
+use super::residence::{KnownModel, Residence};
 use super::responses::ResponseStore;
 use super::updates::keeping::{self, Keeping};
 
@@ -103,11 +103,27 @@ impl ServerState {
         catalog::current(self);
         dispatch::start(self);
         tokio::spawn(catalog::follow(self.clone()));
-        self.updated_models().for_each(|model| drop(tokio::spawn(keeping::follow(self.clone(), model))));
+        self.follow_updates();
+    }
+
+    fn follow_updates(self: &Arc<Self>) {
+        let new = self.updated_models().filter(|model| self.host.begin_following(*model));
+        new.for_each(|model| drop(tokio::spawn(keeping::follow(self.clone(), model))));
+    }
+
+    /// Replaces the list of a node with a residence. Each model is marked if it is new or has changed.
+    pub fn relist(self: &Arc<Self>, models: Vec<(OwnModel, Packed, KnownModel, bool)>) {
+        let (own, known): (Vec<_>, Vec<_>) =
+            models.into_iter().map(|(own, packed, known, is_new)| ((own, packed, is_new), (known, is_new))).unzip();
+        // The residence comes first, because a request finds its model's index through the host.
+        self.residence.as_ref().expect("the node can swap").relist(known);
+        self.host.relist(own.into_iter());
+        catalog::current(self);
+        self.follow_updates();
     }
 
     fn updated_models(&self) -> impl Iterator<Item = usize> {
-        (0..self.host.models.len()).filter(|model| self.host.models[*model].1.routes.takes_updates())
+        self.host.list().into_iter().filter(|model| self.host.own(*model).routes.takes_updates())
     }
 
     /// Adds the metrics that outlive an instance.
@@ -268,7 +284,10 @@ impl ServerState {
     /// The served name of the node's first model, unless `name` selects one of the cluster's models or adapters.
     pub async fn instead_of(self: &Arc<Self>, name: &str) -> Option<String> {
         let table = catalog::refresh(self, catalog::Ask::Adapters).await;
-        table.resolve(Some(name)).is_none().then(|| self.host.models.first().map(|(_, it)| it.names[0].clone()))?
+        table
+            .resolve(Some(name))
+            .is_none()
+            .then(|| self.host.list().first().map(|model| self.host.own(*model).names[0].clone()))?
     }
 
     pub fn stats(&self) -> EngineStats {

@@ -150,7 +150,10 @@ pub(super) fn routes(state: &ServerState) -> Router<Arc<ServerState>> {
     let guarded = |router: Router<_>, (path, handler): (_, axum::routing::MethodRouter<_>)| {
         router.route(path, handler.route_layer(middleware::from_fn(require_operator)))
     };
-    routes.filter(|(path, _)| state.host.models.iter().any(|(_, it)| it.routes.has(path))).fold(Router::new(), guarded)
+    // A model that takes adapters may join the list of a node that can swap.
+    let may_join = |path: &str| state.residence.is_some() && ADAPTER_PATHS.contains(&path);
+    let exists = |path: &str| may_join(path) || state.host.list().iter().any(|it| state.host.own(*it).routes.has(path));
+    routes.filter(|(path, _)| exists(path)).fold(Router::new(), guarded)
 }
 
 /// What a node needs to have the route `path`, if it is one of these.

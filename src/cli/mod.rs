@@ -91,7 +91,7 @@ pub fn read() -> Result<CommandLine, ExitCode> {
 
 /// Parses the arguments and runs the subcommand. An error prints one line on stderr and exits with a nonzero code.
 pub fn main(line: CommandLine) -> ExitCode {
-    let (lines, notes) = line.finish(|| distkv_engine::node::device::check_gpu().map_err(|error| error.0));
+    let (lines, notes) = line.finish(check_gpu);
     let mut further = parse(lines);
     let cli = further.remove(0);
     distkv_engine::qualify::set_build(VERSION);
@@ -144,21 +144,44 @@ pub fn main(line: CommandLine) -> ExitCode {
     }
 }
 
+/// Reads the arguments of `serve` for each model again. `texts` stand for the contents of the `--config` files.
+fn read_again(texts: Option<&[String]>) -> anyhow::Result<Vec<serve::Args>> {
+    let (words, env) = (arguments(std::env::args_os()), |name: &str| std::env::var_os(name));
+    let line = CommandLine::translate_with(words, &env, texts.unwrap_or_default()).map_err(anyhow::Error::msg)?;
+    let parse = |line: Line| {
+        let origin = line.source.origin.clone().context("--config has no list `models`")?;
+        match line.parse::<Cli>().map(|cli| cli.command) {
+            Ok(Command::Serve(args)) => Ok(serve::Args::with_source(*args, line.source)),
+            Ok(_) => unreachable!("the subcommand has not changed"),
+            Err(error) => {
+                let text = error.to_string();
+                anyhow::bail!("{origin}: {}", text.lines().next().unwrap_or_default().trim_start_matches("error: "))
+            }
+        }
+    };
+    line.finish(check_gpu).0.into_iter().map(parse).collect()
+}
+
+fn check_gpu() -> Result<(), String> {
+    distkv_engine::node::device::check_gpu().map_err(|error| error.0)
+}
+
 /// Exits like clap if a line is wrong. Unless all lines of several have the same error, it first names the model's entry.
 fn parse(lines: Vec<Line>) -> Vec<Cli> {
     let parsed = Vec::from_iter(lines.iter().map(Line::parse::<Cli>));
     let errors = Vec::from_iter(parsed.iter().map(|result| result.as_ref().err().map(ToString::to_string)));
     let is_common = errors.len() > 1 && errors.iter().all(|error| *error == errors[0]);
-    let finish = |(result, Line { origin, .. }): (Result<Cli, clap::Error>, Line)| {
+    let finish = |(result, Line { source, .. }): (Result<Cli, clap::Error>, Line)| {
         let mut cli = result.unwrap_or_else(|error| {
-            origin
+            source
+                .origin
                 .iter()
                 .filter(|_| !is_common && error.use_stderr())
                 .for_each(|it| log::status_line(format_args!("{it}:")));
             error.exit()
         });
         if let Command::Serve(args) = &mut cli.command {
-            args.origin = origin;
+            args.source = source;
         }
         cli
     };

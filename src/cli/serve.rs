@@ -9,6 +9,7 @@ mod instance;
 mod lifecycle;
 mod loaders;
 mod regroup;
+mod relist;
 mod role;
 mod state;
 mod swapping;
@@ -37,7 +38,7 @@ use self::updates::UpdateOptions;
 use super::clients::ClientOptions;
 use super::http::HttpOptions;
 use super::launch;
-use super::vllm::VllmOptions;
+use super::vllm::{Source, VllmOptions};
 use crate::cli::media::MediaOptions;
 
 pub(super) use lifecycle::{Interrupt, Purpose, Serving};
@@ -136,15 +137,18 @@ pub struct Args {
     /// The node knows further models.
     #[arg(skip)]
     is_one_of_several: bool,
-    /// The model's entry in a `--config` file.
     #[arg(skip)]
-    pub(super) origin: Option<String>,
+    pub(super) source: Source,
 }
 
 impl Args {
     /// True if the node's model may be unloaded before the node ends.
     pub(super) fn can_unload(&self) -> bool {
         self.is_one_of_several || self.residency.enable_sleep_mode || !self.residency.always_resident.is_empty()
+    }
+
+    pub(super) fn with_source(self, source: Source) -> Self {
+        Self { source, ..self }
     }
 
     /// For an instance that only takes updates while a trainer holds the memory for KV.
@@ -155,7 +159,7 @@ impl Args {
 
     /// Adds the model's entry to an error.
     fn blame(&self, error: anyhow::Error) -> anyhow::Error {
-        self.origin.iter().fold(error, |error, origin| error.context(origin.clone()))
+        self.source.origin.iter().fold(error, |error, origin| error.context(origin.clone()))
     }
 
     fn api_keys(&self) -> ApiKeys {
@@ -220,11 +224,13 @@ pub fn run(mut models: Vec<Args>) -> anyhow::Result<ExitCode> {
     }
     let runtime =
         runtime(2).max_blocking_threads(BLOCKING_THREADS).build().context("cannot start the server's threads")?;
+    let hangups = runtime.block_on(async { relist::watch(args) })?;
     if args.can_unload() {
-        let served = swapping::run(models, &runtime, &mut role);
+        let served = swapping::run(&models, &runtime, &mut role, hangups);
         runtime.shutdown_background();
         return served;
     }
+    hangups.into_iter().for_each(|hangups| drop(runtime.spawn(relist::decline(hangups))));
     let mut serving = Serving::start(args, &runtime, &mut role, Purpose::Server)?;
     let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;
     status_line(format_args!("draining"));

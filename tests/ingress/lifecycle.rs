@@ -76,6 +76,36 @@ fn an_entry_overrides_the_environment_too() {
 }
 
 #[test]
+fn sighup_adds_changes_and_removes_models_and_a_bad_list_changes_nothing() {
+    let case = Case::new();
+    for ranks in ["1", "2"] {
+        let config = case.config("models: [DIRa, DIRb]");
+        let node = Node::serve(&case.1, None, &[&EXACT[..], &["--config", &config, "-tp", ranks]].concat());
+        let (front, expected) = (case.front(&node, "a* b"), logprobs(&node, "b"));
+        let relist = |list: &str, message: &str| {
+            case.config(list);
+            node.signal(Signal::HUP);
+            until(message, || node.log().contains(message));
+        };
+        let running = front.stream(request("b", 60_000));
+        running.wait_for_events(1);
+        relist("models: [DIRa, DIRtypo]", "unchanged: --config");
+        relist("models: [DIRa, {model: DIRc, max-model-len: 1M}]", "exceeds the model's maximum");
+        relist("models: [DIRa, {model: DIRc, math: rough}]", "invalid value 'rough'");
+        relist("max-waiting: 3\nmodels: [DIRa]", "--max-waiting applies to the whole node");
+        assert_eq!(listed(&node), "a b*");
+        relist("models: [DIRc, DIRa, {model: DIRb, served-model-name: d}]", "added `c`, added `d`, removed `b`");
+        until("the list", || listed(&front) == "a c d");
+        assert_error(front.post(&request("b", 1)), 404, "`b` does not exist");
+        running.wait_for_events(running.seen().events + 100);
+        running.disconnect();
+        assert_close(&logprobs(&front, "d"), &expected, "d");
+        relist("models: [DIRa, {model: DIRa, served-model-name: d, max-model-len: 200}]", "changed `d`, removed `c`");
+        assert_close(&logprobs(&node, "d"), &logprobs(&node, "a"), "the changed model");
+    }
+}
+
+#[test]
 fn files_that_do_not_respond_hold_up_no_other_model() {
     let case = Case::new();
     let (node, config) = (case.node("abc", None, &[]), case.path("b/config.json"));

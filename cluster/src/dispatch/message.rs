@@ -151,6 +151,7 @@ impl Refusal {
     pub fn of_load(refusal: residency::Refusal, name: impl FnOnce(usize) -> String) -> Self {
         match refusal {
             residency::Refusal::Failed(LoadFailed(cause)) => Self::LoadFailed(cause),
+            residency::Refusal::Unlisted => Self::OtherModel,
             residency::Refusal::Asleep => Self::Asleep,
             residency::Refusal::Pinned(model) => Self::Pinned(name(model)),
             residency::Refusal::Needed => Self::Needed,

@@ -47,7 +47,7 @@ pub const LOAD_PATIENCE: Duration = Duration::from_secs(300);
 pub type Ticket = u64;
 
 /// A model that the node may load.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
     pub id: ModelId,
     /// An estimate, until a swap has been measured.
@@ -65,7 +65,7 @@ pub struct LoadFailed(pub String);
 pub struct Outlook {
     /// It is the node that keeps an always-resident model.
     pub is_pinned: bool,
-    /// An always-resident model that this node is to load, because no node has it.
+    /// The position in the list of an always-resident model that this node is to load, because no node has it.
     pub missing: Option<usize>,
     /// It has lent memory that fits nowhere else.
     pub is_needed: bool,
@@ -86,7 +86,8 @@ pub struct Request {
     pub has_place: bool,
 }
 
-/// Models are named by their index in the node's list.
+/// Models are named by an index. It is their position in the node's first list, or else follows the order in which they
+/// have joined the list.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Input {
     /// Ends with [`ResidencyAction::Admit`] or [`ResidencyAction::Refuse`].
@@ -108,6 +109,8 @@ pub enum Input {
     /// A sleeping node may load weights for updates, but takes no memory for KV. The next request wakes it.
     WakeWeights,
     Wake,
+    /// Replaces the list. Each model is marked if it is new or has changed; an instance of it is then replaced too.
+    Relist(Vec<(Listed, bool)>),
     /// Must arrive a few times per second.
     Tick(Outlook),
 }
@@ -133,6 +136,8 @@ pub enum ResidencyAction {
 pub enum Refusal {
     Failed(LoadFailed),
     Asleep,
+    /// The model has left the list.
+    Unlisted,
     /// The node keeps this always-resident model.
     Pinned(usize),
     /// The node has lent memory that fits nowhere else.
@@ -180,14 +185,26 @@ struct Turn {
 struct Model {
     listed: Listed,
     files: Files,
+    /// It has changed or left the list since its files were last opened.
+    has_changed: bool,
     /// Set if its latest load has failed, with the time until which that stands.
     failure: Option<(Duration, LoadFailed)>,
     /// Requests per second.
     rate: f64,
 }
 
+impl Model {
+    fn new(listed: Listed) -> Self {
+        Self { listed, files: Files::Closed, has_changed: false, failure: None, rate: 0.0 }
+    }
+}
+
 pub struct Residency {
     models: Vec<Model>,
+    /// The models that are listed, in the order of the list.
+    list: Vec<usize>,
+    /// The model on the device is being replaced, because its entry in the list has changed at this time.
+    outdated: Option<Duration>,
     max_waiting: usize,
     phase: Phase,
     /// While a model loads, its turn is the first.
@@ -215,11 +232,11 @@ pub struct Residency {
 
 impl Residency {
     pub fn new(models: impl IntoIterator<Item = Listed>, max_waiting: usize) -> Self {
+        let models = Vec::from_iter(models.into_iter().map(Model::new));
         Self {
-            models: models
-                .into_iter()
-                .map(|listed| Model { listed, files: Files::Closed, failure: None, rate: 0.0 })
-                .collect(),
+            list: (0..models.len()).collect(),
+            models,
+            outdated: None,
             max_waiting,
             phase: Phase::Empty,
             turns: VecDeque::new(),
@@ -242,7 +259,20 @@ impl Residency {
     }
 
     pub fn listed(&self) -> impl Iterator<Item = Listed> {
-        self.models.iter().map(|model| model.listed)
+        self.list.iter().map(|model| self.models[*model].listed)
+    }
+
+    /// The indices of the listed models. The [row](Self::row) names them by their positions in this.
+    pub fn list(&self) -> &[usize] {
+        &self.list
+    }
+
+    pub fn on_device(&self) -> Option<usize> {
+        match self.phase {
+            Phase::Empty => None,
+            Phase::Loading { model, .. } | Phase::Serving { model, .. } => Some(model),
+            Phase::Closing(model) | Phase::Unloading(model) => Some(model),
+        }
     }
 
     /// True from [`Input::Sleep`] on, even while the device is still in use.
@@ -272,8 +302,8 @@ impl Residency {
             let failed = self.models[model].failure.as_ref().map(|(_, cause)| Refusal::Failed(cause.clone()));
             self.is_unresponsive(now, model).then_some(Refusal::Unresponsive(model)).or(failed)
         };
-        let all_fail = self.serving().is_none() && (0..self.models.len()).all(|model| failure(model).is_some());
-        self.hung_load(now).map(Refusal::Hung).or_else(|| failure(self.latest.unwrap_or(0)).filter(|_| all_fail))
+        let all_fail = self.serving().is_none() && self.list.iter().all(|model| failure(*model).is_some());
+        self.hung_load(now).map(Refusal::Hung).or_else(|| failure(self.list[0]).filter(|_| all_fail))
     }
 
     /// The bytes that have been downloaded, if the model's files are being opened.
@@ -331,9 +361,27 @@ impl Residency {
             }
             Input::WakeWeights => self.is_half_awake = self.is_asleep(),
             Input::Wake => self.wake(),
+            Input::Relist(models) => self.relist(now, models),
             Input::Tick(outlook) => self.tick(now, outlook),
         }
         self.advance(now);
+    }
+
+    fn relist(&mut self, now: Duration, models: Vec<(Listed, bool)>) {
+        let before = std::mem::take(&mut self.list);
+        for (listed, has_changed) in models {
+            let index = self.models.iter().position(|model| model.listed.id == listed.id).unwrap_or(self.models.len());
+            match self.models.get_mut(index) {
+                Some(model) if has_changed => (model.listed, model.failure, model.has_changed) = (listed, None, true),
+                Some(model) => model.listed.is_always_resident = listed.is_always_resident,
+                None => self.models.push(Model::new(listed)),
+            }
+            self.list.push(index);
+        }
+        let removed = Vec::from_iter(before.into_iter().filter(|model| !self.list.contains(model)));
+        removed.iter().for_each(|model| self.models[*model].has_changed = true);
+        self.refuse(|model| removed.contains(&model), &Refusal::Unlisted);
+        self.outdated = self.outdated.or(self.on_device().filter(|model| self.models[*model].has_changed).map(|_| now));
     }
 
     fn wake(&mut self) {
@@ -352,7 +400,9 @@ impl Residency {
     /// True if `model` is resident with the memory that the node may have at present.
     fn admits(&self, model: usize) -> bool {
         let is_resident = matches!(self.phase, Phase::Serving { model: resident, .. } if resident == model);
-        is_resident && if self.has_only_weights { self.is_half_awake } else { !self.is_asleep() }
+        is_resident
+            && self.outdated.is_none()
+            && if self.has_only_weights { self.is_half_awake } else { !self.is_asleep() }
     }
 
     fn enqueue(&mut self, now: Duration, ticket: Ticket, Request { model, tenant, has_place }: Request) {
@@ -375,6 +425,9 @@ impl Residency {
     }
 
     fn refusal(&self, now: Duration, model: usize) -> Option<Refusal> {
+        if !self.list.contains(&model) {
+            return Some(Refusal::Unlisted);
+        }
         let failure = self.models[model].failure.as_ref().filter(|(until, _)| now < *until);
         let failed = failure.map(|(_, cause)| Refusal::Failed(cause.clone()));
         let unresponsive = self.is_unresponsive(now, model).then_some(Refusal::Unresponsive(model));
@@ -396,7 +449,7 @@ impl Residency {
 
     pub fn serving(&self) -> Option<usize> {
         if let Phase::Serving { model, .. } = self.phase {
-            Some(model).filter(|_| !self.has_only_weights)
+            Some(model).filter(|_| !self.has_only_weights && self.outdated.is_none())
         } else {
             None
         }
@@ -455,7 +508,11 @@ impl Residency {
         }
         let lendable_kib = outlook.lendable_kib.filter(|_| !self.has_only_weights).or(self.outlook.0.lendable_kib);
         self.outlook = (Outlook { occupancy, lendable_kib, ..outlook }, now);
-        outlook.missing.into_iter().for_each(|model| self.preload(now, model));
+        outlook
+            .missing
+            .and_then(|at| self.list.get(at).copied())
+            .into_iter()
+            .for_each(|model| self.preload(now, model));
         self.refuse_stalled(now);
         if self.phase == Phase::Empty && self.turns.is_empty() {
             self.refill(now);
@@ -475,13 +532,19 @@ impl Residency {
         self.turns.retain(|turn| turn.is_firm || !turn.tickets.is_empty());
     }
 
-    /// A failed load has left the device empty, so the node lends nothing, and it gets no requests if it is not ready. The
-    /// model that has made room comes back. If all have failed, they are tried again in turn.
+    /// A failed load or a new list has left the device empty, so the node lends nothing, and it gets no requests if it is not
+    /// ready. The model that was there comes back. If all have failed, they are tried again in turn.
     fn refill(&mut self, now: Duration) {
         let failed_until = |model: &usize| self.models[*model].failure.as_ref().map(|(until, _)| *until);
-        let retried = || (0..self.models.len()).filter(|it| self.refusal(now, *it).is_none()).min_by_key(failed_until);
-        let model =
-            if self.failure(now).is_some() { retried() } else { self.latest.filter(|it| failed_until(it).is_none()) };
+        let retried =
+            || self.list.iter().copied().filter(|it| self.refusal(now, *it).is_none()).min_by_key(failed_until);
+        let model = if self.failure(now).is_some() {
+            retried()
+        } else {
+            self.latest
+                .map(|it| if self.list.contains(&it) { it } else { self.list[0] })
+                .filter(|it| failed_until(it).is_none())
+        };
         model.into_iter().for_each(|model| self.preload(now, model));
     }
 
@@ -514,7 +577,8 @@ impl Residency {
             (Phase::Empty, Some((position, Files::Open))) => {
                 let model = self.commit(position);
                 (self.phase, self.progressed, self.outlook.0.progress) = (Phase::Loading { model, since: now }, now, 0);
-                self.has_only_weights = self.is_half_awake;
+                (self.has_only_weights, self.outdated) =
+                    (self.is_half_awake, self.models[model].has_changed.then_some(now));
                 self.outputs.push_back(ResidencyAction::Load(model));
             }
             _ => {}
@@ -526,6 +590,7 @@ impl Residency {
         if let Some((position, Files::Closed)) = self.next_turn(now) {
             let model = self.turns[position].model;
             self.models[model].files = Files::Opening { since: now, progressed: now, downloaded: 0 };
+            self.models[model].has_changed = false;
             self.outputs.push_back(ResidencyAction::Open(model));
         }
         for (index, model) in self.models.iter_mut().enumerate().filter(|(_, model)| model.files == Files::Open) {
@@ -538,11 +603,14 @@ impl Residency {
     }
 
     fn close_if_due(&mut self, now: Duration, model: usize, until: Duration) {
-        if self.has_only_weights && self.is_half_awake && self.turns.is_empty() {
+        if self.has_only_weights && self.is_half_awake && self.turns.is_empty() && self.outdated.is_none() {
             return;
         }
+        // A model that has to go anyway is not declined for its loans, and does not wait for the next one.
+        let deadline = self.asleep.or(self.outdated.map(|since| since + LOAN_PATIENCE));
+        let is_due = |(_, files): &(usize, Files)| *files == Files::Open && now >= until && self.outdated.is_none();
         let is_needed = self.outlook.0.is_needed;
-        match (self.next_turn(now).filter(|(_, files)| *files == Files::Open && now >= until), self.asleep) {
+        match (self.next_turn(now).filter(is_due), deadline) {
             (Some((position, _)), _) if is_needed => {
                 self.is_retiring = now < self.turns[position].since.max(until) + LOAN_PATIENCE;
                 if !self.is_retiring {
@@ -571,6 +639,7 @@ impl Residency {
 
     pub fn row(&self, now: Duration) -> ResidencyRow {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let position = |model: usize| self.list.iter().position(|listed| *listed == model).map(|at| at as u8);
         let known = |(index, model): (usize, &Model)| KnownModel {
             id: model.listed.id,
             load_ms: ms(model.listed.load),
@@ -580,21 +649,21 @@ impl Residency {
         let (stage, current, until) = match self.phase {
             Phase::Empty => (Stage::Empty, None, now),
             Phase::Loading { model, since } => (Stage::Loading, Some(model), self.end_of_load(model, since)),
-            Phase::Serving { model, .. } if self.has_only_weights => (Stage::Unloading, Some(model), now),
+            Phase::Serving { model, .. } if self.serving().is_none() => (Stage::Unloading, Some(model), now),
             Phase::Serving { model, until } => (Stage::Serving, Some(model), until),
             Phase::Closing(model) | Phase::Unloading(model) => (Stage::Unloading, Some(model), now),
         };
         let is_working = matches!(self.phase, Phase::Loading { .. } | Phase::Unloading(_));
         let due = if stage == Stage::Loading { until.max(self.progressed) } else { self.progressed };
         let turn = |turn: &Turn| TurnRow {
-            model: turn.model as u8,
+            model: position(turn.model).expect("only a listed model has a turn"),
             waiting: turn.tickets.len() as u32,
             opening_s: self.slow_opening(now, turn.model).map_or(0, |time| time.as_secs().min(u8::MAX.into()) as u8),
         };
         ResidencyRow {
-            models: self.models.iter().enumerate().map(known).collect(),
+            models: self.list.iter().map(|index| known((*index, &self.models[*index]))).collect(),
             stage: if self.is_asleep() && !self.is_half_awake { Stage::Asleep } else { stage },
-            current: current.map(|model| model as u8),
+            current: current.and_then(position),
             left_ms: ms(until.saturating_sub(now)),
             overdue_ms: if is_working { ms(now.saturating_sub(due)) } else { 0 },
             turns: self.turns.iter().map(turn).collect(),

@@ -172,6 +172,26 @@ fn the_model_that_has_made_room_for_a_failed_load_returns_and_is_not_charged_for
 }
 
 #[test]
+fn a_new_list_replaces_a_changed_model_and_unloads_a_removed_one() {
+    let mut node = Node::serving(0);
+    node.feed(request(1, 1));
+    let list = |changed: bool| Input::Relist(vec![(listed(9), true), (listed(0), changed)]);
+    assert_eq!(node.feed(list(false)), [Refuse(1, Refusal::Unlisted)]);
+    assert_eq!((node.feed(opened(1)), node.site(1).row.current), (vec![Discard(1)], Some(1)));
+    assert_eq!([list(true), request(2, 0)].map(|input| node.feed(input)), [vec![Close, Unload], vec![Open(0)]]);
+    // It changes again while its files are being opened.
+    [list(true), opened(0), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
+    assert_eq!(node.feed(Input::Loaded(Ok(()))), [Close, Unload, Open(0)]);
+    [opened(0), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
+    assert_eq!(node.feed(Input::Loaded(Ok(()))), [Admit(2)]);
+    assert_eq!(node.feed(Input::Relist(vec![(listed(9), false)])), [Close]);
+    assert_eq!(
+        [Input::Release(2), Input::Unloaded(LOAD), tick()].map(|it| node.feed(it)),
+        [vec![Unload], vec![], vec![Open(4)]]
+    );
+}
+
+#[test]
 fn a_partial_wake_loads_only_weights_and_only_for_updates_until_a_request_completes_it() {
     let mut node = Node::serving(0);
     [Input::Sleep(LOAD), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
@@ -310,16 +330,20 @@ impl Driver {
             7 if value < 2 => Input::Sleep(Duration::ZERO),
             7 if value < 4 => Input::WakeWeights,
             7 => Input::Wake,
+            9 => {
+                Input::Relist((0..4).filter(|model| *model != value).map(|it| (listed(it), it + 1 == value)).collect())
+            }
             _ => tick(),
         };
         self.feed(node, input);
+        assert!(node.site(1).row.check().is_ok());
         node.now += Duration::from_secs(1);
     }
 }
 
 proptest! {
     #[test]
-    fn every_request_is_answered_and_only_with_its_own_model(steps in vec((0..9u8, 0..6usize), 0..300)) {
+    fn every_request_is_answered_and_only_with_its_own_model(steps in vec((0..10u8, 0..6usize), 0..300)) {
         let (mut node, mut driver) = (Node::serving(0), Driver { device: Some(0), ..Driver::default() });
         steps.into_iter().for_each(|(kind, value)| driver.step(&mut node, kind, value));
         for _ in 0..2000 {

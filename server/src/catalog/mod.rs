@@ -232,7 +232,7 @@ pub(crate) fn is_loaded(state: &ServerState, site: &Site, node: InstanceId) -> b
     let in_row = || state.member.directory.read().ledger.get(node)?.residency.as_ref()?.serving();
     match &state.residence {
         _ if site.group.listing.is_fixed => true,
-        Some(residence) if site.group.is_own => residence.serving() == Some(site.index),
+        Some(residence) if site.group.is_own => residence.serving().is_some_and(|it| state.host.id(it) == site.id),
         _ => in_row() == Some(site.id),
     }
 }

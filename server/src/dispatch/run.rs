@@ -162,7 +162,7 @@ impl Run<'_> {
             *constraint = compiled.ok().flatten().ok_or(Refusal::OtherModel)?;
         }
         let salt = work.salts.of(state.api_keys.separates_caches());
-        let reuses_prefixes = state.host.models[instance.model].1.reuses_prefixes;
+        let reuses_prefixes = state.host.own(instance.model).reuses_prefixes;
         Ok(Request {
             prompt: work.prompt.clone(),
             images,

@@ -37,6 +37,12 @@ pub struct KnownModel {
     pub is_always_resident: bool,
 }
 
+impl KnownModel {
+    fn listed(&self, key: &[u8; 32]) -> Listed {
+        Listed { id: ModelId::of(key, &self.name), load: self.load, is_always_resident: self.is_always_resident }
+    }
+}
+
 pub struct ResidenceConfig {
     pub models: Vec<KnownModel>,
     /// The key of the [member](super::peer::Member), from which the models get their IDs.
@@ -71,7 +77,9 @@ struct Inner {
 }
 
 pub struct Residence {
-    names: Vec<String>,
+    key: [u8; 32],
+    /// The served names by index. This lock is never held while another is taken.
+    names: Mutex<Vec<String>>,
     can_sleep: bool,
     view: ClusterView,
     publish: Box<dyn Fn(ResidencyRow) + Send + Sync>,
@@ -99,13 +107,8 @@ impl Residence {
     /// Call it in a runtime. It begins with the order to open the model `first`.
     pub fn start(config: ResidenceConfig, first: usize) -> (Arc<Self>, mpsc::UnboundedReceiver<Order>) {
         let ResidenceConfig { models, key, max_waiting, can_sleep, view, publish } = config;
-        let listed = |model: &KnownModel| Listed {
-            id: ModelId::of(&key, &model.name),
-            load: model.load,
-            is_always_resident: model.is_always_resident,
-        };
         let inner = Inner {
-            residency: Residency::new(models.iter().map(listed), max_waiting),
+            residency: Residency::new(models.iter().map(|model| model.listed(&key)), max_waiting),
             waiters: BTreeMap::new(),
             last_ticket: 0,
             resident_view: None,
@@ -116,7 +119,8 @@ impl Residence {
         };
         let (orders, receiver) = mpsc::unbounded_channel();
         let residence = Arc::new(Self {
-            names: models.into_iter().map(|model| model.name).collect(),
+            key,
+            names: Mutex::new(models.into_iter().map(|model| model.name).collect()),
             can_sleep,
             view,
             publish,
@@ -136,8 +140,25 @@ impl Residence {
         (residence, receiver)
     }
 
+    /// The served name of the model with this index.
+    pub fn name(&self, model: usize) -> String {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)[model].clone()
+    }
+
+    /// See [`Input::Relist`].
+    pub(super) fn relist(&self, models: Vec<(KnownModel, bool)>) {
+        {
+            let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+            let new = Vec::from_iter(models.iter().map(|(it, _)| it.name.clone()).filter(|it| !names.contains(it)));
+            names.extend(new);
+        }
+        let mut inner = self.lock();
+        let models = models.iter().map(|(model, is_new)| (model.listed(&self.key), *is_new));
+        self.apply(&mut inner, Input::Relist(models.collect()));
+    }
+
     pub fn opened(&self, model: usize, result: Result<(), LoadFailed>) {
-        self.counters.count_failure(&self.names[model], &result);
+        self.counters.count_failure(&self.name(model), &result);
         // The resident model may be closed next, which has to see its latest loans.
         self.tick();
         self.feed(Input::Opened(model, result));
@@ -152,7 +173,7 @@ impl Residence {
     pub fn loaded(&self, took: Duration, instance: Result<ClusterView, LoadFailed>) {
         let mut inner = self.lock();
         let result = instance.map(|view| inner.resident_view = Some(view));
-        self.counters.count_load(&self.names[inner.latest], took, &result);
+        self.counters.count_load(&self.name(inner.latest), took, &result);
         self.apply(&mut inner, Input::Loaded(result));
     }
 
@@ -185,13 +206,13 @@ impl Residence {
     /// Says which load has exceeded its deadline, if one has.
     pub(super) fn stuck(&self) -> Option<String> {
         let model = self.lock().residency.hung_load(self.start.elapsed())?;
-        Some(format!("the load of `{}` makes no progress", self.names[model]))
+        Some(format!("the load of `{}` makes no progress", self.name(model)))
     }
 
     /// Why the node can serve none of its models, if that is so.
     pub(super) fn failure(&self) -> Option<Refusal> {
         let failure = self.lock().residency.failure(self.start.elapsed())?;
-        Some(Refusal::of_load(failure, |model| self.names[model].clone()))
+        Some(Refusal::of_load(failure, |model| self.name(model)))
     }
 
     /// The model that takes requests now.
@@ -294,7 +315,7 @@ impl Residence {
         let (ticket, decision) = match action {
             ResidencyAction::Admit(ticket) => (ticket, Ok(())),
             ResidencyAction::Refuse(ticket, refusal) => {
-                (ticket, Err(Refusal::of_load(refusal, |model| self.names[model].clone())))
+                (ticket, Err(Refusal::of_load(refusal, |model| self.name(model))))
             }
             ResidencyAction::Open(model) => return Some(Order::Open(model)),
             ResidencyAction::Discard(model) => return Some(Order::Discard(model)),

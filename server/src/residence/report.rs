@@ -66,10 +66,10 @@ impl Residence {
     pub(crate) fn waits(&self) -> Vec<Value> {
         let (inner, now) = (self.lock(), self.start.elapsed());
         let row = inner.residency.row(now);
-        let current = row.current.map(|model| &self.names[usize::from(model)]);
+        let current = inner.residency.on_device().map(|model| self.name(model));
         let wait = |(ticket, model, since): (_, usize, Duration)| {
-            let (name, downloaded_mib) = (&self.names[model], inner.residency.opening(model).map(|bytes| bytes >> 20));
-            let description = match (row.stage, current) {
+            let (name, downloaded_mib) = (&self.name(model), inner.residency.opening(model).map(|bytes| bytes >> 20));
+            let description = match (row.stage, &current) {
                 _ if downloaded_mib == Some(0) => format!("the files of `{name}`"),
                 _ if downloaded_mib.is_some() => {
                     format!("the download of `{name}`, which has {} MiB so far", downloaded_mib.unwrap_or(0))
@@ -110,7 +110,10 @@ struct Gauges(Weak<Residence>);
 impl Collector for Gauges {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let Some(residence) = self.0.upgrade() else { return Ok(()) };
-        let row = residence.row();
+        let (row, list) = {
+            let inner = residence.lock();
+            (inner.residency.row(residence.start.elapsed()), inner.residency.list().to_vec())
+        };
         let is_loaded = |model: u8| i64::from(row.stage == Stage::Serving && row.current == Some(model));
         let waiting = |model: u8| row.turns.iter().find(|it| it.model == model).map_or(0, |it| it.waiting.into());
         let gauges: [(_, _, &dyn Fn(u8) -> i64); 2] = [
@@ -119,8 +122,8 @@ impl Collector for Gauges {
         ];
         for (name, help, value) in gauges {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for (name, model) in residence.names.iter().zip(0..) {
-                ConstGauge::new(value(model)).encode(family.encode_family(&label(name))?)?;
+            for (name, model) in list.iter().map(|model| residence.name(*model)).zip(0..) {
+                ConstGauge::new(value(model)).encode(family.encode_family(&label(&name))?)?;
             }
         }
         let sleeping = encoder.encode_descriptor("sleeping", "1 if the node is asleep", None, MetricType::Gauge)?;

@@ -79,7 +79,8 @@ async fn wake_up(State(state): Shared, Query(query): Query<Vec<(String, String)>
     }
     let latest = {
         let mut inner = residence.lock();
-        let latest = inner.latest;
+        let list = inner.residency.list();
+        let latest = if list.contains(&inner.latest) { inner.latest } else { list[0] };
         if inner.residency.is_asleep() {
             [Input::Wake, Input::Preload(latest)].into_iter().for_each(|input| residence.apply(&mut inner, input));
         }

@@ -48,7 +48,7 @@ pub(crate) async fn follow(state: Arc<ServerState>, model: usize) {
     let keeping = Keeping { state: &state, model };
     let mut restored = None;
     loop {
-        let is_complete = keeping.round().await;
+        let is_complete = state.host.index_of(keeping.id()).is_some() && keeping.round().await;
         let instance = state.host.resident().filter(|instance| instance.model == model);
         if let Some((id, updates)) = instance.and_then(|it| Some((it.id, it.updates.as_ref()?.updates.clone()))) {
             let now = Some((id, state.host.received(model)));
@@ -62,7 +62,7 @@ pub(crate) async fn follow(state: Arc<ServerState>, model: usize) {
 
 impl Keeping<'_> {
     fn id(self) -> ModelId {
-        self.state.host.models[self.model].0
+        self.state.host.id(self.model)
     }
 
     /// The other nodes that know the model, in random order.

@@ -23,6 +23,7 @@ use crate::state::ServerState;
 pub(super) struct Subject {
     pub state: Arc<ServerState>,
     pub index: usize,
+    own: Arc<OwnModel>,
 }
 
 /// Keeps the subject loaded.
@@ -43,7 +44,7 @@ impl FromRequestParts<Arc<ServerState>> for Subject {
     async fn from_request_parts(head: &mut Parts, state: &Arc<ServerState>) -> Result<Self, ApiError> {
         let query: Parameters = Query::try_from_uri(&head.uri).map_err(|error| ApiError::invalid(error.body_text()))?;
         let index = match query.get("model").filter(|_| state.residence.is_some()) {
-            None => 0,
+            None => state.host.list()[0],
             Some(name) => {
                 let table = catalog::current(state);
                 let target = table.resolve(Some(name)).ok_or_else(|| unknown_model(&table, name))?;
@@ -55,7 +56,11 @@ impl FromRequestParts<Arc<ServerState>> for Subject {
                         "send this call to a node that knows `{name}`; this node serves `{own}`"
                     ))
                 };
-                table.holders(&target).find(|site| site.group.is_own).ok_or_else(elsewhere)?.index
+                table
+                    .holders(&target)
+                    .find(|site| site.group.is_own)
+                    .and_then(|it| state.host.index_of(it.id))
+                    .ok_or_else(elsewhere)?
             }
         };
         let subject = Self::of(state, index);
@@ -65,11 +70,11 @@ impl FromRequestParts<Arc<ServerState>> for Subject {
 
 impl Subject {
     pub fn of(state: &Arc<ServerState>, index: usize) -> Self {
-        Self { state: state.clone(), index }
+        Self { state: state.clone(), index, own: state.host.own(index) }
     }
 
     pub fn model(&self) -> &OwnModel {
-        &self.state.host.models[self.index].1
+        &self.own
     }
 
     pub fn routes(&self) -> &UpdateRoutes {
@@ -93,13 +98,13 @@ impl Subject {
     }
 
     /// True if `site` has this model, or gets the same adapters.
-    fn is_at(&self, table: &Table, site: &Site) -> bool {
-        let own = &table.groups[0].listing.models[self.index];
-        site.id == own.id || own.group().is_some() && site.group() == own.group()
+    fn is_at(&self, site: &Site) -> bool {
+        let host = &self.state.host;
+        site.id == host.id(self.index) || site.group().is_some() && site.group() == host.group(self.index)
     }
 
     pub fn has_adapter(&self, table: &Table, name: &str) -> bool {
-        table.adapter(name).any(|(site, _)| self.is_at(table, site))
+        table.adapter(name).any(|(site, _)| self.is_at(site))
     }
 
     /// Fails if the name belongs to a model, or to an adapter of another one. Returns true if this model has the adapter.
@@ -114,7 +119,7 @@ impl Subject {
             None => return Ok(false),
             Some(target) if target.adapter.is_some() && has_it => return Ok(true),
             Some(target) if target.adapter.is_some() => format!("an adapter of the model `{}`", target.site.name()),
-            Some(target) if self.is_at(&table, &target.site) => "the base model".into(),
+            Some(target) if self.is_at(&target.site) => "the base model".into(),
             Some(target) => format!("the model `{}`", target.site.name()),
         };
         Err(ApiError::field("lora_name", format!("The lora adapter '{name}' conflicts with {owner}.")))

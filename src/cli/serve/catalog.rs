@@ -1,6 +1,7 @@
 //! Checks the models that a node is told to know, before it loads any.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -30,16 +31,44 @@ pub struct ResidencyOptions {
 }
 
 /// A model that the node may load.
+#[derive(Clone)]
 pub struct Entry {
     /// Its index among the models of the command line.
     pub index: usize,
+    pub args: Args,
     pub own: OwnModel,
     pub packed: Packed,
     pub known: KnownModel,
 }
 
-/// Fails if a model cannot be described. One that can be described but not loaded is left out, unless that leaves none.
-pub fn check(models: &[Args]) -> Result<Vec<Entry>> {
+impl Entry {
+    /// True if an instance of one is an instance of the other.
+    pub fn is_like(&self, other: &Self) -> bool {
+        self.args.source.own_options == other.args.source.own_options
+    }
+}
+
+/// The models that the node may load at present. There is at least one.
+pub struct Catalog(Mutex<Arc<[Entry]>>);
+
+impl Catalog {
+    pub fn new(entries: Vec<Entry>) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(entries.into())))
+    }
+
+    pub fn entries(&self) -> Arc<[Entry]> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn replace(&self, entries: Vec<Entry>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = entries.into();
+    }
+}
+
+/// Fails if a model cannot be described. One that the node's ranks cannot divide is left out, unless that leaves none. So
+/// is one with a mistake in its options, but only at the start. Later, there are entries from `before`, whose files are not
+/// read again.
+pub fn check(models: &[Args], before: &[Entry]) -> Result<Vec<Entry>> {
     ensure!(models.len() <= MAX_MODELS, "a node can know at most {MAX_MODELS} models, but {} were given", models.len());
     ensure!(
         models.len() == 1 || !models[0].updates.is_for_training(),
@@ -48,7 +77,12 @@ pub fn check(models: &[Args]) -> Result<Vec<Entry>> {
     );
     let (mut known, mut names, mut misfit) = (Vec::new(), BTreeSet::new(), None);
     for (index, args) in models.iter().enumerate() {
-        let (model, fits) = describe(index, args).map_err(|error| args.blame(error))?;
+        let described = match before.iter().find(|entry| entry.args.source.own_options == args.source.own_options) {
+            Some(entry) => Ok((Entry { index, args: args.clone(), ..entry.clone() }, Ok(()))),
+            None => describe(index, args, before.is_empty()),
+        };
+        let (mut model, fits) = described.map_err(|error| args.blame(error))?;
+        model.known.is_always_resident = model.own.names.iter().any(|it| args.residency.always_resident.contains(it));
         for name in model.own.names.iter().chain(model.own.adapters.iter().map(|(name, _)| name)) {
             ensure!(
                 names.insert(name.clone()),
@@ -72,7 +106,7 @@ pub fn check(models: &[Args]) -> Result<Vec<Entry>> {
 }
 
 /// Also returns whether the node can load the model.
-fn describe(index: usize, args: &Args) -> Result<(Entry, Result<()>)> {
+fn describe(index: usize, args: &Args, is_lenient: bool) -> Result<(Entry, Result<()>)> {
     let files = args.model.preview()?;
     let own = description::own_model(args, &files)?;
     let pack = || {
@@ -82,19 +116,27 @@ fn describe(index: usize, args: &Args) -> Result<(Entry, Result<()>)> {
     let packed = pack().with_context(|| format!("--model {}", own.root))?;
     let known = KnownModel {
         name: own.names[0].clone(),
-        is_always_resident: own.names.iter().any(|name| args.residency.always_resident.contains(name)),
+        is_always_resident: false,
         load: ASSUMED_SETUP + Duration::from_secs_f64(files.weights.total_bytes() as f64 / ASSUMED_BYTES_PER_SECOND),
     };
-    Ok((Entry { index, own, packed, known }, check_options(args, &files)))
+    let fits = match check_options(args, &files) {
+        Err(error) if !is_lenient => return Err(error),
+        checked => checked.and_then(|()| check_layout(args, &files)),
+    };
+    Ok((Entry { index, args: args.clone(), own, packed, known }, fits))
 }
 
-/// What a load would find out, as far as that needs no weights and no download of any.
-fn check_options(args: &Args, files: &ModelFiles) -> Result<()> {
+fn check_layout(args: &Args, files: &ModelFiles) -> Result<()> {
     if args.parallel.has_several_ranks() {
         let layout = args.parallel.layout();
         instance::refuse_unsupported(args)?;
         Partition::new(&files.config, &*files.weights, layout, &vec![1; layout.pipeline])?;
     }
+    Ok(())
+}
+
+/// What a load would find out, as far as that needs no weights and no download of any.
+fn check_options(args: &Args, files: &ModelFiles) -> Result<()> {
     args.engine.check(&files.config)?;
     args.engine.speculation.check_draft(files)?;
     args.tower.check()?;

@@ -13,28 +13,22 @@ use distkv_server::{Order, Residence};
 use tokio::sync::{mpsc, watch};
 
 use super::Args;
+use super::catalog::{Catalog, Entry};
 use super::swapping::{failure, on_thread, outcome};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 pub struct Opener {
-    arguments: Arc<[Args]>,
-    /// For each model of the residence: its index in `arguments`, and its name.
-    models: Vec<(usize, String)>,
+    catalog: Arc<Catalog>,
     residence: Arc<Residence>,
     /// Set by a failure too, because that ends the first load.
     has_started: watch::Sender<bool>,
-    opened: Mutex<BTreeMap<usize, ModelFiles>>,
+    opened: Mutex<BTreeMap<usize, (Entry, ModelFiles)>>,
 }
 
 impl Opener {
-    pub fn new(
-        arguments: Arc<[Args]>,
-        models: Vec<(usize, String)>,
-        residence: Arc<Residence>,
-        has_started: watch::Sender<bool>,
-    ) -> Arc<Self> {
-        Arc::new(Self { arguments, models, residence, has_started, opened: Mutex::default() })
+    pub fn new(catalog: Arc<Catalog>, residence: Arc<Residence>, has_started: watch::Sender<bool>) -> Arc<Self> {
+        Arc::new(Self { catalog, residence, has_started, opened: Mutex::default() })
     }
 
     /// Carries out the orders for files in a task, and returns the others.
@@ -53,20 +47,25 @@ impl Opener {
         others
     }
 
-    pub fn take(&self, model: usize) -> Option<ModelFiles> {
+    /// With the entry that the files were opened for.
+    pub fn take(&self, model: usize) -> Option<(Entry, ModelFiles)> {
         self.opened().remove(&model)
     }
 
     async fn open(self: Arc<Self>, model: usize) {
-        let (opener, (index, name)) = (self.clone(), self.models[model].clone());
-        let work = move || open(&opener.arguments[index], |bytes| opener.residence.downloaded(model, bytes));
+        let (opener, name) = (self.clone(), self.residence.name(model));
+        let entry = self.catalog.entries().iter().find(|entry| entry.known.name == name).cloned();
+        let work = move || {
+            let entry = entry.context("it is no longer listed")?;
+            open(&entry.args, |bytes| opener.residence.downloaded(model, bytes)).map(|files| (entry, files))
+        };
         let files = outcome(on_thread("open", work)).await.map_err(|error| failure(&name, &error));
         let result = files.map(|files| drop(self.opened().insert(model, files)));
         self.has_started.send_if_modified(|has_started| result.is_err() && !std::mem::replace(has_started, true));
         self.residence.opened(model, result);
     }
 
-    fn opened(&self) -> MutexGuard<'_, BTreeMap<usize, ModelFiles>> {
+    fn opened(&self) -> MutexGuard<'_, BTreeMap<usize, (Entry, ModelFiles)>> {
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

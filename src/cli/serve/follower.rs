@@ -12,7 +12,7 @@ use distkv_engine::parallel::{Ending, Group};
 
 use super::instance::{Instance, rank_parts};
 use super::regroup::{self, Ranks};
-use super::{Args, assemble};
+use super::{Args, assemble, relist};
 
 /// How long the process waits for a computation that is in progress when the instance ends.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,6 +24,8 @@ pub fn run(models: Arc<[Args]>, instance: Instance) -> anyhow::Result<ExitCode> 
     let Instance { rank, group, mut loaders, bootstrap, is_self_launched, .. } = instance;
     let (watch, (sender, finished)) = (group.watch().clone(), std::sync::mpsc::channel::<()>());
     let mut signals = runtime.block_on(async { Signals::watch(Launcher::find()) })?;
+    // The leader reads the list of models again, and sends it with each load.
+    let _ignored = runtime.block_on(async { relist::watch(&models[0]) })?;
     let compute = move || {
         let _dropped_last = sender;
         let mut follow = |args: &Args, host_tiers, group: Group| {
@@ -48,8 +50,8 @@ pub fn run(models: Arc<[Args]>, instance: Instance) -> anyhow::Result<ExitCode> 
         let ranks = Ranks::new(group, config);
         while let Ok((load, group)) = ranks.follow() {
             match load.args(&models) {
-                Some(args) => follow(&args, load.host_tiers, group),
-                None => drop(ranks.watch().fail("it knows fewer models than its leader")),
+                Ok(args) => follow(&args, load.host_tiers, group),
+                Err(error) => drop((group.watch().fail(distkv_support::error_line(&error)), group)),
             }
             drop(regroup::release(Some(&ranks)));
         }

@@ -32,19 +32,27 @@ pub struct Ranks {
 }
 
 /// What all ranks of a load agree on.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Load {
     /// The model's index among the arguments.
     pub model: usize,
+    /// The leader's `--config` files, if it has read them again since the start.
+    pub texts: Option<Vec<String>>,
     /// The number of host tiers that the node keeps.
     pub host_tiers: usize,
     pub has_only_weights: bool,
 }
 
 impl Load {
-    /// `None` if this rank knows fewer models.
-    pub fn args(self, models: &[Args]) -> Option<Args> {
-        models.get(self.model).map(|args| if self.has_only_weights { args.with_only_weights() } else { args.clone() })
+    /// A follower's arguments, given those for the `models` that it has started with.
+    pub fn args(&self, models: &[Args]) -> Result<Args> {
+        let read = self.texts.as_deref().map(|texts| crate::cli::read_again(Some(texts))).transpose()?;
+        let args = read.as_deref().unwrap_or(models).get(self.model);
+        args.map(|args| self.adapt(args)).ok_or_else(|| anyhow!("it knows fewer models than its leader"))
+    }
+
+    pub fn adapt(&self, args: &Args) -> Args {
+        if self.has_only_weights { args.with_only_weights() } else { args.clone() }
     }
 }
 

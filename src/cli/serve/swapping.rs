@@ -20,12 +20,14 @@ use distkv_support::error_line;
 use distkv_support::log::status_line;
 use futures_util::future::OptionFuture;
 use tokio::runtime::Runtime;
+use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::catalog::Catalog;
 use super::files::Opener;
 use super::lifecycle::{self, Entrance, Purpose};
 use super::regroup::{self, Load, Ranks};
-use super::{Args, Role, assemble, catalog, description, state};
+use super::{Args, Role, assemble, catalog, description, relist, state};
 
 /// The host tier is divided among this many models at most, which are those that were resident last.
 const MAX_HOST_TIERS: usize = 4;
@@ -40,10 +42,11 @@ struct Resident {
 }
 
 struct Swapper {
-    /// The arguments for each model of the command line.
-    arguments: Arc<[Args]>,
-    /// For each model of the residence: its index in `arguments`, and its name.
-    models: Vec<(usize, String)>,
+    /// The arguments of the first model at the start, which have the node's options.
+    args: Args,
+    /// The node has started with one model, so it exits if the first load fails.
+    has_one_model: bool,
+    catalog: Arc<Catalog>,
     rank: Option<Rank>,
     ranks: Option<Arc<Ranks>>,
     /// For the first load, which the ranks of a job may share.
@@ -63,14 +66,17 @@ struct Swapper {
     unloading: Option<oneshot::Receiver<Result<Option<Retained>>>>,
     /// The host tiers of models that are not resident; the latest is last.
     retained: VecDeque<(usize, Retained)>,
+    /// The `--config` files of the latest load.
+    tiers_list: Option<Vec<String>>,
 }
 
 /// Serves until SIGTERM or SIGINT. `arguments` has an entry for each model, all with the node's options.
-pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result<ExitCode> {
+pub fn run(arguments: &[Args], runtime: &Runtime, role: &mut Role, hangups: Option<Signal>) -> Result<ExitCode> {
     let args = &arguments[0];
-    let entries = catalog::check(&arguments)?;
-    let models: Vec<_> = entries.iter().map(|entry| (entry.index, entry.known.name.clone())).collect();
-    let (own, known): (_, Vec<_>) = entries.into_iter().map(|entry| ((entry.own, entry.packed), entry.known)).unzip();
+    let entries = catalog::check(arguments, &[])?;
+    let (own, known): (_, Vec<_>) =
+        entries.iter().map(|it| ((it.own.clone(), it.packed.clone()), it.known.clone())).unzip();
+    let catalog = Catalog::new(entries);
     let ranks = role.instance.as_ref().map(|instance| Ranks::config(args, instance));
     let Entrance { mut bootstrap, group, loaders, server, address, url, .. } =
         Entrance::open(args, runtime, role, Purpose::Server)?;
@@ -96,11 +102,13 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
     let state = Arc::new(state.with_residence(residence.clone()));
     server.open(&state);
     let ((joined, has_joined), (has_started, mut started)) = (watch::channel(false), watch::channel(false));
-    let opener = Opener::new(arguments.clone(), models.clone(), residence.clone(), has_started.clone());
+    let opener = Opener::new(catalog.clone(), residence.clone(), has_started.clone());
+    hangups.into_iter().for_each(|hangups| drop(tokio::spawn(relist::follow(hangups, catalog.clone(), state.clone()))));
     let mut orders = opener.intercept(orders);
     let mut swapper = Swapper {
-        arguments: arguments.clone(),
-        models,
+        args: args.clone(),
+        has_one_model: arguments.len() == 1,
+        catalog: catalog.clone(),
         rank: role.rank.clone(),
         ranks,
         loaders,
@@ -115,6 +123,7 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
         resident: None,
         unloading: None,
         retained: VecDeque::new(),
+        tiers_list: None,
     };
     let announce = async {
         lifecycle::join(&mut bootstrap, &parent, min_members, arguments.iter().any(|it| it.updates.are_taken()))
@@ -165,21 +174,20 @@ impl Swapper {
                 Order::Close => self.resident.iter().for_each(|resident| resident.node.withdraw()),
                 Order::Unload => self.unload().await?,
                 Order::Load { model, has_only_weights, progress } => {
-                    let load = Load { model: self.models[model].0, host_tiers: self.host_tiers(), has_only_weights };
-                    self.load((model, load), progress).await?
+                    self.load((model, has_only_weights), progress).await?
                 }
             }
         }
     }
 
-    async fn load(&mut self, (model, load): (usize, Load), progress: Arc<LoadProgress>) -> Result<()> {
+    async fn load(&mut self, (model, has_only_weights): (usize, bool), progress: Arc<LoadProgress>) -> Result<()> {
         let (started, is_first) = (Instant::now(), !*self.has_started.borrow());
-        let loaded = match self.start_instance((model, load), progress).await {
+        let loaded = match self.start_instance((model, has_only_weights), progress).await {
             Ok(instance) => Ok(instance),
-            Err(error) if is_first && self.arguments.len() == 1 => return Err(self.arguments[0].blame(error)),
+            Err(error) if is_first && self.has_one_model => return Err(self.args.blame(error)),
             Err(error) => {
                 self.release().await?;
-                Err(failure(&self.models[model].1, &error))
+                Err(failure(&self.residence.name(model), &error))
             }
         };
         match (&self.resident, is_first) {
@@ -188,7 +196,11 @@ impl Swapper {
             (_, false) => {}
         }
         if loaded.is_ok() {
-            status_line(format_args!("loaded `{}` in {:.2} s", self.models[model].1, started.elapsed().as_secs_f64()));
+            status_line(format_args!(
+                "loaded `{}` in {:.2} s",
+                self.residence.name(model),
+                started.elapsed().as_secs_f64()
+            ));
         }
         self.residence.loaded(started.elapsed(), loaded);
         self.has_started.send_replace(true);
@@ -198,19 +210,25 @@ impl Swapper {
     /// Returns when the instance can take requests, or has failed to catch up with its model's updates.
     async fn start_instance(
         &mut self,
-        (model, load): (usize, Load),
+        (model, has_only_weights): (usize, bool),
         progress: Arc<LoadProgress>,
     ) -> Result<ClusterView> {
-        let files = self.opener.take(model).context("no files are open")?;
+        let (entry, files) = self.opener.take(model).context("no files are open")?;
+        let texts = Some(entry.args.source.texts.clone()).filter(|texts| *texts != self.args.source.texts);
+        let load = Load { model: entry.index, texts, host_tiers: self.host_tiers(), has_only_weights };
+        // A tier has the size and the shape that follow from the list at its time.
+        if self.tiers_list.replace(entry.args.source.texts.clone()).is_some_and(|it| it != entry.args.source.texts) {
+            self.retained.clear();
+        }
         let retained = self.retained.iter().find(|(of, _)| *of == model).map(|(_, it)| it.clone());
-        let (args, rank) = (load.args(&self.arguments).context("the model is not listed")?, self.rank.clone());
+        let (args, rank) = (load.adapt(&entry.args), self.rank.clone());
         let config = self.parent.child_config(&self.config, retained);
         let config = NodeConfig { lend: args.lend.unwrap_or(config.lend), ..config };
-        let (ranks, loaders, name) = (self.ranks.clone(), self.loaders.take(), self.models[model].1.clone());
+        let (ranks, loaders, name) = (self.ranks.clone(), self.loaders.take(), entry.known.name);
         let ready = Arc::new(AtomicBool::new(false));
         let is_ready = ready.clone();
         let loading = on_thread("load", move || {
-            let (args, group) = (&args, ranks.map(|ranks| ranks.lead(load)).transpose()?);
+            let (args, group) = (&args, ranks.map(|ranks| ranks.lead(load.clone())).transpose()?);
             let (node, described) = description::while_loading(args, &files, || {
                 assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, load.host_tiers), progress)
             })?;
@@ -252,7 +270,7 @@ impl Swapper {
     }
 
     fn host_tiers(&self) -> usize {
-        self.models.len().min(MAX_HOST_TIERS)
+        self.catalog.entries().len().min(MAX_HOST_TIERS)
     }
 
     async fn unload(&mut self) -> Result<()> {
@@ -263,7 +281,7 @@ impl Swapper {
             reason = lost.wait() => bail!("exiting because {reason}"),
             () = resident.instance.activity.idle() => self.state.vacate(),
         }
-        let (started, limit) = (Instant::now(), Duration::from_secs(self.arguments[0].drain_seconds.into()));
+        let (started, limit) = (Instant::now(), Duration::from_secs(self.args.drain_seconds.into()));
         let Resident { model, node, instance } = self.resident.take().context("no model is resident")?;
         drop(instance);
         let unloading = self.unloading.insert(on_thread("unload", move || Ok(node.unload(started + limit))));
@@ -273,7 +291,11 @@ impl Swapper {
         self.release().await?;
         self.retained.extend(retained.map(|retained| (model, retained)));
         self.retained.drain(..self.retained.len().saturating_sub(self.host_tiers()));
-        status_line(format_args!("unloaded `{}` in {:.2} s", self.models[model].1, started.elapsed().as_secs_f64()));
+        status_line(format_args!(
+            "unloaded `{}` in {:.2} s",
+            self.residence.name(model),
+            started.elapsed().as_secs_f64()
+        ));
         self.residence.unloaded(started.elapsed());
         Ok(())
     }

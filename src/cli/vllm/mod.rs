@@ -12,6 +12,7 @@ mod values;
 mod words;
 mod yaml;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
@@ -41,6 +42,7 @@ pub struct CommandLine {
     /// See [`Line`].
     overridden: Vec<String>,
     origin: Option<String>,
+    texts: Vec<String>,
     /// The lines for the node's other models, if it has several.
     further: Vec<Self>,
 }
@@ -50,8 +52,23 @@ pub(super) struct Line {
     pub words: Vec<OsString>,
     /// The options whose environment variables do not apply, because the model's entry overrides them.
     overridden: Vec<String>,
+    pub source: Source,
+}
+
+/// Options with their values.
+type Settings = BTreeSet<(String, Vec<OsString>)>;
+
+/// Where a model's arguments come from, as far as errors and a new reading of the list need it.
+#[derive(Clone, Default)]
+pub struct Source {
     /// The model's entry in a `--config` file.
     pub origin: Option<String>,
+    /// The contents of all such files.
+    pub texts: Vec<String>,
+    /// The model and the options that may differ between models.
+    pub own_options: Settings,
+    /// The options that cannot change while the node runs.
+    pub node_options: Settings,
 }
 
 impl Line {
@@ -78,7 +95,12 @@ enum DeviceChoice {
 
 impl CommandLine {
     /// Starts no thread. The error is the reason why an option is refused.
-    pub fn translate(mut given: Vec<OsString>, env: Env<'_>) -> Result<Self, String> {
+    pub fn translate(given: Vec<OsString>, env: Env<'_>) -> Result<Self, String> {
+        Self::translate_with(given, env, &[])
+    }
+
+    /// `texts` stand for the contents of the `--config` files.
+    pub(super) fn translate_with(mut given: Vec<OsString>, env: Env<'_>, texts: &[String]) -> Result<Self, String> {
         let is_link = given.first().is_some_and(|name| Path::new(name).file_name() == Some("vllm".as_ref()));
         let at = subcommand_position(&given);
         llama_cpp::translate(given.get_mut(at..).unwrap_or_default())?;
@@ -96,7 +118,9 @@ impl CommandLine {
         let (files, options): (Vec<_>, Vec<_>) = options.into_iter().partition(|option| option.name == "--config");
         let mut listed = Vec::new();
         for file in files {
-            let config::File { options: from_file, models } = config::Reader { path: file.text()?, own, env }.read()?;
+            let (config::File { options: from_file, models }, text) =
+                config::Reader { path: file.text()?, own, env }.read(texts.get(line.texts.len()))?;
+            line.texts.push(text);
             listed.extend(models);
             // The command line overrides the file, also where it has a list or a positional model.
             let has_model = !line.words.models.is_empty();
@@ -275,8 +299,16 @@ impl CommandLine {
     }
 
     fn join(self) -> Line {
-        let Self { head, words, overridden, origin, .. } = self;
-        Line { words: head.into_iter().chain(words.join()).collect(), overridden, origin }
+        let Self { head, words, overridden, origin, texts, environment, .. } = self;
+        let mut options = BTreeMap::from([("MODEL".to_owned(), words.models.clone())]);
+        words.options.iter().for_each(|it| options.entry(it.name.clone()).or_default().extend(it.values.clone()));
+        options.extend(environment.into_iter().map(|(name, value)| (name.into(), vec![value])));
+        options.insert("OVERRIDDEN".into(), BTreeSet::from_iter(&overridden).into_iter().map(Into::into).collect());
+        options.remove("--always-resident");
+        let is_own = |name: &str| ["MODEL", "OVERRIDDEN"].contains(&name) || models::PER_MODEL.contains(&name);
+        let (own_options, node_options) = options.into_iter().partition(|(name, _)| is_own(name));
+        let source = Source { origin, texts, own_options, node_options };
+        Line { words: head.into_iter().chain(words.join()).collect(), overridden, source }
     }
 }
 
