@@ -163,7 +163,7 @@ impl Host {
         if !observed.as_ref().is_some_and(|it| Arc::ptr_eq(it, &state)) && keeper.merge(updates.group(), &state) {
             *listing = None;
         }
-        keeper.hold(updates.group(), adapters.into_iter().map(|(id, adapter)| (id, Content::Checked(adapter))));
+        keeper.hold(updates.group(), adapters.into_iter().map(|(id, adapter)| (id, Content::Decoded(adapter))));
     }
 
     /// `access` must not change a state.

@@ -84,7 +84,7 @@ pub use loading::LoadProgress;
 pub use metrics::{Latency, Metrics};
 pub use parser::{Parsers, ReasoningParser, ToolParser};
 pub use policy::{DEFAULT_MAX_LOGPROBS, MIN_CHOICES, Policy};
-pub use residence::{KnownModel, Order, Residence, ResidenceConfig};
+pub use residence::{KnownModel, Opening, Order, Residence, ResidenceConfig};
 pub use responses::StoreReply;
 pub use state::ServerState;
 pub use text::{ModelText, TextModel, TextStream};

@@ -317,6 +317,10 @@ impl ServerState {
 
     /// Fails unless a request with this key is authorized.
     pub(super) async fn authorize(self: &Arc<Self>, key: Presented) -> Result<Caller, ApiError> {
+        // Only other nodes present this, and anyone can pose as one unless the node's authority is secret.
+        if key == Presented::Exempt && !self.member.trusts_peers {
+            return Err(ApiError::unauthorized());
+        }
         let state = self.clone();
         let caller = match self.api_keys.has_file() {
             // A file system that hangs must not take the threads that serve `/health` and signals.

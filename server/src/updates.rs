@@ -248,7 +248,7 @@ fn flag(parameters: &HashMap<String, String>, name: &str) -> Result<Option<bool>
 
 async fn set_pause(subject: &Subject, mode: Option<PauseMode>) -> Result<(), ApiError> {
     match subject.is_asleep() {
-        true => subject.set_while_asleep(Key::Pause, mode.map_or(state::Value::None, state::Value::Pause)).await,
+        true => subject.set_while_asleep(Key::Pause, |_| mode.map_or(state::Value::None, state::Value::Pause)).await,
         false => subject.operate(move |api| api.updates.pause(mode)).await,
     }
 }
@@ -337,8 +337,8 @@ async fn rename_version(subject: Subject, body: Upload) -> Reply {
     let name = version.clone();
     if subject.is_asleep() {
         Updates::check_version(&name)?;
-        let weights = subject.state.host.desired(subject.index).get(&Key::Weights).confirmed.order.counter;
-        subject.set_while_asleep(Key::Version, state::Value::Version { name, weights }).await?;
+        let weights = |desired: &state::State| desired.get(&Key::Weights).confirmed.order.counter;
+        subject.set_while_asleep(Key::Version, |it| state::Value::Version { name, weights: weights(it) }).await?;
     } else {
         subject.operate(move |api| api.updates.rename_version(&name)).await?;
     }

@@ -144,22 +144,23 @@ pub fn main(line: CommandLine) -> ExitCode {
     }
 }
 
-/// Reads the arguments of `serve` for each model again. `texts` stand for the contents of the `--config` files.
-fn read_again(texts: Option<&[String]>) -> anyhow::Result<Vec<serve::Args>> {
-    let (words, env) = (arguments(std::env::args_os()), |name: &str| std::env::var_os(name));
-    let line = CommandLine::translate_with(words, &env, texts.unwrap_or_default()).map_err(anyhow::Error::msg)?;
-    let parse = |line: Line| {
-        let origin = line.source.origin.clone().context("--config has no list `models`")?;
-        match line.parse::<Cli>().map(|cli| cli.command) {
-            Ok(Command::Serve(args)) => Ok(serve::Args::with_source(*args, line.source)),
-            Ok(_) => unreachable!("the subcommand has not changed"),
-            Err(error) => {
-                let text = error.to_string();
-                anyhow::bail!("{origin}: {}", text.lines().next().unwrap_or_default().trim_start_matches("error: "))
-            }
+/// Reads the arguments of `serve` for each model again.
+fn read_again() -> anyhow::Result<Vec<serve::Args>> {
+    let line = CommandLine::translate(arguments(std::env::args_os()), &|name| std::env::var_os(name));
+    line.map_err(anyhow::Error::msg)?.finish(check_gpu).0.into_iter().map(parse_entry).collect()
+}
+
+/// For one model of a running node's list.
+fn parse_entry(line: Line) -> anyhow::Result<serve::Args> {
+    let origin = line.source.origin.clone().context("--config has no list `models`")?;
+    match line.parse::<Cli>().map(|cli| cli.command) {
+        Ok(Command::Serve(args)) => Ok(args.with_source(line.source)),
+        Ok(_) => unreachable!("the subcommand has not changed"),
+        Err(error) => {
+            let text = error.to_string();
+            anyhow::bail!("{origin}: {}", text.lines().next().unwrap_or_default().trim_start_matches("error: "))
         }
-    };
-    line.finish(check_gpu).0.into_iter().map(parse).collect()
+    }
 }
 
 fn check_gpu() -> Result<(), String> {

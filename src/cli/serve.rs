@@ -154,7 +154,7 @@ impl Args {
     /// For an instance that only takes updates while a trainer holds the memory for KV.
     fn with_only_weights(&self) -> Self {
         let kv_tokens = Some(self.kv_tokens.map_or(FEWEST_KV_TOKENS, |tokens| tokens.min(FEWEST_KV_TOKENS)));
-        Self { kv_tokens, lend: Some(0.0), ..self.clone() }
+        Self { kv_tokens, host_kv_memory: Some(Bytes(0)), lend: Some(0.0), ..self.clone() }
     }
 
     /// Adds the model's entry to an error.

@@ -254,6 +254,23 @@ fn a_trainer_pauses_asks_and_updates_while_the_nodes_sleep() {
 }
 
 #[test]
+fn a_lender_with_only_its_weights_is_still_away_and_an_isolated_one_never_is() {
+    let case = Case::new();
+    let options = ["--enable-sleep-mode", "--enable-training-api"];
+    for (more, status_code) in [(&[][..], 503), (&["--isolate-model"], 400), (&["-tp", "2"], 400)] {
+        let lender = case.node("b", None, &[&options[..], more].concat());
+        let debtor = Node::start(case.path("a").as_ref(), &case.1, 64, Some(&lender), &[]);
+        ["/sleep", "/wake_up?tags=weights"].into_iter().for_each(|route| drop(call(&lender, route, json!({}))));
+        call(&lender, "/update_weights", json!({"weight_dir": case.path("b")}));
+        until("the small pool", || {
+            debtor.cluster()["instances"].as_array().unwrap().iter().any(|it| it["blocks_total"] == 64)
+        });
+        assert_eq!(debtor.post(&request("a", 1)).0, status_code, "{more:?}");
+        complete(&lender, "b");
+    }
+}
+
+#[test]
 fn clearing_the_cache_reaches_the_disk_of_a_sleeping_node() {
     let case = Case::new();
     let start = || case.node("a", None, &["--enable-sleep-mode", "--kv-disk", &case.path("disk")]);

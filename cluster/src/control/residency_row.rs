@@ -3,6 +3,8 @@
 use distkv_codec::{at_most, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::row::Row;
+
 /// The most models that a node may know. Its row must fit in a datagram.
 pub const MAX_MODELS: usize = 64;
 
@@ -46,6 +48,39 @@ pub struct TurnRow {
     pub opening_s: u8,
 }
 
+/// What a node's latest instance could lend.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LendableRow {
+    kib: u32,
+    /// The beginning of its model's fingerprint.
+    model: [u8; 4],
+    /// It lends only to that model, because it is isolated or has several ranks.
+    is_exclusive: bool,
+}
+
+impl LendableRow {
+    pub fn of(instance: &Row) -> Self {
+        let blocks: u64 = instance.pools().map(|pool| u64::from(pool.usage.lend_cap)).sum();
+        let bytes = blocks.saturating_mul(instance.shape.map_or(0, |shape| shape.block_bytes() as u64));
+        Self {
+            kib: u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX),
+            model: Self::model_of(instance),
+            is_exclusive: instance.others.is_isolated || instance.profile.layout.has_ranks(),
+        }
+    }
+
+    fn model_of(instance: &Row) -> [u8; 4] {
+        // Updates change the weights, but not the group.
+        let fingerprint = instance.profile.updates.as_ref().map(|group| group.runs).or(instance.profile.model);
+        fingerprint.and_then(|it| it.first_chunk().copied()).unwrap_or_default()
+    }
+
+    pub fn bytes_for(&self, debtor: &Row) -> usize {
+        let is_open = !self.is_exclusive && !debtor.others.is_isolated;
+        if is_open || self.model == Self::model_of(debtor) { (self.kib as usize) << 10 } else { 0 }
+    }
+}
+
 /// Models are named by their index in `models`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResidencyRow {
@@ -66,8 +101,7 @@ pub struct ResidencyRow {
     pub is_needed: bool,
     /// The resident model is due to go, and waits only for its loans to end.
     pub is_retiring: bool,
-    /// What the node's latest instance could lend, in KiB.
-    pub lendable_kib: u32,
+    pub lendable: LendableRow,
     /// The recent rate of requests for the current model.
     pub hourly_requests: u32,
     /// The recent mean of [`Pressure::occupancy`](crate::residency::price::Pressure::occupancy), in percent.

@@ -114,19 +114,21 @@ fn away(view: CreditorsView<'_>, shape: &KvShape) -> usize {
     let Some(own) = ledger.get(config.instance) else { return 0 };
     let (mut blocks, mut nodes, mut present) = (0, Vec::new(), BTreeSet::from_iter(config.profile.parent));
     for row in view.peers.peer_rows() {
+        // An instance that has only its weights does not stand for its node's memory.
+        let parent = || row.profile.parent.filter(|_| row.pools().any(|pool| pool.usage.lend_cap > 0));
         match (row.residency.as_ref().filter(|_| row.profile.role == Role::Lender), row.service) {
-            (Some(residency), _) => nodes.push((row.instance, residency.lendable_kib)),
-            (None, Service::Serving) => present.extend(row.profile.parent.filter(|_| !row.will_answer(own))),
+            (Some(residency), _) => nodes.push((row.instance, residency.lendable.bytes_for(own))),
+            (None, Service::Serving) => present.extend(parent().filter(|_| !row.will_answer(own))),
             (None, Service::Draining) => {
                 let pools = row.pools().filter(|pool| view.creditors.announced.contains_key(&pool.id));
                 let drained: usize =
                     pools.filter_map(|pool| pool.usage_for(shape)).map(|it| it.lend_cap as usize).sum();
-                present.extend(row.profile.parent);
+                present.extend(parent());
                 blocks += drained;
             }
         }
     }
-    let bytes = nodes.into_iter().filter(|(node, _)| !present.contains(node)).map(|(_, kib)| (kib as usize) << 10);
+    let bytes = nodes.into_iter().filter(|(node, _)| !present.contains(node)).map(|(_, bytes)| bytes);
     blocks + bytes.map(|bytes| bytes / shape.block_bytes()).sum::<usize>()
 }
 

@@ -10,7 +10,9 @@
 //! The files of the next model are opened while the current one still serves, so a model that cannot be opened
 //! displaces none. Later turns pass one whose files are slow to open, for example because they are being downloaded.
 
+mod interface;
 pub mod price;
+mod row;
 #[cfg(test)]
 mod tests;
 
@@ -19,16 +21,13 @@ use std::time::Duration;
 
 use distkv_schedule::fairness::has_share;
 
-use crate::control::residency_row::{KnownModel, ModelId, ResidencyRow, Stage, TurnRow};
+pub use self::interface::{Input, Listed, LoadFailed, Outlook, Refusal, Request, ResidencyAction, Ticket};
 
 /// A model stays for this many times the duration of the swap that has brought it, so swaps take at most a fifth of a
 /// device's time.
 pub const STAY: u32 = 4;
 /// The time constant of the mean request rate and occupancy.
 pub const MEMORY: Duration = Duration::from_secs(60);
-/// A row has this many significant bits of the rate. An exact one would change, and be gossiped, at every opportunity for
-/// minutes after the last request.
-const RATE_BITS: u32 = 4;
 /// After a failure, the requests for a model get its cause for this long, and start no further load.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 /// Within this time after a load, an [`Outlook`] has said whether the node keeps the model.
@@ -42,113 +41,6 @@ const HEAD_START: Duration = Duration::from_secs(1);
 pub const OPEN_PATIENCE: Duration = Duration::from_secs(60);
 /// A load hangs once it has made no progress for this long, or for [`STAY`] times its usual duration if that is longer.
 pub const LOAD_PATIENCE: Duration = Duration::from_secs(300);
-
-/// Identifies a request.
-pub type Ticket = u64;
-
-/// A model that the node may load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listed {
-    pub id: ModelId,
-    /// An estimate, until a swap has been measured.
-    pub load: Duration,
-    pub is_always_resident: bool,
-}
-
-/// Why a model could not be opened or loaded.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct LoadFailed(pub String);
-
-/// What the ledger says about this node.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Outlook {
-    /// It is the node that keeps an always-resident model.
-    pub is_pinned: bool,
-    /// The position in the list of an always-resident model that this node is to load, because no node has it.
-    pub missing: Option<usize>,
-    /// It has lent memory that fits nowhere else.
-    pub is_needed: bool,
-    /// See [`Pressure::occupancy`](price::Pressure::occupancy).
-    pub occupancy: f64,
-    /// The part of the weights that a load has read, in percent.
-    pub progress: u8,
-    /// What the resident instance can lend, if there is one.
-    pub lendable_kib: Option<u32>,
-}
-
-/// A request for a model.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Request {
-    pub model: usize,
-    pub tenant: u64,
-    /// It has had a place in a queue before, so it is exempt from the limit.
-    pub has_place: bool,
-}
-
-/// Models are named by an index. It is their position in the node's first list, or else follows the order in which they
-/// have joined the list.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Input {
-    /// Ends with [`ResidencyAction::Admit`] or [`ResidencyAction::Refuse`].
-    Request(Ticket, Request),
-    /// The same for an operator's update of this model, which needs only its weights. No limit applies to it.
-    Update(Ticket, usize),
-    /// The request was canceled, or the engine has it now.
-    Release(Ticket),
-    /// Gives a model a turn for which no request waits.
-    Preload(usize),
-    /// The bytes that an opening has downloaded so far.
-    Downloaded(usize, u64),
-    Opened(usize, Result<(), LoadFailed>),
-    /// Has the time for which the device has been idle.
-    Unloaded(Duration),
-    Loaded(Result<(), LoadFailed>),
-    /// The resident model goes once the loans that fit nowhere else have ended, or after this long.
-    Sleep(Duration),
-    /// A sleeping node may load weights for updates, but takes no memory for KV. The next request wakes it.
-    WakeWeights,
-    Wake,
-    /// Replaces the list. Each model is marked if it is new or has changed; an instance of it is then replaced too.
-    Relist(Vec<(Listed, bool)>),
-    /// Must arrive a few times per second.
-    Tick(Outlook),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ResidencyAction {
-    /// The request's model is resident, and stays so until [`Input::Release`].
-    Admit(Ticket),
-    Refuse(Ticket, Refusal),
-    /// Opens a model's files. Ends with [`Input::Opened`].
-    Open(usize),
-    /// Closes the files of a model that has lost its turn.
-    Discard(usize),
-    /// The instance is to take no further requests from its peers, and to recall its loans.
-    Close,
-    /// Lets the running requests finish, and frees the device. Ends with [`Input::Unloaded`].
-    Unload,
-    /// Loads a model whose files are open, [perhaps](Residency::has_only_weights) without memory for KV. Ends with [`Input::Loaded`].
-    Load(usize),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    Failed(LoadFailed),
-    Asleep,
-    /// The model has left the list.
-    Unlisted,
-    /// The node keeps this always-resident model.
-    Pinned(usize),
-    /// The node has lent memory that fits nowhere else.
-    Needed,
-    /// Too many requests wait for loads.
-    Full,
-    /// The opening of this model's files makes no progress.
-    Unresponsive(usize),
-    /// The load of this model makes no progress, and cannot be interrupted.
-    Hung(usize),
-}
 
 /// The files of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,6 +79,8 @@ struct Model {
     files: Files,
     /// It has changed or left the list since its files were last opened.
     has_changed: bool,
+    /// See [`Residency::abandoned`].
+    abandoned: u64,
     /// Set if its latest load has failed, with the time until which that stands.
     failure: Option<(Duration, LoadFailed)>,
     /// Requests per second.
@@ -195,7 +89,7 @@ struct Model {
 
 impl Model {
     fn new(listed: Listed) -> Self {
-        Self { listed, files: Files::Closed, has_changed: false, failure: None, rate: 0.0 }
+        Self { listed, files: Files::Closed, has_changed: false, abandoned: 0, failure: None, rate: 0.0 }
     }
 }
 
@@ -223,6 +117,8 @@ pub struct Residency {
     latest: Option<usize>,
     /// The first load has ended. It has no deadline, because it waits for the cluster too.
     has_started: bool,
+    /// See [`without_load_deadline`](Self::without_load_deadline).
+    has_load_deadline: bool,
     /// The time that unloading has taken; `None` unless a model has had to make room.
     swapping: Option<Duration>,
     /// The latest one, with the mean occupancy, and its time.
@@ -248,10 +144,16 @@ impl Residency {
             is_retiring: false,
             latest: None,
             has_started: false,
+            has_load_deadline: true,
             swapping: None,
             outlook: Default::default(),
             outputs: VecDeque::new(),
         }
+    }
+
+    /// For a node whose other ranks may download their files during a load, which it does not see as progress.
+    pub fn without_load_deadline(self) -> Self {
+        Self { has_load_deadline: false, ..self }
     }
 
     pub fn poll_action(&mut self) -> Option<ResidencyAction> {
@@ -293,7 +195,7 @@ impl Residency {
     pub fn hung_load(&self, now: Duration) -> Option<usize> {
         let Phase::Loading { model, .. } = self.phase else { return None };
         let patience = LOAD_PATIENCE.max(STAY * self.models[model].listed.load);
-        (self.has_started && now >= self.progressed + patience).then_some(model)
+        (self.has_started && self.has_load_deadline && now >= self.progressed + patience).then_some(model)
     }
 
     /// Why the node can serve none of its models, if that is so.
@@ -309,6 +211,11 @@ impl Residency {
     /// The bytes that have been downloaded, if the model's files are being opened.
     pub fn opening(&self, model: usize) -> Option<u64> {
         if let Files::Opening { downloaded, .. } = self.models[model].files { Some(downloaded) } else { None }
+    }
+
+    /// How many openings of the model a new list has made obsolete. The driver must not report on those.
+    pub fn abandoned(&self, model: usize) -> u64 {
+        self.models[model].abandoned
     }
 
     fn is_unresponsive(&self, now: Duration, model: usize) -> bool {
@@ -372,7 +279,13 @@ impl Residency {
         for (listed, has_changed) in models {
             let index = self.models.iter().position(|model| model.listed.id == listed.id).unwrap_or(self.models.len());
             match self.models.get_mut(index) {
-                Some(model) if has_changed => (model.listed, model.failure, model.has_changed) = (listed, None, true),
+                Some(model) if has_changed => {
+                    (model.listed, model.failure, model.has_changed) = (listed, None, true);
+                    // The earlier files may never respond.
+                    if matches!(model.files, Files::Opening { .. }) {
+                        (model.files, model.abandoned) = (Files::Closed, model.abandoned + 1);
+                    }
+                }
                 Some(model) => model.listed.is_always_resident = listed.is_always_resident,
                 None => self.models.push(Model::new(listed)),
             }
@@ -485,7 +398,10 @@ impl Residency {
         if let Err(cause) = result {
             // The next model stays in proportion to its own load alone.
             (self.phase, self.swapping) = (Phase::Empty, Some(Duration::ZERO));
-            return self.fail(model, now + FAILURE_BACKOFF + STAY * load, cause);
+            if self.outdated.is_none() {
+                self.fail(model, now + FAILURE_BACKOFF + STAY * load, cause);
+            }
+            return;
         }
         let swapping = swapping.filter(|_| !self.has_only_weights);
         (self.models[model].listed.load, self.models[model].failure, self.latest) = (load, None, Some(model));
@@ -506,15 +422,13 @@ impl Residency {
         if outlook.progress > self.outlook.0.progress && matches!(self.phase, Phase::Loading { .. }) {
             self.progressed = now;
         }
-        let lendable_kib = outlook.lendable_kib.filter(|_| !self.has_only_weights).or(self.outlook.0.lendable_kib);
-        self.outlook = (Outlook { occupancy, lendable_kib, ..outlook }, now);
-        outlook
-            .missing
-            .and_then(|at| self.list.get(at).copied())
-            .into_iter()
-            .for_each(|model| self.preload(now, model));
+        let lendable = outlook.lendable.filter(|_| !self.has_only_weights).or(self.outlook.0.lendable);
+        self.outlook = (Outlook { occupancy, lendable, ..outlook }, now);
+        if let Some(&model) = outlook.missing.and_then(|position| self.list.get(position)) {
+            self.preload(now, model);
+        }
         self.refuse_stalled(now);
-        if self.phase == Phase::Empty && self.turns.is_empty() {
+        if self.phase == Phase::Empty && self.turns.iter().all(|turn| self.is_unresponsive(now, turn.model)) {
             self.refill(now);
         }
     }
@@ -533,12 +447,13 @@ impl Residency {
     }
 
     /// A failed load or a new list has left the device empty, so the node lends nothing, and it gets no requests if it is not
-    /// ready. The model that was there comes back. If all have failed, they are tried again in turn.
+    /// ready. The model that was there comes back. If all have failed, they are tried again in turn. If the files of the first
+    /// model do not respond, the node starts with another.
     fn refill(&mut self, now: Duration) {
         let failed_until = |model: &usize| self.models[*model].failure.as_ref().map(|(until, _)| *until);
         let retried =
             || self.list.iter().copied().filter(|it| self.refusal(now, *it).is_none()).min_by_key(failed_until);
-        let model = if self.failure(now).is_some() {
+        let model = if self.failure(now).is_some() || self.latest.is_none() && !self.turns.is_empty() {
             retried()
         } else {
             self.latest
@@ -630,57 +545,4 @@ impl Residency {
         self.phase = Phase::Closing(model);
         self.outputs.push_back(ResidencyAction::Close);
     }
-
-    /// By the model's latest load, unless the progress of this one shows that it takes longer.
-    fn end_of_load(&self, model: usize, since: Duration) -> Duration {
-        let by_progress = ((self.progressed - since) * 100).checked_div(self.outlook.0.progress.into());
-        since + self.models[model].listed.load.max(by_progress.unwrap_or_default())
-    }
-
-    pub fn row(&self, now: Duration) -> ResidencyRow {
-        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let position = |model: usize| self.list.iter().position(|listed| *listed == model).map(|at| at as u8);
-        let known = |(index, model): (usize, &Model)| KnownModel {
-            id: model.listed.id,
-            load_ms: ms(model.listed.load),
-            has_failed: model.failure.as_ref().is_some_and(|(until, _)| now < *until)
-                || self.is_unresponsive(now, index),
-        };
-        let (stage, current, until) = match self.phase {
-            Phase::Empty => (Stage::Empty, None, now),
-            Phase::Loading { model, since } => (Stage::Loading, Some(model), self.end_of_load(model, since)),
-            Phase::Serving { model, .. } if self.serving().is_none() => (Stage::Unloading, Some(model), now),
-            Phase::Serving { model, until } => (Stage::Serving, Some(model), until),
-            Phase::Closing(model) | Phase::Unloading(model) => (Stage::Unloading, Some(model), now),
-        };
-        let is_working = matches!(self.phase, Phase::Loading { .. } | Phase::Unloading(_));
-        let due = if stage == Stage::Loading { until.max(self.progressed) } else { self.progressed };
-        let turn = |turn: &Turn| TurnRow {
-            model: position(turn.model).expect("only a listed model has a turn"),
-            waiting: turn.tickets.len() as u32,
-            opening_s: self.slow_opening(now, turn.model).map_or(0, |time| time.as_secs().min(u8::MAX.into()) as u8),
-        };
-        ResidencyRow {
-            models: self.list.iter().map(|index| known((*index, &self.models[*index]))).collect(),
-            stage: if self.is_asleep() && !self.is_half_awake { Stage::Asleep } else { stage },
-            current: current.and_then(position),
-            left_ms: ms(until.saturating_sub(now)),
-            overdue_ms: if is_working { ms(now.saturating_sub(due)) } else { 0 },
-            turns: self.turns.iter().map(turn).collect(),
-            is_pinned: self.pinned().is_some(),
-            is_needed: self.outlook.0.is_needed,
-            is_retiring: self.is_retiring,
-            lendable_kib: self.outlook.0.lendable_kib.unwrap_or(0),
-            hourly_requests: current.map_or(0, |model| advertised_rate(self.models[model].rate)),
-            occupancy: (self.outlook.0.occupancy * 100.0).round() as u8,
-            progress: if stage == Stage::Loading { self.outlook.0.progress } else { 0 },
-        }
-    }
-}
-
-/// Converts requests per second to requests per hour, rounded to [`RATE_BITS`].
-fn advertised_rate(rate: f64) -> u32 {
-    let hourly = rate * 3600.0;
-    let step = f64::from(1u32 << (hourly as u32).max(1).ilog2().saturating_sub(RATE_BITS - 1));
-    ((hourly / step).round() * step) as u32
 }

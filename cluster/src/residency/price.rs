@@ -192,13 +192,6 @@ pub fn outlook(own: &Site, models: impl Iterator<Item = Listed>, others: &[Site]
     outlook
 }
 
-/// What the pools of `instance` can lend, in KiB.
-pub fn lendable_kib(instance: &Row) -> u32 {
-    let blocks = u64::from(instance.lend_cap()) + instance.host_pool().map_or(0, |host| u64::from(host.usage.lend_cap));
-    let bytes = blocks.saturating_mul(instance.shape.map_or(0, |shape| shape.block_bytes() as u64));
-    u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
-}
-
 /// True if the blocks that `creditor` has lent would not fit in the memory of its debtors and of the other creditors.
 pub fn is_needed(creditor: &Row, ledger: &Ledger) -> bool {
     let lent = u64::from(creditor.lent()) + creditor.host_pool().map_or(0, |host| u64::from(host.usage.lent));

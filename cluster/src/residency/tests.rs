@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::ResidencyAction::*;
 use super::price::{Market, Pressure, Site, outlook};
 use super::*;
-use crate::control::residency_row::MAX_MODELS;
+use crate::control::residency_row::{MAX_MODELS, ModelId, ResidencyRow};
 
 const LOAD: Duration = Duration::from_secs(10);
 
@@ -148,6 +148,13 @@ fn a_download_holds_up_no_other_model_and_fails_only_without_progress() {
 }
 
 #[test]
+fn a_node_whose_first_files_do_not_respond_starts_with_another_model() {
+    let mut node = Node { residency: Residency::new((0..2).map(listed), 3), now: Duration::ZERO };
+    assert_eq!([node.feed(Input::Preload(0)), node.after(OPEN_PATIENCE, tick())], [[Open(0)], [Open(1)]]);
+    assert_eq!(node.feed(opened(1)), [Load(1)]);
+}
+
+#[test]
 fn a_load_that_exceeds_its_deadline_refuses_all_requests() {
     let mut node = Node::serving(0);
     [request(1, 1), opened(1), Input::Unloaded(LOAD), request(2, 2)]
@@ -179,8 +186,9 @@ fn a_new_list_replaces_a_changed_model_and_unloads_a_removed_one() {
     assert_eq!(node.feed(list(false)), [Refuse(1, Refusal::Unlisted)]);
     assert_eq!((node.feed(opened(1)), node.site(1).row.current), (vec![Discard(1)], Some(1)));
     assert_eq!([list(true), request(2, 0)].map(|input| node.feed(input)), [vec![Close, Unload], vec![Open(0)]]);
-    // It changes again while its files are being opened.
-    [list(true), opened(0), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
+    // It changes again while its files are being opened, and once they are open.
+    assert_eq!((node.feed(list(true)), node.residency.abandoned(0)), (vec![Open(0)], 1));
+    [opened(0), list(true), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
     assert_eq!(node.feed(Input::Loaded(Ok(()))), [Close, Unload, Open(0)]);
     [opened(0), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
     assert_eq!(node.feed(Input::Loaded(Ok(()))), [Admit(2)]);
@@ -277,6 +285,9 @@ struct Driver {
 
 impl Driver {
     fn feed(&mut self, node: &mut Node, input: Input) {
+        if let Input::Relist(models) = &input {
+            self.opening.retain(|model| !models.contains(&(listed(*model), true)));
+        }
         for action in node.feed(input) {
             match action {
                 Admit(ticket) => {

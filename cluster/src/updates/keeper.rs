@@ -27,13 +27,6 @@ pub struct Kept<A> {
     merged: VecDeque<u64>,
 }
 
-impl<A> Kept<A> {
-    /// An undone trial needs the confirmed adapter again.
-    fn wanted(&self) -> BTreeSet<AdapterId> {
-        self.state.0.values().flat_map(|it| [it.target(), &it.confirmed]).filter_map(|it| it.value.adapter()).collect()
-    }
-}
-
 /// The group that has changed last is last.
 pub struct Keeper<A>(Vec<(u64, Kept<A>)>);
 
@@ -85,7 +78,7 @@ impl<A> Keeper<A> {
             return false;
         }
         (kept.digest, kept.state) = (merged.digest(), merged.into());
-        let wanted = kept.wanted();
+        let wanted = BTreeSet::from_iter(kept.state.adapter_ids());
         kept.adapters.retain(|id, _| wanted.contains(id));
         self.0.sort_by_key(|(other, _)| *other == group);
         true
@@ -103,19 +96,14 @@ impl<A> Keeper<A> {
     /// The adapters that the group's state names, and that the node does not hold.
     pub fn missing(&self, group: u64) -> Vec<AdapterId> {
         let Some(kept) = self.get(group) else { return Vec::new() };
-        kept.wanted().into_iter().filter(|id| !kept.adapters.contains_key(id)).collect()
+        BTreeSet::from_iter(kept.state.adapter_ids()).into_iter().filter(|id| !kept.adapters.contains_key(id)).collect()
     }
 
     /// Holds those of these `adapters` that the group's state names, in place of any earlier content.
     pub fn hold(&mut self, group: u64, adapters: impl IntoIterator<Item = (AdapterId, A)>) {
         let Some(kept) = self.get_mut(group) else { return };
-        let wanted = kept.wanted();
+        let wanted = BTreeSet::from_iter(kept.state.adapter_ids());
         kept.adapters.extend(adapters.into_iter().filter(|(id, _)| wanted.contains(id)));
-    }
-
-    /// The content of an adapter has turned out to be damaged.
-    pub fn discard(&mut self, group: u64, id: AdapterId) {
-        self.get_mut(group).into_iter().for_each(|kept| drop(kept.adapters.remove(&id)));
     }
 }
 

@@ -200,6 +200,11 @@ impl State {
         }
     }
 
+    /// The adapters that the state names. That includes the confirmed one during a trial, which may be undone.
+    pub fn adapter_ids(&self) -> impl Iterator<Item = AdapterId> {
+        self.0.values().flat_map(|it| [it.target(), &it.confirmed]).filter_map(|entry| entry.value.adapter())
+    }
+
     /// The adapters that are to be served, by name.
     pub fn adapters(&self) -> impl Iterator<Item = (&String, &Entry)> {
         self.0.iter().filter_map(|(key, register)| match (key, register.target()) {

@@ -104,6 +104,7 @@ pub(crate) fn start(state: &Arc<ServerState>) {
 }
 
 fn submit(state: &Arc<ServerState>, job: Job<Task>, client: Client) -> RequestId {
+    state.residence.iter().for_each(|residence| residence.complete_wake());
     let mut inner = state.ingress.lock();
     inner.last_id += 1;
     let id = inner.last_id;

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::ledger::Ledger;
-use distkv_cluster::control::residency_row::{ModelId, ResidencyRow};
+use distkv_cluster::control::residency_row::{LendableRow, ModelId, ResidencyRow};
 use distkv_cluster::dispatch::message::Refusal;
 use distkv_cluster::residency::price::{self, Pressure, Site, site_of};
 use distkv_cluster::residency::{Input, Listed, LoadFailed, Outlook, Request, Residency, ResidencyAction, Ticket};
@@ -49,14 +49,24 @@ pub struct ResidenceConfig {
     pub key: [u8; 32],
     pub max_waiting: usize,
     pub can_sleep: bool,
+    /// Its instances have several ranks.
+    pub has_ranks: bool,
     /// The view of the node's parent member, and the function that changes its row.
     pub view: ClusterView,
     pub publish: Box<dyn Fn(ResidencyRow) + Send + Sync>,
 }
 
+/// One attempt to open a model's files.
+#[derive(Clone, Copy)]
+pub struct Opening {
+    pub model: usize,
+    /// See [`Residency::abandoned`].
+    abandoned: u64,
+}
+
 /// See [`ResidencyAction`]. Each but `Close` and `Discard` ends with the method of [`Residence`] that is named after it.
 pub enum Order {
-    Open(usize),
+    Open(Opening),
     Discard(usize),
     Close,
     Unload,
@@ -106,9 +116,10 @@ impl Drop for Place {
 impl Residence {
     /// Call it in a runtime. It begins with the order to open the model `first`.
     pub fn start(config: ResidenceConfig, first: usize) -> (Arc<Self>, mpsc::UnboundedReceiver<Order>) {
-        let ResidenceConfig { models, key, max_waiting, can_sleep, view, publish } = config;
+        let ResidenceConfig { models, key, max_waiting, can_sleep, has_ranks, view, publish } = config;
+        let residency = Residency::new(models.iter().map(|model| model.listed(&key)), max_waiting);
         let inner = Inner {
-            residency: Residency::new(models.iter().map(|model| model.listed(&key)), max_waiting),
+            residency: if has_ranks { residency.without_load_deadline() } else { residency },
             waiters: BTreeMap::new(),
             last_ticket: 0,
             resident_view: None,
@@ -157,16 +168,24 @@ impl Residence {
         self.apply(&mut inner, Input::Relist(models.collect()));
     }
 
-    pub fn opened(&self, model: usize, result: Result<(), LoadFailed>) {
-        self.counters.count_failure(&self.name(model), &result);
+    /// A `result` has the function that keeps the files. It is not called if the list has changed meanwhile.
+    pub fn opened(&self, Opening { model, abandoned }: Opening, result: Result<impl FnOnce(), LoadFailed>) {
         // The resident model may be closed next, which has to see its latest loans.
         self.tick();
-        self.feed(Input::Opened(model, result));
+        let mut inner = self.lock();
+        if inner.residency.abandoned(model) == abandoned {
+            let result = result.map(|keep| keep());
+            self.counters.count_failure(&self.name(model), &result);
+            self.apply(&mut inner, Input::Opened(model, result));
+        }
     }
 
-    /// The opening of `model` has downloaded this many `bytes` so far.
-    pub fn downloaded(&self, model: usize, bytes: u64) {
-        self.feed(Input::Downloaded(model, bytes));
+    /// An opening has downloaded this many `bytes` so far.
+    pub fn downloaded(&self, Opening { model, abandoned }: Opening, bytes: u64) {
+        let mut inner = self.lock();
+        if inner.residency.abandoned(model) == abandoned {
+            self.apply(&mut inner, Input::Downloaded(model, bytes));
+        }
     }
 
     /// `instance` is the new instance's view of the cluster. `took` is the time of the load.
@@ -195,6 +214,24 @@ impl Residence {
 
     pub(super) fn is_asleep(&self) -> bool {
         self.lock().residency.is_asleep()
+    }
+
+    /// A client's request has arrived at this node, and completes a partial wake.
+    pub(super) fn complete_wake(&self) {
+        let mut inner = self.lock();
+        if inner.residency.is_half_awake() {
+            self.wake(&mut inner);
+        }
+    }
+
+    /// Returns the model that the node has had last, or else its first.
+    fn wake(&self, inner: &mut Inner) -> usize {
+        let list = inner.residency.list();
+        let latest = if list.contains(&inner.latest) { inner.latest } else { list[0] };
+        if inner.residency.is_asleep() {
+            [Input::Wake, Input::Preload(latest)].into_iter().for_each(|input| self.apply(inner, input));
+        }
+        latest
     }
 
     /// True if no request would wake the node.
@@ -272,16 +309,15 @@ impl Residence {
         });
         let mut inner = self.lock();
         let load = |own, ledger: &Ledger| {
-            ledger
-                .get(own)
-                .map(|row| (Pressure::of(row), price::is_needed(row, ledger), Some(price::lendable_kib(row))))
+            let row = ledger.get(own)?;
+            Some((Pressure::of(row), price::is_needed(row, ledger), Some(LendableRow::of(row))))
         };
-        let (pressure, is_needed, lendable_kib) =
+        let (pressure, is_needed, lendable) =
             inner.resident_view.as_ref().and_then(|view| view.read(load)).unwrap_or_default();
         let own = Site { id, row: inner.residency.row(self.start.elapsed()), pressure };
         let progress = inner.progress.percent().unwrap_or(0);
         let outlook =
-            Outlook { is_needed, progress, lendable_kib, ..price::outlook(&own, inner.residency.listed(), &others) };
+            Outlook { is_needed, progress, lendable, ..price::outlook(&own, inner.residency.listed(), &others) };
         self.apply(&mut inner, Input::Tick(outlook));
     }
 
@@ -317,7 +353,9 @@ impl Residence {
             ResidencyAction::Refuse(ticket, refusal) => {
                 (ticket, Err(Refusal::of_load(refusal, |model| self.name(model))))
             }
-            ResidencyAction::Open(model) => return Some(Order::Open(model)),
+            ResidencyAction::Open(model) => {
+                return Some(Order::Open(Opening { model, abandoned: inner.residency.abandoned(model) }));
+            }
             ResidencyAction::Discard(model) => return Some(Order::Discard(model)),
             ResidencyAction::Close => return Some(Order::Close),
             ResidencyAction::Unload => return Some(Order::Unload),

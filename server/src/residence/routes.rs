@@ -77,15 +77,7 @@ async fn wake_up(State(state): Shared, Query(query): Query<Vec<(String, String)>
         residence.feed(Input::WakeWeights);
         return Ok(reply);
     }
-    let latest = {
-        let mut inner = residence.lock();
-        let list = inner.residency.list();
-        let latest = if list.contains(&inner.latest) { inner.latest } else { list[0] };
-        if inner.residency.is_asleep() {
-            [Input::Wake, Input::Preload(latest)].into_iter().for_each(|input| residence.apply(&mut inner, input));
-        }
-        latest
-    };
+    let latest = residence.wake(&mut residence.lock());
     let _place = residence.load_for_update(latest).await?;
     state.host.resident().and_then(|it| it.unready()).map_or(Ok(()), |cause| Err(ApiError::not_ready(&cause)))?;
     end_pause(&state, latest).await?;

@@ -1,13 +1,14 @@
 //! Reconciles the node's [copies](distkv_cluster::updates::keeper) of its models' desired states with those of its peers,
 //! and passes them to its instances. Instances that are running also exchange their states by themselves.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::control::residency_row::ModelId;
 use distkv_cluster::dispatch::Loss;
-use distkv_cluster::updates::state::State;
+use distkv_cluster::updates::state::{Register, State};
 use distkv_engine::node::Updates;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
@@ -32,8 +33,17 @@ const MAX_SOURCES: usize = 3;
 /// An adapter in a copy. Only an instance can decode and check one.
 #[derive(Clone)]
 pub(crate) enum Content {
-    Checked(Arc<Adapter>),
+    Decoded(Arc<Adapter>),
     Encoded(Arc<Vec<u8>>),
+}
+
+impl Content {
+    fn encode(&self) -> Cow<'_, [u8]> {
+        match self {
+            Self::Decoded(adapter) => adapter.encode().into(),
+            Self::Encoded(bytes) => bytes[..].into(),
+        }
+    }
 }
 
 /// One of the node's models.
@@ -53,7 +63,7 @@ pub(crate) async fn follow(state: Arc<ServerState>, model: usize) {
         if let Some((id, updates)) = instance.and_then(|it| Some((it.id, it.updates.as_ref()?.updates.clone()))) {
             let now = Some((id, state.host.received(model)));
             if std::mem::replace(&mut restored, now) != now {
-                keeping.restore(&updates).await;
+                keeping.restore(&updates, |_| true).await;
             }
         }
         tokio::time::sleep(if is_complete { TICK } else { BACKOFF }).await;
@@ -112,19 +122,21 @@ impl Keeping<'_> {
 
     /// Resolves once a new instance has applied all that its group and the nodes which keep its state know.
     pub async fn catch_up(self, updates: &Updates) {
-        updates.catch_up().await;
-        let (group, nodes) = (updates.group(), self.ask_all(updates.group()).await);
-        self.state.host.take_from(self.model, updates);
+        let (group, nodes) = (updates.group(), self.ask_all(updates.group(), false).await);
         self.pull_adapters(group, &nodes).await;
-        self.restore(updates).await;
+        // An instance adds its `--lora-modules` when it joins, unless it knows their names by then.
+        self.restore(updates, |register| register.target().order.counter == 0).await;
+        updates.catch_up().await;
+        self.state.host.take_from(self.model, updates);
+        self.restore(updates, |_| true).await;
         updates.applied().await;
     }
 
-    /// Merges the copies of all nodes that can unload the model, whatever their listings say, which lag behind. Returns
-    /// the nodes that have answered.
-    pub async fn ask_all(self, group: u64) -> Vec<InstanceId> {
+    /// Merges the copies of all nodes that can unload the model, and perhaps of the others too, whatever their listings
+    /// say, which lag behind. Returns the nodes that have answered.
+    pub async fn ask_all(self, group: u64, asks_fixed: bool) -> Vec<InstanceId> {
         catalog::refresh(self.state, Ask::Announced).await;
-        let keepers = self.peers().into_iter().filter(|(_, site)| !site.group.listing.is_fixed);
+        let keepers = self.peers().into_iter().filter(|(_, site)| asks_fixed || !site.group.listing.is_fixed);
         let ask = async |(node, _)| self.pull_state(node, group).await.then_some(node);
         join_all(keepers.map(ask)).await.into_iter().flatten().collect()
     }
@@ -156,22 +168,21 @@ impl Keeping<'_> {
         nodes.is_empty() || missing().is_empty()
     }
 
-    /// Merges the node's copy into an instance's state.
-    async fn restore(self, updates: &Updates) {
-        let (host, group, decoder) = (&self.state.host, updates.group(), updates.clone());
-        let Some(kept) = host.with_keeper(self.model, |keeper| keeper.get(group).cloned()) else { return };
-        let check = move |(id, content)| match content {
-            Content::Checked(adapter) => (id, Some(adapter)),
-            Content::Encoded(bytes) => (id, decoder.decode_adapter(&bytes, id)),
+    /// Merges the entries of the node's copy that are `wanted` into an instance's state.
+    async fn restore(self, updates: &Updates, wanted: fn(&Register) -> bool) {
+        let kept = self.state.host.with_keeper(self.model, |keeper| keeper.get(updates.group()).cloned());
+        let (Some(kept), instance) = (kept, updates.clone()) else { return };
+        let mut state = State::clone(&kept.state);
+        state.0.retain(|_, register| wanted(register));
+        let named = BTreeSet::from_iter(state.adapter_ids());
+        // The instance may have other limits than the one that has loaded an adapter. It reports those that it lacks.
+        let check = move |(id, content): (AdapterId, Content)| {
+            instance.store.get(id).or_else(|| instance.decode_adapter(&content.encode(), id))
         };
-        let Ok(checked) = blocking(move || Ok(Vec::from_iter(kept.adapters.into_iter().map(check)))).await else {
-            return;
-        };
-        // The instance reports an adapter that it lacks, and the next round asks for that again.
-        for (id, _) in checked.iter().filter(|(_, adapter)| adapter.is_none()) {
-            host.with_keeper(self.model, |keeper| keeper.discard(group, *id));
+        let adapters = kept.adapters.into_iter().filter(move |(id, _)| named.contains(id));
+        if let Ok(adapters) = blocking(move || Ok(adapters.filter_map(check).collect())).await {
+            updates.restore(state, adapters).await;
         }
-        updates.restore(State::clone(&kept.state), checked.into_iter().filter_map(|(_, it)| it).collect()).await;
     }
 }
 
@@ -186,10 +197,6 @@ pub(crate) fn kept_state(state: &ServerState, model: ModelId, group: u64) -> Vec
 pub(crate) fn kept_adapter(state: &ServerState, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
     state.host.observe_adapters();
     let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
-    match model.and_then(|model| state.host.with_keeper(model, |keeper| keeper.get(group)?.adapters.get(&id).cloned()))
-    {
-        Some(Content::Checked(adapter)) => adapter.encode(),
-        Some(Content::Encoded(bytes)) => bytes.to_vec(),
-        None => Vec::new(),
-    }
+    let find = |model| state.host.with_keeper(model, |keeper| keeper.get(group)?.adapters.get(&id).cloned());
+    model.and_then(find).map(|content| content.encode().into_owned()).unwrap_or_default()
 }

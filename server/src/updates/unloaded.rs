@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::row::Row;
-use distkv_cluster::updates::state::{Key, Value};
+use distkv_cluster::updates::state::{Key, State, Value};
 
 use super::subject::Subject;
 use crate::error::ApiError;
@@ -28,12 +28,12 @@ impl Subject {
     }
 
     /// Changes an entry that no instance can fail to apply. Returns when all that are awake have applied it.
-    pub async fn set_while_asleep(&self, key: Key, value: Value) -> Result<(), ApiError> {
+    pub async fn set_while_asleep(&self, key: Key, value: impl FnOnce(&State) -> Value) -> Result<(), ApiError> {
         let (state, _admitted, started) = (&self.state, self.state.admit()?, Instant::now());
         let group =
             state.host.group(self.index).ok_or_else(|| ApiError::not_ready("the model has never been loaded"))?;
-        self.keeping().ask_all(group).await;
-        let own = state.member.id();
+        self.keeping().ask_all(group, true).await;
+        let (own, value) = (state.member.id(), value(&state.host.desired(self.index)));
         state.host.receive(self.index, |keeper| keeper.set(group, own, key, value));
         loop {
             let digest = state.host.with_keeper(self.index, |keeper| keeper.get(group).map(|kept| kept.state.digest()));

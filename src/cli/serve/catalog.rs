@@ -33,8 +33,8 @@ pub struct ResidencyOptions {
 /// A model that the node may load.
 #[derive(Clone)]
 pub struct Entry {
-    /// Its index among the models of the command line.
-    pub index: usize,
+    /// Its index among the models that the node has started with, if it is one of them.
+    pub index: Option<usize>,
     pub args: Args,
     pub own: OwnModel,
     pub packed: Packed,
@@ -44,7 +44,7 @@ pub struct Entry {
 impl Entry {
     /// True if an instance of one is an instance of the other.
     pub fn is_like(&self, other: &Self) -> bool {
-        self.args.source.own_options == other.args.source.own_options
+        self.args.source.model == other.args.source.model
     }
 }
 
@@ -77,9 +77,9 @@ pub fn check(models: &[Args], before: &[Entry]) -> Result<Vec<Entry>> {
     );
     let (mut known, mut names, mut misfit) = (Vec::new(), BTreeSet::new(), None);
     for (index, args) in models.iter().enumerate() {
-        let described = match before.iter().find(|entry| entry.args.source.own_options == args.source.own_options) {
-            Some(entry) => Ok((Entry { index, args: args.clone(), ..entry.clone() }, Ok(()))),
-            None => describe(index, args, before.is_empty()),
+        let described = match before.iter().find(|entry| entry.args.source.model == args.source.model) {
+            Some(entry) => Ok((Entry { args: args.clone(), ..entry.clone() }, Ok(()))),
+            None => describe(before.is_empty().then_some(index), args),
         };
         let (mut model, fits) = described.map_err(|error| args.blame(error))?;
         model.known.is_always_resident = model.own.names.iter().any(|it| args.residency.always_resident.contains(it));
@@ -106,7 +106,7 @@ pub fn check(models: &[Args], before: &[Entry]) -> Result<Vec<Entry>> {
 }
 
 /// Also returns whether the node can load the model.
-fn describe(index: usize, args: &Args, is_lenient: bool) -> Result<(Entry, Result<()>)> {
+fn describe(index: Option<usize>, args: &Args) -> Result<(Entry, Result<()>)> {
     let files = args.model.preview()?;
     let own = description::own_model(args, &files)?;
     let pack = || {
@@ -120,7 +120,7 @@ fn describe(index: usize, args: &Args, is_lenient: bool) -> Result<(Entry, Resul
         load: ASSUMED_SETUP + Duration::from_secs_f64(files.weights.total_bytes() as f64 / ASSUMED_BYTES_PER_SECOND),
     };
     let fits = match check_options(args, &files) {
-        Err(error) if !is_lenient => return Err(error),
+        Err(error) if index.is_none() => return Err(error),
         checked => checked.and_then(|()| check_layout(args, &files)),
     };
     Ok((Entry { index, args: args.clone(), own, packed, known }, fits))

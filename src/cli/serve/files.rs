@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use distkv_model::hub;
 use distkv_model::load::ModelFiles;
-use distkv_server::{Order, Residence};
+use distkv_server::{Opening, Order, Residence};
 use tokio::sync::{mpsc, watch};
 
 use super::Args;
@@ -37,7 +37,7 @@ impl Opener {
         tokio::spawn(async move {
             while let Some(order) = orders.recv().await {
                 match order {
-                    Order::Open(model) => drop(tokio::spawn(opener.clone().open(model))),
+                    Order::Open(opening) => drop(tokio::spawn(opener.clone().open(opening))),
                     Order::Discard(model) => drop(opener.take(model)),
                     // This fails only if the node is ending.
                     order => _ = sender.send(order),
@@ -52,17 +52,17 @@ impl Opener {
         self.opened().remove(&model)
     }
 
-    async fn open(self: Arc<Self>, model: usize) {
-        let (opener, name) = (self.clone(), self.residence.name(model));
+    async fn open(self: Arc<Self>, opening: Opening) {
+        let (opener, name) = (self.clone(), self.residence.name(opening.model));
         let entry = self.catalog.entries().iter().find(|entry| entry.known.name == name).cloned();
         let work = move || {
             let entry = entry.context("it is no longer listed")?;
-            open(&entry.args, |bytes| opener.residence.downloaded(model, bytes)).map(|files| (entry, files))
+            open(&entry.args, |bytes| opener.residence.downloaded(opening, bytes)).map(|files| (entry, files))
         };
         let files = outcome(on_thread("open", work)).await.map_err(|error| failure(&name, &error));
-        let result = files.map(|files| drop(self.opened().insert(model, files)));
+        let result = files.map(|files| || drop(self.opened().insert(opening.model, files)));
         self.has_started.send_if_modified(|has_started| result.is_err() && !std::mem::replace(has_started, true));
-        self.residence.opened(model, result);
+        self.residence.opened(opening, result);
     }
 
     fn opened(&self) -> MutexGuard<'_, BTreeMap<usize, (Entry, ModelFiles)>> {

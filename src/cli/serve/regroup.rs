@@ -4,7 +4,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::parent::await_release;
 use distkv_engine::node::rank::Rank;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Args;
 use super::instance::Instance;
+use crate::cli::vllm::ModelWords;
 
 /// The stack of a thread that loads a model is as large as the main thread's.
 pub const STACK_BYTES: usize = 8 << 20;
@@ -34,10 +35,10 @@ pub struct Ranks {
 /// What all ranks of a load agree on.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Load {
-    /// The model's index among the arguments.
-    pub model: usize,
-    /// The leader's `--config` files, if it has read them again since the start.
-    pub texts: Option<Vec<String>>,
+    /// The model's index among those that the node has started with, if it is one of them.
+    pub index: Option<usize>,
+    /// Otherwise this describes it.
+    pub words: ModelWords,
     /// The number of host tiers that the node keeps.
     pub host_tiers: usize,
     pub has_only_weights: bool,
@@ -46,9 +47,10 @@ pub struct Load {
 impl Load {
     /// A follower's arguments, given those for the `models` that it has started with.
     pub fn args(&self, models: &[Args]) -> Result<Args> {
-        let read = self.texts.as_deref().map(|texts| crate::cli::read_again(Some(texts))).transpose()?;
-        let args = read.as_deref().unwrap_or(models).get(self.model);
-        args.map(|args| self.adapt(args)).ok_or_else(|| anyhow!("it knows fewer models than its leader"))
+        Ok(match self.index {
+            Some(index) => self.adapt(models.get(index).context("it knows fewer models than its leader")?),
+            None => self.adapt(&crate::cli::parse_entry(models[0].source.line_for(self.words.clone()))?),
+        })
     }
 
     pub fn adapt(&self, args: &Args) -> Args {

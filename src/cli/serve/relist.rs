@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use distkv_server::ServerState;
 use distkv_support::error_line;
 use distkv_support::log::status_line;
@@ -48,10 +48,10 @@ pub async fn follow(mut hangups: Signal, catalog: Arc<Catalog>, state: Arc<Serve
 }
 
 fn read(before: &[Entry]) -> Result<Vec<Entry>> {
-    let (mut models, running) = (crate::cli::read_again(None)?, &before[0].args);
-    let (now, then) = (&models[0].source.node_options, &running.source.node_options);
-    let changed = now.symmetric_difference(then).map(|(name, _)| name.as_str()).next().unwrap_or_default();
-    ensure!(changed.is_empty(), "{changed} applies to the whole node, and changes only with a restart");
+    let mut models = crate::cli::read_again()?;
+    if let Some(option) = models[0].source.changed_option(&before[0].args.source) {
+        bail!("{option} applies to the whole node, and changes only with a restart");
+    }
     let are_several = models.len() > 1;
     models.iter_mut().for_each(|args| args.is_one_of_several = are_several);
     catalog::check(&models, before)

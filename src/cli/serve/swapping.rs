@@ -37,6 +37,7 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(2);
 /// The model on the device.
 struct Resident {
     model: usize,
+    load: Load,
     node: Node,
     instance: Arc<Instance>,
 }
@@ -65,9 +66,7 @@ struct Swapper {
     /// The result of an unload in progress.
     unloading: Option<oneshot::Receiver<Result<Option<Retained>>>>,
     /// The host tiers of models that are not resident; the latest is last.
-    retained: VecDeque<(usize, Retained)>,
-    /// The `--config` files of the latest load.
-    tiers_list: Option<Vec<String>>,
+    retained: VecDeque<(Load, Retained)>,
 }
 
 /// Serves until SIGTERM or SIGINT. `arguments` has an entry for each model, all with the node's options.
@@ -94,6 +93,7 @@ pub fn run(arguments: &[Args], runtime: &Runtime, role: &mut Role, hangups: Opti
         key: config.authority_key(),
         max_waiting: args.engine.max_waiting,
         can_sleep: args.residency.enable_sleep_mode,
+        has_ranks: ranks.is_some(),
         view: parent.view().clone(),
         publish: Box::new(parent.residency_publisher()),
     };
@@ -123,7 +123,6 @@ pub fn run(arguments: &[Args], runtime: &Runtime, role: &mut Role, hangups: Opti
         resident: None,
         unloading: None,
         retained: VecDeque::new(),
-        tiers_list: None,
     };
     let announce = async {
         lifecycle::join(&mut bootstrap, &parent, min_members, arguments.iter().any(|it| it.updates.are_taken()))
@@ -214,23 +213,24 @@ impl Swapper {
         progress: Arc<LoadProgress>,
     ) -> Result<ClusterView> {
         let (entry, files) = self.opener.take(model).context("no files are open")?;
-        let texts = Some(entry.args.source.texts.clone()).filter(|texts| *texts != self.args.source.texts);
-        let load = Load { model: entry.index, texts, host_tiers: self.host_tiers(), has_only_weights };
+        let (words, host_tiers) = (entry.args.source.model.clone(), self.host_tiers());
+        let load = Load { index: entry.index, words, host_tiers, has_only_weights };
         // A tier has the size and the shape that follow from the list at its time.
-        if self.tiers_list.replace(entry.args.source.texts.clone()).is_some_and(|it| it != entry.args.source.texts) {
-            self.retained.clear();
-        }
-        let retained = self.retained.iter().find(|(of, _)| *of == model).map(|(_, it)| it.clone());
+        let entries = self.catalog.entries();
+        let is_listed = |of: &Load| entries.iter().any(|entry| entry.args.source.model == of.words);
+        self.retained.retain(|(of, _)| of.host_tiers == host_tiers && is_listed(of));
+        let is_own = |of: &Load| of.words == load.words && !has_only_weights;
+        let retained = self.retained.iter().find(|(of, _)| is_own(of)).map(|(_, it)| it.clone());
         let (args, rank) = (load.adapt(&entry.args), self.rank.clone());
         let config = self.parent.child_config(&self.config, retained);
         let config = NodeConfig { lend: args.lend.unwrap_or(config.lend), ..config };
         let (ranks, loaders, name) = (self.ranks.clone(), self.loaders.take(), entry.known.name);
         let ready = Arc::new(AtomicBool::new(false));
-        let is_ready = ready.clone();
+        let (is_ready, order) = (ready.clone(), load.clone());
         let loading = on_thread("load", move || {
-            let (args, group) = (&args, ranks.map(|ranks| ranks.lead(load.clone())).transpose()?);
+            let (args, group) = (&args, ranks.map(|ranks| ranks.lead(order)).transpose()?);
             let (node, described) = description::while_loading(args, &files, || {
-                assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, load.host_tiers), progress)
+                assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, host_tiers), progress)
             })?;
             match state::instance(args, &node, (model, &name), described, is_ready) {
                 Ok(instance) => Ok((node, Arc::new(instance))),
@@ -241,8 +241,8 @@ impl Swapper {
             }
         });
         let (node, instance) = outcome(loading).await?;
-        let Resident { node, .. } = self.resident.insert(Resident { model, node, instance: instance.clone() });
-        self.retained.retain(|(of, _)| *of != model);
+        self.retained.retain(|(of, _)| !is_own(of));
+        let Resident { node, .. } = self.resident.insert(Resident { model, load, node, instance: instance.clone() });
         self.has_joined.wait_for(|has_joined| *has_joined).await?;
         let deadline = Instant::now() + JOIN_PATIENCE;
         while !node.has_joined(&self.parent) && Instant::now() < deadline {
@@ -282,14 +282,14 @@ impl Swapper {
             () = resident.instance.activity.idle() => self.state.vacate(),
         }
         let (started, limit) = (Instant::now(), Duration::from_secs(self.args.drain_seconds.into()));
-        let Resident { model, node, instance } = self.resident.take().context("no model is resident")?;
+        let Resident { model, load, node, instance } = self.resident.take().context("no model is resident")?;
         drop(instance);
         let unloading = self.unloading.insert(on_thread("unload", move || Ok(node.unload(started + limit))));
         let retained = unloading.await;
         self.unloading = None;
         let retained = retained.context("exiting because an unload has failed")??;
         self.release().await?;
-        self.retained.extend(retained.map(|retained| (model, retained)));
+        self.retained.extend(retained.map(|retained| (load, retained)));
         self.retained.drain(..self.retained.len().saturating_sub(self.host_tiers()));
         status_line(format_args!(
             "unloaded `{}` in {:.2} s",

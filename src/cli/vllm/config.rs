@@ -41,11 +41,9 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Reads the file, unless its `text` is known. Returns that too.
-    pub(super) fn read(self, text: Option<&String>) -> Result<(File, String), String> {
-        let text = text.cloned().map_or_else(|| text_file::read(self.path.as_ref()), Ok);
-        let file = text.map_err(|error| format!("{error:#}")).and_then(|text| Ok((self.parse(&text)?, text)));
-        file.map_err(|error| format!("--config {}: {error}", self.path))
+    pub(super) fn read(self) -> Result<File, String> {
+        let text = text_file::read(self.path.as_ref()).map_err(|error| format!("{error:#}"));
+        text.and_then(|text| self.parse(&text)).map_err(|error| format!("--config {}: {error}", self.path))
     }
 
     fn parse(self, text: &str) -> Result<File, String> {

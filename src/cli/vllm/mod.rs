@@ -4,6 +4,7 @@
 //! of vLLM's. Those that need the model, or have no equivalent among ours, are parsed as `options`.
 
 mod config;
+mod line;
 mod llama_cpp;
 mod models;
 mod options;
@@ -12,12 +13,13 @@ mod values;
 mod words;
 mod yaml;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use clap::{Arg, ArgAction, Command};
+use clap::{ArgAction, Command};
 
+pub(super) use line::Line;
+pub use line::{ModelWords, Source};
 use models::Entry;
 pub use options::VllmOptions;
 use table::Rule;
@@ -39,49 +41,11 @@ pub struct CommandLine {
     /// vLLM's options that have no effect.
     accepted: Vec<String>,
     device: DeviceChoice,
-    /// See [`Line`].
+    /// See [`ModelWords`] and [`Source`].
     overridden: Vec<String>,
     origin: Option<String>,
-    texts: Vec<String>,
     /// The lines for the node's other models, if it has several.
     further: Vec<Self>,
-}
-
-/// The arguments for clap, for the whole program or for one of a node's models.
-pub(super) struct Line {
-    pub words: Vec<OsString>,
-    /// The options whose environment variables do not apply, because the model's entry overrides them.
-    overridden: Vec<String>,
-    pub source: Source,
-}
-
-/// Options with their values.
-type Settings = BTreeSet<(String, Vec<OsString>)>;
-
-/// Where a model's arguments come from, as far as errors and a new reading of the list need it.
-#[derive(Clone, Default)]
-pub struct Source {
-    /// The model's entry in a `--config` file.
-    pub origin: Option<String>,
-    /// The contents of all such files.
-    pub texts: Vec<String>,
-    /// The model and the options that may differ between models.
-    pub own_options: Settings,
-    /// The options that cannot change while the node runs.
-    pub node_options: Settings,
-}
-
-impl Line {
-    pub fn parse<T: clap::Parser>(&self) -> Result<T, clap::Error> {
-        let is_overridden = |long: &str| self.overridden.iter().any(|name| name.strip_prefix("--") == Some(long));
-        let hide = |arg: Arg| if arg.get_long().is_some_and(is_overridden) { arg.env(None) } else { arg };
-        let mut program = T::command();
-        if !self.overridden.is_empty() {
-            program = program.mut_subcommands(|subcommand| subcommand.mut_args(hide));
-        }
-        let mut matches = program.try_get_matches_from_mut(&self.words)?;
-        T::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut program))
-    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,12 +59,7 @@ enum DeviceChoice {
 
 impl CommandLine {
     /// Starts no thread. The error is the reason why an option is refused.
-    pub fn translate(given: Vec<OsString>, env: Env<'_>) -> Result<Self, String> {
-        Self::translate_with(given, env, &[])
-    }
-
-    /// `texts` stand for the contents of the `--config` files.
-    pub(super) fn translate_with(mut given: Vec<OsString>, env: Env<'_>, texts: &[String]) -> Result<Self, String> {
+    pub fn translate(mut given: Vec<OsString>, env: Env<'_>) -> Result<Self, String> {
         let is_link = given.first().is_some_and(|name| Path::new(name).file_name() == Some("vllm".as_ref()));
         let at = subcommand_position(&given);
         llama_cpp::translate(given.get_mut(at..).unwrap_or_default())?;
@@ -118,9 +77,7 @@ impl CommandLine {
         let (files, options): (Vec<_>, Vec<_>) = options.into_iter().partition(|option| option.name == "--config");
         let mut listed = Vec::new();
         for file in files {
-            let (config::File { options: from_file, models }, text) =
-                config::Reader { path: file.text()?, own, env }.read(texts.get(line.texts.len()))?;
-            line.texts.push(text);
+            let config::File { options: from_file, models } = config::Reader { path: file.text()?, own, env }.read()?;
             listed.extend(models);
             // The command line overrides the file, also where it has a list or a positional model.
             let has_model = !line.words.models.is_empty();
@@ -299,16 +256,8 @@ impl CommandLine {
     }
 
     fn join(self) -> Line {
-        let Self { head, words, overridden, origin, texts, environment, .. } = self;
-        let mut options = BTreeMap::from([("MODEL".to_owned(), words.models.clone())]);
-        words.options.iter().for_each(|it| options.entry(it.name.clone()).or_default().extend(it.values.clone()));
-        options.extend(environment.into_iter().map(|(name, value)| (name.into(), vec![value])));
-        options.insert("OVERRIDDEN".into(), BTreeSet::from_iter(&overridden).into_iter().map(Into::into).collect());
-        options.remove("--always-resident");
-        let is_own = |name: &str| ["MODEL", "OVERRIDDEN"].contains(&name) || models::PER_MODEL.contains(&name);
-        let (own_options, node_options) = options.into_iter().partition(|(name, _)| is_own(name));
-        let source = Source { origin, texts, own_options, node_options };
-        Line { words: head.into_iter().chain(words.join()).collect(), overridden, source }
+        let Self { head, words, overridden, origin, .. } = self;
+        Line::new(head, words, overridden, origin)
     }
 }
 

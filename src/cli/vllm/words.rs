@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::table::{self, Rule};
 
 /// An option and its values.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Given {
     /// The long form with its dashes, if the option is known.
     pub name: String,
