@@ -518,6 +518,11 @@ impl World {
         spills.iter().filter(|s| undone.contains(&s.seq)).for_each(|s| self.write(s));
 
         self.scheduler.complete(&mut batch);
+        // A GPU is still reading the outgoing blocks, while other threads copy into free ones.
+        for BlockWrite { seq, local, .. } in &batch.writes {
+            let owner = self.scheduler.admitted.iter().find(|s| s.id == *seq).unwrap();
+            assert!(owner.references().any(|block| block.index == local.index), "a block was released during its step");
+        }
         match self.ahead {
             true => self.uncommitted.clone_from(&batch.items),
             false => self.scheduler.commit(&batch.items),

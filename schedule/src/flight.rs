@@ -1,10 +1,11 @@
 //! A sequence's steps in flight: completed, and not committed yet.
 //!
-//! With one stage, such a step no longer depends on a creditor. With [several](super::interface::Mode::stages),
-//! only the first stage has computed it, so until it is committed:
+//! A GPU may still be running such a step, so the local blocks that it reads are kept, even if they have moved to a
+//! creditor. With one stage, it no longer depends on a creditor. With [several](super::interface::Mode::stages), only the
+//! first stage has computed it, so until it is committed:
 //!
 //! - the blocks that it writes do not move;
-//! - the blocks and loans that it reads are kept, even if the sequence has given them up;
+//! - the loans that it reads are kept too, even if the sequence has given them up;
 //! - the loss of a loan that it attends to invalidates it.
 
 use std::collections::VecDeque;
@@ -62,7 +63,12 @@ impl Flight {
         self.steps.pop_front()
     }
 
-    /// The step that must finish before the sequence's blocks and loans may be given up, if any.
+    /// The step that must finish before a local block may be released, if any.
+    pub fn newest(&mut self) -> Option<&mut Step> {
+        self.steps.back_mut()
+    }
+
+    /// The same for a loan.
     pub fn last_reader(&mut self) -> Option<&mut Step> {
         self.steps.back_mut().filter(|_| self.staged)
     }

@@ -319,7 +319,7 @@ impl Memory {
                 // A prefill reuses the block for its next chunk, but a decoding sequence leaves it to the queue.
                 s.blocks.give_up_quota();
             }
-            match s.progress.flight.last_reader() {
+            match s.progress.flight.newest() {
                 Some(step) => step.blocks.extend(unused),
                 None => unused.into_iter().for_each(|block| self.pool.cache().release_duplicate(block)),
             }

@@ -155,6 +155,8 @@ struct Stream {
         uint64_t number;
         // What the host knew to be complete when it enqueued the operation.
         Clock after;
+        // The name of the thread that has enqueued it.
+        std::string thread;
         // It has left the hardware queue.
         bool is_issued = false;
     };

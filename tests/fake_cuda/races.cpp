@@ -13,6 +13,7 @@ namespace {
 struct Footprint {
     uint64_t number;
     const char *name;
+    std::string thread;
     Accesses accesses; // sorted by their beginnings
 };
 
@@ -31,7 +32,8 @@ std::vector<Range> intersection(const std::vector<Range> &left, const std::vecto
 void compare(const Footprint &earlier, const Footprint &later) {
     const auto check = [&](const std::vector<Range> &first, const char *did, const std::vector<Range> &second, const char *does) {
         if (const auto common = intersection(first, second); !common.empty())
-            violation("race: %s %s %p, which %s %s on another stream", later.name, does, common[0].pointer(), earlier.name, did);
+            violation("race: %s %s %p, which %s %s on another stream; the threads %s and %s have enqueued them", later.name, does,
+                      common[0].pointer(), earlier.name, did, later.thread.c_str(), earlier.thread.c_str());
     };
     check(earlier.accesses.writes, "wrote", later.accesses.reads, "reads");
     check(earlier.accesses.writes, "wrote", later.accesses.writes, "writes");
@@ -66,7 +68,7 @@ std::vector<Range> check_races(const Stream &stream, const Clock &clock, Accesse
     std::vector<Range> optimistic_reads, stale;
     if (entry.operation->spoil)
         optimistic_reads.swap(accesses.reads);
-    Footprint footprint{entry.number, entry.operation->name, std::move(accesses)};
+    Footprint footprint{entry.number, entry.operation->name, entry.thread, std::move(accesses)};
     history.resize(streams.size());
     for (size_t slot = 0; slot < history.size(); slot++) {
         if (slot == stream.slot)

@@ -139,7 +139,7 @@ int enqueue(Stream &stream, std::shared_ptr<const Operation> operation) {
         return SUCCESS;
     }
     const bool is_copy = operation->kind == Operation::COPY || operation->kind == Operation::BLOCK_COPY;
-    stream.pending.push_back({std::move(operation), ++last_operation, host_clock()});
+    stream.pending.push_back({std::move(operation), ++last_operation, host_clock(), thread_name()});
     if (is_copy)
         watch_copy(stream);
     last_activity = Time::now();

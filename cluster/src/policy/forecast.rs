@@ -33,6 +33,9 @@ const EARLY_IMBALANCE: (f64, Delay) = (0.2, 5e9);
 /// The time until all running requests have ended, in mean requests. Output lengths have a heavy tail.
 const DRAIN: f64 = 4.0;
 
+/// How late an instance may be with a prompt before further requests for the same one compute it elsewhere.
+const SHARED_PATIENCE: Duration = Duration::from_secs(2);
+
 /// A request that this router has placed, which rows and hints may not show yet.
 pub(super) struct Placement {
     pub ticket: Ticket,
@@ -249,6 +252,13 @@ impl<'a> Forecast<'a> {
         lost * (1.0 + EVICTION.1 * batch) * fetched_ns + missed_ns + Prices::contention(batch, missed_ns)
     }
 
+    /// An instance that computes the whole prompt for another request, up to `shared` blocks, is late with the very work
+    /// that would have to be repeated elsewhere. That counts only once it looks like a hang.
+    fn overdue_ns(&self, candidate: &Candidate, shared: usize) -> f64 {
+        let is_shared = shared > 0 && shared >= self.demand.prompt.names.len();
+        candidate.overdue.saturating_sub(if is_shared { SHARED_PATIENCE } else { Duration::ZERO }).as_nanos() as f64
+    }
+
     /// `placed` are the placements on `instance`. If the request is there already, it has the ticket `own`.
     pub fn estimate(
         &self,
@@ -326,7 +336,7 @@ impl<'a> Forecast<'a> {
             let own_ns = on.prefill_ns(work.plus(1.0, Work::prefill(0..shared * block_tokens as usize)));
             let ahead_ns = |other: Work| own_ns.min(on.prefill_ns(other)).max(on.prefill_ns(other) / 2.0);
             let ahead = unreported.iter().map(|p| p.work).chain([Work::backlog(&load.backlog)]);
-            turnover_ns + ahead.map(ahead_ns).sum::<f64>() + candidate.overdue.as_nanos() as f64
+            turnover_ns + ahead.map(ahead_ns).sum::<f64>() + self.overdue_ns(candidate, shared)
         };
         let (wait_ns, nominal_wait_ns) = (wait_at(speed), wait_at(prices.own_speed));
         let ttft_ns = wait_ns + prefix.load_ns + speed.prefill_ns(work);

@@ -386,6 +386,16 @@ fn a_cached_prefix_moves_to_a_free_place_or_from_a_stuck_instance_but_not_to_a_s
 }
 
 #[test]
+fn the_choices_of_a_prompt_stay_together_at_an_instance_that_is_a_little_late() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(10, 0, 0));
+    cluster.load(0, 5, POOL / 5, 40);
+    assert_eq!(cluster.place(&names), 1);
+    cluster.load(0, 0, 0, 0);
+    assert!(cluster.moves(&[], Duration::from_secs(1)));
+    assert_eq!([1, 10].map(|seconds| cluster.moves(&names, Duration::from_secs(seconds))), [false, true]);
+}
+
+#[test]
 fn a_full_cluster_forwards_only_to_a_shorter_queue() {
     let (mut cluster, names) = (Cluster::new(3), prompt(10, 0, 0));
     [1, 2, 1].into_iter().zip(0..).for_each(|(waiting, instance)| cluster.load(instance, 5, POOL / 5, waiting));
