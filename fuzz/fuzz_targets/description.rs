@@ -7,7 +7,8 @@ use distkv_server::DescriptionParts;
 use libfuzzer_sys::fuzz_target;
 use serde_json::json;
 
-fuzz_target!(|bytes: &[u8]| {
+// The tokenizer catches its library's panics. One that is not caught still ends the run.
+fuzz_target!(init: drop(std::panic::take_hook()), |bytes: &[u8]| {
     let Ok(parts) = DescriptionParts::decode(bytes) else { return };
     let text = parts.build().text;
     let chat = Chat { messages: vec![json!({"role": "user", "content": "Hello, world"})], ..Chat::default() };

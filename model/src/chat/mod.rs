@@ -291,7 +291,7 @@ fn without_generation_tags(template: &str) -> String {
     let mut out = String::with_capacity(template.len());
     let mut rest = template;
     while let Some(start) = rest.find("{%") {
-        let Some(len) = rest[start..].find("%}") else { break };
+        let Some(len) = rest[start + 2..].find("%}").map(|inner| inner + 2) else { break };
         let inner = &rest[start + 2..start + len];
         let word = inner.trim_matches(['-', '+']).trim();
         out.push_str(&rest[..start + 2]);

@@ -93,8 +93,10 @@ impl Tokenizer {
     /// Builds a tokenizer from the contents of `tokenizer.json` and `tokenizer_config.json`. `file` is used in error
     /// messages.
     pub fn from_json(file: &str, text: &[u8], config: Option<&Value>) -> Result<Self> {
-        let inner =
-            Inner::from_bytes(text).map_err(|e| ModelError::file(file, format!("cannot parse the tokenizer: {e}")))?;
+        // The library panics if some sections, such as `decoder`, are malformed.
+        let parsed =
+            std::panic::catch_unwind(|| Inner::from_bytes(text)).unwrap_or_else(|_| Err("it is malformed".into()));
+        let inner = parsed.map_err(|e| ModelError::file(file, format!("cannot parse the tokenizer: {e}")))?;
         Self::with_config(file, inner, config)
     }
 

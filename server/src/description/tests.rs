@@ -54,3 +54,14 @@ async fn a_description_is_loaded_once_and_the_least_recently_used_one_makes_room
     let _in_use = library.get(all[0].outline.hash, std::future::pending()).await.unwrap();
     assert_eq!([get(1).await, get(2).await, get(0).await], [4, 5, 5], "one that is in use is not loaded twice");
 }
+
+#[test]
+fn a_tokenizer_with_a_malformed_decoder_is_an_error() {
+    let error = Tokenizer::from_json("tokenizer.json", br#"{"decoder": {"type" "Fuse"}}"#, None).err().unwrap();
+    assert!(error.to_string().contains("cannot parse the tokenizer"), "{error}");
+}
+
+#[test]
+fn a_template_whose_tag_opens_and_closes_with_one_percent_sign_is_an_error() {
+    assert!(ChatTemplate::new("", "{%} x %}", Default::default()).is_err());
+}
