@@ -106,6 +106,12 @@ fn a_repayment_does_not_overtake_the_writes_of_a_discarded_step() {
     }
 }
 
+/// In this run, a request loses four links, and then finds that its ingress has loaded other weights.
+#[test]
+fn a_request_that_its_ingress_cannot_continue_tries_other_nodes_again() {
+    assert_eq!(World::new(Config::small(625)).run().report.violation, None);
+}
+
 #[test]
 fn a_disk_survives_a_crash_but_not_clearing() {
     let after = |fault| {

@@ -205,8 +205,14 @@ impl<R: Payload> Dispatcher<R> {
     ) -> (Vec<(Class, Candidate)>, Option<Refusal>) {
         let (Request { job, search, .. }, mut holders, mut full) =
             (request, cluster.holders(&request.job.request), None);
-        let is_local_only = search.losses >= MAX_LOSSES
-            || search.runners >= MAX_RUNNERS && holders.iter().any(|it| it.node == self.own);
+        // The own node may turn out to be of no use, for example once it has loaded other weights.
+        let is_local_only = match search.unfit.contains(&self.own) {
+            true => search.losses >= 2 * MAX_LOSSES,
+            false => {
+                search.losses >= MAX_LOSSES
+                    || search.runners >= MAX_RUNNERS && holders.iter().any(|it| it.node == self.own)
+            }
+        };
         holders.retain(|Holder { node, model, weights, .. }| {
             let is_ruled_out = search.unfit.contains(node) || search.refusing.contains(node);
             let has_other_weights = job.pin.zip(*weights).is_some_and(|(pin, weights)| pin.weights != weights);
