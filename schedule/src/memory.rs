@@ -116,7 +116,7 @@ impl Memory {
         })
     }
 
-    /// The error for `s` if it needs memory that is away, or that of an avoided creditor.
+    /// The error for `s` if it needs temporarily unavailable memory or an avoided creditor's memory.
     pub fn unavailable(&self, s: &Sequence) -> Option<RequestError> {
         self.capacity().unavailable(s.tokens.len() + 1, self.cluster.away, &self.cluster.avoided)
     }

@@ -99,7 +99,7 @@ impl<A> Keeper<A> {
         BTreeSet::from_iter(kept.state.adapter_ids()).into_iter().filter(|id| !kept.adapters.contains_key(id)).collect()
     }
 
-    /// Holds those of these `adapters` that the group's state names, in place of any earlier content.
+    /// Stores each of the `adapters` that the group's state lists, replacing any earlier content.
     pub fn hold(&mut self, group: u64, adapters: impl IntoIterator<Item = (AdapterId, A)>) {
         let Some(kept) = self.get_mut(group) else { return };
         let wanted = BTreeSet::from_iter(kept.state.adapter_ids());

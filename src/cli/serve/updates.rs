@@ -98,7 +98,7 @@ impl UpdateOptions {
         self.allowed_update_path.as_ref().map(canonical).transpose()
     }
 
-    /// Those of `--lora-modules` that are given by their names on the Hub.
+    /// The `--lora-modules` entries that name a repository on the Hub.
     pub fn hub_modules(&self) -> Vec<HubModel> {
         self.lora_modules.iter().filter_map(|module| HubModel::parse(&module.path, None).ok()?).collect()
     }
