@@ -44,11 +44,12 @@ fn main() {
             http: String::new(),
             peers: None,
             updates: None,
-            parent: None,
         };
         ledger.merge(Row {
+            is_unloading: false,
             index_span: None,
             residency: None,
+            seat: None,
             listing: None,
             host_tier: None,
             backlog: Default::default(),

@@ -18,7 +18,7 @@ struct Step {
     uint32_t reserved; // 0
 };
 
-constexpr uint32_t NOT_STORED = 0xffffffff; // `Slot::block` of a latent that another rank stores
+constexpr uint32_t NOT_STORED = 0xffffffff; // `Slot::block` of a row that another rank stores
 
 // A row's position in its sequence, and where its K and V are stored.
 struct Slot {
@@ -473,7 +473,8 @@ struct EmbedQuantized {
     uint32_t first;         // as in Embed
 };
 
-// Kernel `gather`: out[i] = x[index[i]].
+// Kernel `gather`: out[i] = x[index[i]]. Kernel `scatter`: out[index[i]] = x[i], unless index[i] is UINT32_MAX; `rows`
+// then counts those of x.
 struct Gather {
     const float *x;        // [any, cols]
     const uint32_t *index; // [rows]
@@ -569,10 +570,22 @@ struct CopySlice {
     uint32_t reserved;    // 0
 };
 
+// Kernel `reorder_parts`: copies [rows, parts, words] to [parts, padded_rows, words], or back.
+struct ReorderParts {
+    const uint32_t *x;
+    uint32_t *out;
+    const uint32_t *rows; // active rows
+    uint32_t padded_rows;
+    uint32_t parts;
+    uint32_t words;       // of one part of a row
+    uint32_t to_rows;     // 1 for the way back
+};
+
 // Kernel `weigh_partial_<T>`: multiplies each head of a partial by its share of the softmax over all parts.
 struct WeighPartial {
     void *o;              // T [rows, cols]; a head has a multiple of 8 elements
     const float *lse;     // [rows, parts, heads]
+    const float *sinks;   // [heads], or null
     const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t heads;
@@ -1442,7 +1455,7 @@ struct AttendAhead {
     const void *qkv;       // T [rows, q_stride]; each row starts with heads * head_dim query elements
     const void *kv;        // the layer's pool: T, or e4m3 if `fp8`
     void *o;               // T [rows, heads * head_dim]
-    float *lse;            // [rows, heads], finite
+    float *lse;            // [rows, heads]; -infinity only where other ranks have all earlier keys
     const Slot *slots;     // [rows]
     uint32_t first;        // the span's first row
     uint32_t end;          // the row after its last
@@ -1484,6 +1497,115 @@ struct ClampSlice {
     uint32_t stride;
     float low;
     float high;
+};
+
+// --- Encoders ---
+
+// The indices of one token of an encoder's batch in the embedding tables.
+struct PackedRow {
+    uint32_t token;
+    uint32_t position;
+    uint32_t token_type;
+};
+
+// The rows of one input.
+struct PackedInput {
+    uint32_t first;
+    uint32_t rows;
+    uint32_t skipped; // leading rows that pooling ignores; fewer than `rows`
+};
+
+// Kernel `embed_batch_<T>`: out[r] = words[token] * scale + types[token_type] + positions[position].
+struct EmbedBatch {
+    const PackedRow *batch; // [rows]
+    const void *words;      // T [tokens, cols]
+    const void *positions;  // T [positions, cols], or null
+    const void *types;      // T [token types, cols], or null
+    float *out;             // [rows, cols]
+    uint32_t rows;
+    uint32_t cols;
+    float scale;
+    uint32_t reserved;      // 0
+};
+
+// Kernel `norm_in_place_<T>`: x[r] = norm(x[r]), and copy[r] = x[r].
+struct NormInPlace {
+    float *x;            // [rows, cols]
+    const float *weight; // [cols]
+    const float *bias;   // [cols] for a LayerNorm; null for an RMSNorm
+    void *copy;          // T [rows, cols]
+    uint32_t cols;
+    float eps;
+};
+
+constexpr uint32_t ACTIVATION_GELU = 0;
+constexpr uint32_t ACTIVATION_GELU_TANH = 1;
+constexpr uint32_t ACTIVATION_SILU = 2;
+constexpr uint32_t ACTIVATION_RELU = 3;
+
+// Kernel `activate_rows_<T>`: out[r] = activation(x[r] + bias). With a gate, the second half is a factor instead.
+struct ActivateRows {
+    const void *x;       // T [rows, stride]
+    const float *bias;   // [stride], or null
+    void *out;           // T [rows, cols]
+    uint32_t rows;
+    uint32_t cols;
+    uint32_t stride;     // cols, or 2 * cols with a gate
+    uint32_t activation; // an ACTIVATION_* constant
+};
+
+// Kernel `rotate_heads_<T>`: applies the head norms and RoPE to the queries and keys, in place.
+struct RotateHeads {
+    const PackedRow *batch; // [rows]
+    const float *table;     // [positions, head_dim]: the cosines, then the sines
+    const float *q_norm;    // [head_dim], or null
+    const float *k_norm;    // [head_dim], or null
+    void *qkv;              // T [rows, heads + 2 * kv_heads, head_dim]
+    uint32_t heads;
+    uint32_t kv_heads;
+    uint32_t head_dim;
+    float eps;
+};
+
+constexpr uint32_t PACKED_TILE_QUERIES = 64; // queries per thread block of `attend_packed`
+
+// Up to PACKED_TILE_QUERIES queries of one input.
+struct QueryTile {
+    uint32_t first; // the input's first row
+    uint32_t rows;  // the input's row count
+    uint32_t query; // the tile's first row within the input
+};
+
+// Kernel `attend_packed_d<D>_<T>`: bidirectional attention within each input.
+struct AttendPacked {
+    const QueryTile *tiles; // one per thread block along x
+    const void *qkv;        // T [rows, heads + 2 * kv_heads, head_dim]
+    const float *bias;      // [heads, bias_len], or null; a score gets the entry bias_len / 2 + query - key
+    void *out;              // T [rows, heads, head_dim]
+    uint32_t heads;
+    uint32_t kv_heads;
+    uint32_t head_dim;      // a multiple of 8, at most D
+    uint32_t window;        // a key is visible if its distance from the query is below this; 1 ..= rows
+    uint32_t bias_len;
+    float scale;
+};
+
+constexpr uint32_t POOLING_CLS = 0;
+constexpr uint32_t POOLING_MAX = 1;
+constexpr uint32_t POOLING_MEAN = 2;
+constexpr uint32_t POOLING_MEAN_SQRT_LEN = 3;
+constexpr uint32_t POOLING_WEIGHTED_MEAN = 4;
+constexpr uint32_t POOLING_LAST = 5;
+
+// Kernel `pool_inputs`: out[i][0 .. cols] = the pooled rows of input i.
+struct PoolInputs {
+    const PackedInput *inputs; // [count]
+    const float *x;            // [rows, cols]
+    float *out;                // [count, stride]
+    uint32_t count;
+    uint32_t cols;
+    uint32_t stride;
+    uint32_t mode;             // a POOLING_* constant
 };
 
 } // namespace distkv

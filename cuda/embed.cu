@@ -1,4 +1,5 @@
-// Row gathers: the embedding lookup, and selecting the rows of the residual stream that need logits.
+// Row gathers: the embedding lookup, and selecting the rows of the residual stream that need logits. Also the inverse,
+// which saves rows for a prediction head.
 #include "driver/rows.cuh"
 
 namespace distkv {
@@ -46,6 +47,18 @@ __device__ __forceinline__ void gather_vec(const Gather &p) {
     });
 }
 
+template <uint32_t W>
+__device__ __forceinline__ void scatter_vec(const Gather &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+        uint32_t to = p.index[row];
+        if (to != UINT32_MAX) {
+            float x[W];
+            load(p.x + uint64_t(row) * p.cols + c, x);
+            store(p.out + uint64_t(to) * p.cols + c, x);
+        }
+    });
+}
+
 } // namespace distkv
 
 // These kernels work with any grid size.
@@ -57,5 +70,13 @@ extern "C" __global__ void __launch_bounds__(256) gather(const __grid_constant__
         distkv::gather_vec<4>(p);
     } else {
         distkv::gather_vec<1>(p);
+    }
+}
+
+extern "C" __global__ void __launch_bounds__(256) scatter(const __grid_constant__ distkv::Gather p) {
+    if (p.cols % 4 == 0 && distkv::is_aligned(p.x) && distkv::is_aligned(p.out)) {
+        distkv::scatter_vec<4>(p);
+    } else {
+        distkv::scatter_vec<1>(p);
     }
 }

@@ -44,6 +44,9 @@ __device__ __forceinline__ void attend_ahead_in(const AttendAhead &p) {
     float max = *lse * LOG2_E, total = 1.0f;
     for (uint32_t later = row + 1; later < p.end; later++) {
         const Slot slot = p.slots[later];
+        if (slot.block == NOT_STORED) {
+            continue;
+        }
         const uint32_t block = slot.block * p.block_stride;
         const K *const token = static_cast<const K *>(p.kv) + uint64_t(slot.offset) * d;
         const K *const key = token + kv_offset(block, false, kv_head, p.kv_heads, p.block_tokens, d);
@@ -71,7 +74,7 @@ __device__ __forceinline__ void attend_ahead_in(const AttendAhead &p) {
             o[at] = from_float<T>(sum[i] / total);
         }
     }
-    // All lanes must have read `lse`. They have met in a reduction since, but shuffles do not order memory accesses.
+    // All lanes must have read `lse`. They may have met in a reduction since, but shuffles do not order memory accesses.
     __syncwarp();
     if (lane == 0) {
         *lse = natural_lse(max, total);

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PROJECTION = re.compile(r"layers\.\d+\..*\.((q|k|v|o|q_a|q_b|gate|up|down|in|out)_proj|in_proj_\w+|w[123])\.weight$")
-UNSUPPORTED = re.compile("vision|visual|indexer")
+UNSUPPORTED = re.compile(r"vision|visual|indexer|^mtp\.")
 # As the high bytes of bf16 values, these give magnitudes from 2^-7 to 2^-5, with this root mean square.
 HIGH_BYTES, RMS = bytes([0x3C, 0xBC]) * 128, 0.019
 # By how much the adapter changes a projection's output, roughly.
@@ -19,11 +19,14 @@ EFFECT = 0.2
 
 def projections(model: Path) -> Iterator[tuple[str, int, int]]:
     """The name, outputs and inputs of each."""
+    config = json.loads((model / "config.json").read_text())
+    # A prediction head may follow the model's layers.
+    head = f"layers.{config.get('text_config', config).get('num_hidden_layers')}."
     for path in sorted(model.glob("*.safetensors")):
         with path.open("rb") as file:
             header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
         for name, tensor in header.items():
-            if PROJECTION.search(name) and not UNSUPPORTED.search(name):
+            if PROJECTION.search(name) and not UNSUPPORTED.search(name) and head not in name:
                 yield name.removesuffix(".weight"), *tensor["shape"]
 
 

@@ -1,6 +1,5 @@
 //! Checkpoints that store a golden model in another way: with KV cache scales, or with stacked experts.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use distkv_compute::device::tensor::DType;
@@ -8,14 +7,10 @@ use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::kv_scales;
 use distkv_model::load::{self, ModelFiles};
-use safetensors::tensor::TensorView;
-use safetensors::{Dtype, SafeTensors};
 
 use crate::common::cluster::{Setup, tokens};
 use crate::common::golden::GoldenModel;
-
-/// Shapes and values by name.
-type Tensors = BTreeMap<String, (Vec<usize>, Vec<f32>)>;
+use crate::common::tensors::{self, Tensors};
 
 fn golden(name: &str) -> GoldenModel {
     GoldenModel::all().into_iter().find(|model| model.name == name).unwrap()
@@ -24,18 +19,7 @@ fn golden(name: &str) -> GoldenModel {
 /// Writes `model` to `dir` with its tensors changed by `edit`, and opens it.
 fn edited(model: &GoldenModel, dir: &Path, edit: impl FnOnce(&mut Tensors)) -> ModelFiles {
     drop(model.open(dir, DType::F32));
-    let path = dir.join("model.safetensors");
-    let bytes = std::fs::read(&path).unwrap();
-    let values = |tensor: &TensorView<'_>| {
-        (tensor.shape().to_vec(), tensor.data().as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect())
-    };
-    let mut tensors: Tensors =
-        SafeTensors::deserialize(&bytes).unwrap().iter().map(|(name, tensor)| (name.into(), values(&tensor))).collect();
-    edit(&mut tensors);
-    let views = tensors.iter().map(|(name, (shape, values))| {
-        (name, TensorView::new(Dtype::F32, shape.clone(), bytemuck::cast_slice(values)).unwrap())
-    });
-    std::fs::write(&path, safetensors::serialize(views, None).unwrap()).unwrap();
+    tensors::edit(dir, edit);
     load::open(dir).unwrap()
 }
 
@@ -104,21 +88,7 @@ fn kv_scales_of_a_latent_cache_are_refused() {
 fn stacked_experts_match_transformers() {
     for model in ["qwen3.5-moe", "mistral4"].map(golden) {
         let dir = tempfile::tempdir().unwrap();
-        let files = edited(&model, dir.path(), |tensors| {
-            let modules = tensors.keys().filter_map(|name| name.strip_suffix("0.down_proj.weight"));
-            let modules: Vec<String> = modules.filter(|name| name.ends_with(".experts.")).map(String::from).collect();
-            assert!(!modules.is_empty());
-            for module in modules {
-                for (stacked, parts) in [("gate_up_proj", &["gate", "up"][..]), ("down_proj", &["down"])] {
-                    let names = (0..).flat_map(|expert| parts.iter().map(move |part| format!("{expert}.{part}_proj")));
-                    let all: Vec<_> =
-                        names.map_while(|name| tensors.remove(&format!("{module}{name}.weight"))).collect();
-                    let shape = vec![all.len() / parts.len(), parts.len() * all[0].0[0], all[0].0[1]];
-                    let values = all.into_iter().flat_map(|(_, values)| values).collect();
-                    tensors.insert(format!("{module}{stacked}"), (shape, values));
-                }
-            }
-        });
+        let files = edited(&model, dir.path(), tensors::stack_experts);
         let difference = difference_to_golden(&model, &logits(&model, &files, KvDtype::F32));
         assert!(difference <= 1e-3, "{}: {difference}", model.name);
     }

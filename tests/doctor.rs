@@ -96,6 +96,34 @@ fn a_low_locked_memory_limit_is_reported() {
 }
 
 #[test]
+fn the_soft_limit_on_locked_memory_is_raised_to_the_hard_one() {
+    let script = "ulimit -S -l 0 && exec \"$0\" doctor --json";
+    let output = Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_distkv")]).output().unwrap();
+    let limit = &serde_json::from_str::<Value>(&text(&output)).unwrap()["machine"]["locked_memory"];
+    assert!(limit["soft"] == limit["hard"] && limit["soft"] != 0, "{limit}");
+}
+
+#[test]
+fn the_variables_of_nccl_select_the_port_unless_an_option_does() {
+    let folder = tempfile::tempdir().unwrap();
+    let library = fake_libibverbs(folder.path());
+    let run = |more: &[&str]| {
+        let mut command = doctor(&library);
+        let output = command.arg("--json").args(more).env("NCCL_IB_HCA", "^fake_0").env("NCCL_IB_SL", "99").output();
+        let (output, stderr) = output.map(|it| (text(&it), String::from_utf8(it.stderr).unwrap())).unwrap();
+        (serde_json::from_str::<Value>(&output).unwrap()["verbs"].take(), stderr)
+    };
+    let (verbs, stderr) = run(&[]);
+    assert!(verbs["passed_over"][0]["because"].as_str().unwrap().starts_with("excluded by NCCL_IB_HCA"), "{verbs}");
+    assert!(
+        stderr.contains("defaults from NCCL_IB_HCA=^fake_0;") && stderr.contains("NCCL_IB_SL=99 is not"),
+        "{stderr}"
+    );
+    let (verbs, stderr) = run(&["--verbs-devices", "fake_0"]);
+    assert!(verbs["rails"][0]["device"] == "fake_0" && !stderr.contains("NCCL_IB_HCA"), "{verbs} {stderr}");
+}
+
+#[test]
 fn devices_ports_and_rails_are_shown() {
     let folder = tempfile::tempdir().unwrap();
     let library = fake_libibverbs(folder.path());

@@ -29,7 +29,7 @@
 enum { SUCCESS, CUDA_ERROR, SYSTEM_ERROR, INVALID = 4, INVALID_USAGE = 5, IN_PROGRESS = 7 };
 enum { BYTES = 0, U32 = 3, F16 = 6, F32 = 7, BF16 = 9 };
 enum { MAX_RANKS = 16 };
-enum kind { SEND, RECEIVE, SUM, GATHER, BROADCAST, KINDS };
+enum kind { SEND, RECEIVE, SUM, GATHER, BROADCAST, SCATTER, KINDS };
 enum { LARGE = 64 << 10, CONNECTION_BYTES = 512 << 10 };
 typedef struct { char bytes[128]; } id;
 
@@ -41,6 +41,7 @@ struct operation {
     struct header header;
     void *at, *stream;
     int peer;
+    void *own; // this rank's part in an all-gather or a reduce-scatter
     unsigned ticket;
 };
 struct comm {
@@ -178,10 +179,23 @@ static int all_reduce(const struct operation *of) {
 static int all_gather(const struct operation *of) {
     const int ranks = of->comm->ranks, rank = of->comm->rank;
     const size_t bytes = of->header.count * element_bytes(of->header.type);
+    memmove((char *)of->at + rank * bytes, of->own, bytes);
     int ok = rank == 0 || message(of, 0, 1, (char *)of->at + rank * bytes);
     for (int peer = 1; ok && rank == 0 && peer < ranks; peer++) ok = message(of, peer, 0, (char *)of->at + peer * bytes);
     for (int peer = 1; ok && rank == 0 && peer < ranks; peer++) ok = transfer(of->comm, peer, 1, of->at, ranks * bytes);
     return ok && (rank == 0 || transfer(of->comm, 0, 0, of->at, ranks * bytes));
+}
+
+// The input stays as it is.
+static int reduce_scatter(const struct operation *of) {
+    const size_t bytes = of->header.count * element_bytes(of->header.type);
+    struct operation sum = *of;
+    sum.header.count *= of->comm->ranks;
+    sum.at = memcpy(malloc(of->comm->ranks * bytes), of->at, of->comm->ranks * bytes);
+    const int ok = all_reduce(&sum);
+    memcpy(of->own, (char *)sum.at + of->comm->rank * bytes, bytes);
+    free(sum.at);
+    return ok;
 }
 
 static int broadcast(const struct operation *of) {
@@ -193,6 +207,7 @@ static int broadcast(const struct operation *of) {
 static int communicate(const struct operation *of) {
     if (of->kind == SUM) return all_reduce(of);
     if (of->kind == GATHER) return all_gather(of);
+    if (of->kind == SCATTER) return reduce_scatter(of);
     return of->kind == BROADCAST ? broadcast(of) : message(of, of->peer, of->kind == SEND, of->at);
 }
 
@@ -206,7 +221,7 @@ static void run(const void *arguments) {
     // With the sizes of a real GPU, nothing is computed.
     const int is_skipped = getenv("FAKE_CUDA_GPU") && of.header.count >= LARGE;
     const int ok = !of.comm->aborted && (is_skipped || communicate(&of));
-    if (is_wrong && of.kind != SEND && of.header.count) ((char *)of.at)[element_bytes(of.header.type) - 1] ^= 0x40;
+    if (is_wrong && of.kind != SEND && of.header.count) ((char *)(of.kind == SCATTER ? of.own : of.at))[element_bytes(of.header.type) - 1] ^= 0x40;
     while (!ok && !of.comm->aborted) usleep(200);
     if (has_ticket) __atomic_store_n(&of.comm->done, of.ticket + 1, __ATOMIC_RELEASE);
     running--;
@@ -216,7 +231,7 @@ static int launch(struct operation of) {
     of.header.is_captured = software_is_capturing(of.stream);
     if (of.header.is_captured) of.comm->was_captured = 1;
     else of.ticket = of.comm->enqueued++;
-    static const char *const names[] = {"send", "receive", "all-reduce", "all-gather", "broadcast"};
+    static const char *const names[] = {"send", "receive", "all-reduce", "all-gather", "broadcast", "reduce-scatter"};
     FILE *log = of.comm->rank == 0 && getenv("FAKE_NCCL_LOG") ? fopen(getenv("FAKE_NCCL_LOG"), "a") : NULL;
     const size_t bytes = of.header.count * element_bytes(of.header.type);
     if (log) fprintf(log, "%s %zu%s\n", names[of.kind], bytes, of.header.is_captured ? " captured" : ""), fclose(log);
@@ -281,35 +296,43 @@ static int connect_lazily(struct operation of) {
     return has_met ? SUCCESS : SYSTEM_ERROR;
 }
 
-static int enqueue(enum kind kind, void *at, size_t count, int type, int peer, struct comm *comm, void *stream) {
+static int enqueue(enum kind kind, void *at, void *own, size_t count, int type, int peer, struct comm *comm, void *stream) {
     enter(comm);
     const int is_ready = is_connected(comm) && comm->polls_left == 0;
     const int has_peer = kind >= SUM || (peer >= 0 && peer < comm->ranks && peer != comm->rank);
     if (!is_ready || !has_peer || !element_bytes(type) || !software_call) return leave(comm, INVALID);
-    const struct operation of = {comm, kind, {count, type, kind >= SUM ? kind : 0}, at, stream, peer};
+    const struct operation of = {comm, kind, {count, type, kind >= SUM ? kind : 0}, at, stream, peer, own};
     if (group_depth > 0) return leave(comm, launch(of));
     if (comm->is_blocking) return leave(comm, connect_lazily(of) ?: launch(of));
     comm->pending = of, comm->polls_left = 3;
     return leave(comm, IN_PROGRESS);
 }
 int ncclSend(void *at, size_t count, int type, int peer, struct comm *comm, void *stream) {
-    return enqueue(SEND, at, count, type, peer, comm, stream);
+    return enqueue(SEND, at, NULL, count, type, peer, comm, stream);
 }
 int ncclRecv(void *at, size_t count, int type, int peer, struct comm *comm, void *stream) {
-    return enqueue(RECEIVE, at, count, type, peer, comm, stream);
+    return enqueue(RECEIVE, at, NULL, count, type, peer, comm, stream);
 }
 // Only sums of floating-point numbers, in place.
 int ncclAllReduce(const void *from, void *to, size_t count, int type, int reduction, struct comm *comm, void *stream) {
-    return from != to || type < F16 || reduction != 0 ? INVALID : enqueue(SUM, to, count, type, 0, comm, stream);
+    return from != to || type < F16 || reduction != 0 ? INVALID : enqueue(SUM, to, NULL, count, type, 0, comm, stream);
 }
-// Only in place.
-int ncclAllGather(const void *from, void *to, size_t count, int type, struct comm *comm, void *stream) {
-    const int is_in_place = from == (char *)to + comm->rank * count * element_bytes(type);
-    return is_in_place ? enqueue(GATHER, to, count, type, 0, comm, stream) : INVALID;
+// A rank's part is either at its own place among all parts, or outside them.
+static int is_valid_part(const char *all, const char *own, size_t count, int type, const struct comm *comm) {
+    const size_t bytes = count * element_bytes(type);
+    return own == all + comm->rank * bytes || own + bytes <= all || own >= all + comm->ranks * bytes;
+}
+int ncclAllGather(void *from, void *to, size_t count, int type, struct comm *comm, void *stream) {
+    return is_valid_part(to, from, count, type, comm) ? enqueue(GATHER, to, from, count, type, 0, comm, stream) : INVALID;
+}
+// Only sums of floating-point numbers.
+int ncclReduceScatter(void *from, void *to, size_t count, int type, int reduction, struct comm *comm, void *stream) {
+    const int is_valid = is_valid_part(from, to, count, type, comm) && type >= F16 && reduction == 0;
+    return is_valid ? enqueue(SCATTER, from, to, count, type, 0, comm, stream) : INVALID;
 }
 // Only from rank 0, in place.
 int ncclBroadcast(const void *from, void *to, size_t count, int type, int root, struct comm *comm, void *stream) {
-    return from != to || root != 0 ? INVALID : enqueue(BROADCAST, to, count, type, 0, comm, stream);
+    return from != to || root != 0 ? INVALID : enqueue(BROADCAST, to, NULL, count, type, 0, comm, stream);
 }
 int ncclGroupStart(void) { return group_depth++, SUCCESS; }
 int ncclGroupEnd(void) { return group_depth--, SUCCESS; }

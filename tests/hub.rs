@@ -143,6 +143,33 @@ fn a_model_is_downloaded_once_and_then_served_without_the_hub() {
 }
 
 #[test]
+fn the_modules_of_an_embedding_model_are_downloaded_with_it() {
+    let (mut files, dense) = (Files::new(), "2_Dense/model.safetensors");
+    let golden =
+        std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/encoders/seeded.json")).unwrap();
+    let case = serde_json::from_slice::<Value>(&golden).unwrap()["xlm-roberta"].take();
+    files.extend(case["files"].as_object().unwrap().iter().map(|(name, json)| (name.clone(), json.to_string().into())));
+    let others = [WEIGHTS, dense, "2_Dense/pytorch_model.bin", "onnx/config.json", "onnx/model.safetensors"];
+    files.extend(others.map(|name| (name.to_owned(), name.into())));
+    let setup = Setup::new(files);
+    let in_folders = || Vec::from_iter(setup.hub.downloaded().into_iter().filter(|name| name.contains('/')));
+    assert!(stdout(&mut setup.command(&["model", "inspect", NAME])).contains("24 dimensions"));
+    assert_eq!(in_folders(), ["1_Pooling/config.json", "2_Dense/config.json"]);
+    stdout(&mut setup.download());
+    assert_eq!(in_folders(), ["1_Pooling/config.json", "2_Dense/config.json", dense]);
+}
+
+#[test]
+fn a_prediction_head_in_a_file_of_its_own_is_downloaded_if_it_is_wanted() {
+    const HEAD: &str = "mtp.safetensors";
+    let setup = Setup::new(model().into_iter().chain([(HEAD.to_owned(), HEAD.into())]).collect());
+    for options in [&[][..], &["--prediction-head"]] {
+        stdout(setup.download().args(options));
+        assert_eq!(setup.cached(HEAD).exists(), !options.is_empty());
+    }
+}
+
+#[test]
 fn a_killed_download_resumes() {
     for supports_ranges in [true, false] {
         let setup = Setup::new(model());

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::adapters::assert_error;
 use crate::common::vision::{MODELS, VisionModel, path};
 use crate::ingress::cluster::{Node, name, until};
-use crate::parallel::assert_close;
+use crate::parallel::{DIVIDED, assert_close};
 
 const CHAT: &str = "/v1/chat/completions";
 const PICTURES: [&str; 10] =
@@ -30,7 +30,7 @@ fn at(url: &str) -> Value {
     json!({"type": "image_url", "image_url": {"url": url}})
 }
 
-fn image(name: &str) -> Value {
+pub fn image(name: &str) -> Value {
     at(&data_url(&picture(name)))
 }
 
@@ -93,6 +93,7 @@ fn chat_completions_match_transformers() {
 fn tensor_and_pipeline_parallelism_match_transformers() {
     for model in ["qwen3-vl", "gemma3"].map(VisionModel::write) {
         assert_matches_transformers(&model, &serve(&model, &["-tp", "2", "-pp", "2", "--chunk-tokens", "24"]));
+        assert_matches_transformers(&model, &serve(&model, &[DIVIDED, &["--chunk-tokens", "24"]].concat()));
     }
 }
 

@@ -1,5 +1,5 @@
-//! What `distkv serve` responds while its model loads. Named pipes in place of two files hold the loader at the start and
-//! at the end.
+//! What `distkv serve` responds while its model loads. A named pipe in place of the config holds the loader at the start,
+//! and a kernel that hangs holds it at the end.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Lines, Read, Write};
@@ -14,6 +14,9 @@ use distkv_support::web::Trust;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use serde_json::{Value, json};
 
+use crate::ingress::cluster::until;
+use crate::software_gpu::libraries;
+
 /// A node that is killed on drop.
 struct Loading {
     child: Child,
@@ -24,20 +27,22 @@ struct Loading {
 
 fn config() -> Value {
     json!({
-        "model_type": "qwen2", "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "head_dim": 8,
+        "model_type": "qwen2", "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 1, "head_dim": 32,
         "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": 260, "max_position_embeddings": 512
     })
 }
 
 impl Loading {
     fn start(folder: &Path, options: &[&str]) -> Self {
+        Self::start_with(Command::new(env!("CARGO_BIN_EXE_distkv")), folder, options)
+    }
+
+    fn start_with(mut command: Command, folder: &Path, options: &[&str]) -> Self {
         synth::synth_to(folder, &config(), 1, DType::F32).unwrap();
         synth::write_tokenizer(folder, 260).unwrap();
         fs::remove_file(folder.join("config.json")).unwrap();
-        for name in ["config.json", "keys"] {
-            mknodat(CWD, folder.join(name), FileType::Fifo, Mode::RWXU, 0).unwrap();
-        }
-        let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+        mknodat(CWD, folder.join("config.json"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+        fs::write(folder.join("keys"), "secret\n").unwrap();
         command.args(["serve", ".", "--kv-tokens", "256", "--threads", "1"]);
         command.args(["--log", "distkv::cli=info", "--log-format", "json"]).args(options);
         let mut child = command.current_dir(folder).env_remove("DISTKV_LISTEN").stderr(Stdio::piped()).spawn().unwrap();
@@ -92,17 +97,24 @@ fn every_route_reports_the_progress_until_the_model_is_loaded() {
     assert!(!status.status.success() && error.contains("the model is loading"), "{error}");
 
     fs::write(folder.path().join("config.json"), config().to_string()).unwrap();
-    // Opening the pipe waits for the node, which reads the keys after the weights.
-    let mut keys = fs::File::options().write(true).open(folder.path().join("keys")).unwrap();
-    let (status, _, body) = exchange(&stream, "GET /health", "");
-    let progress = &body["progress"];
-    assert!(status == 503 && progress["loaded_bytes"] == progress["total_bytes"], "{body}");
-    assert!(body["error"]["message"].as_str().unwrap().contains("100%"), "{body}");
-
-    keys.write_all(b"secret\n").unwrap();
-    drop(keys);
     node.wait_for("ready");
     assert_eq!(exchange(&stream, "GET /ready", "").0, 200, "a connection from before must reach the API");
+}
+
+#[test]
+fn the_progress_reaches_the_size_of_the_weights() {
+    let (folder, mut command) = (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_distkv")));
+    command.env("LD_LIBRARY_PATH", libraries(&[])).env("CUDA_VISIBLE_DEVICES", "0");
+    command.env("DISTKV_GPU_SELF_TEST", "off").env("FAKE_CUDA_HANG", "rope");
+    let node = Loading::start_with(command, folder.path(), &["--port", "0", "--device", "cuda"]);
+    let stream = TcpStream::connect(node.address.as_ref().unwrap()).unwrap();
+    fs::write(folder.path().join("config.json"), config().to_string()).unwrap();
+    until("all weights to be read", || {
+        let (status, _, body) = exchange(&stream, "GET /health", "");
+        let is_read = body["progress"]["loaded_bytes"] == body["progress"]["total_bytes"];
+        assert!(status == 503 && (!is_read || body["error"]["message"].as_str().unwrap().contains("100%")), "{body}");
+        is_read
+    });
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //! `tests/scenarios/parallel` runs them under mpirun.
 
 pub mod cache;
+mod divided;
+mod hosts;
 mod other_models;
 mod pool;
 
@@ -19,6 +21,8 @@ use crate::ingress::cluster::{Node, model, name, until};
 
 const LAYOUTS: [[&str; 4]; 3] = [["-tp", "2", "-pp", "1"], ["-tp", "1", "-pp", "2"], ["-tp", "2", "-pp", "2"]];
 pub const TWO_BY_TWO: &[&str] = &LAYOUTS[2];
+/// For a model with 2 KV heads.
+pub const DIVIDED: &[&str] = &["-tp", "4", "-dcp", "2"];
 /// The largest difference of a logprob if only the order of summation differs.
 const ROUNDING: f64 = 2e-3;
 
@@ -61,8 +65,12 @@ fn wait_for_exit(pids: &[Pid]) {
     until("all ranks to exit", || pids.iter().all(|pid| stat(pid).map_or(true, |stat| stat.contains(") Z "))));
 }
 
-/// Several requests at once, in small chunks and then again from the prefix cache, give the logprobs of one device.
 fn matches_one_device(model_name: &str) {
+    matches_one_device_in(model_name, &LAYOUTS.each_ref().map(|layout| &layout[..]));
+}
+
+/// Several requests at once, in small chunks and then again from the prefix cache, give the logprobs of one device.
+fn matches_one_device_in(model_name: &str, layouts: &[&[&str]]) {
     let (model, dir) = golden(model_name);
     let history = [&model.prompt[..], &model.greedy].concat();
     let prompts = [&model.prompt[..], &history[7..], &history[3..20], &history[11..history.len() - 9]];
@@ -76,8 +84,8 @@ fn matches_one_device(model_name: &str) {
         first.into_iter().chain([again]).collect::<Vec<_>>()
     };
     let expected = run(&[]);
-    for layout in LAYOUTS {
-        for (found, expected) in run(&layout).iter().zip(&expected) {
+    for layout in layouts {
+        for (found, expected) in run(layout).iter().zip(&expected) {
             assert_eq!(found.0, expected.0, "{model_name} {layout:?}");
             assert_close(&found.1, &expected.1, &format!("{model_name} {layout:?}"));
         }

@@ -7,15 +7,18 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use distkv_compute::device::cpu::{Buffer, CpuDevice, CpuOptions};
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_compute::device::{StepInput, Storage};
+use distkv_compute::device::{LayerKernels, PartOrder, StepInput, Storage};
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvDtype;
+use distkv_kv::step::TokenPart;
 use distkv_model::config::{KvScales, Mixer, ModelConfig};
 use distkv_model::hook::LocalOnly;
 use distkv_model::load::{self, ModelFiles};
-use distkv_model::share::{Collectives, Layout, Partition, Share, layouts_that_fit, max_stages, tensor_sizes};
+use distkv_model::share::{
+    Collectives, Division, Layout, Partition, Parts, Share, layouts_that_fit, max_stages, tensor_sizes,
+};
 use distkv_model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
 use distkv_model::transformer::Transformer;
 use distkv_model::weights::{LayerParam as P, Param, WeightSource};
@@ -36,13 +39,13 @@ struct Channels {
     rank: usize,
     to: Vec<Sender<Vec<f32>>>,
     from: Vec<Receiver<Vec<f32>>>,
-    /// A planted bug: buffers of this width are not reduced.
-    unreduced: Option<usize>,
+    /// A planted bug: parts of this width are not gathered.
+    ungathered: Option<usize>,
 }
 
 impl Channels {
-    fn connect(layout: Layout, unreduced: Option<usize>) -> Vec<Self> {
-        let unconnected = |rank| Self { layout, rank, to: Vec::new(), from: Vec::new(), unreduced };
+    fn connect(layout: Layout, ungathered: Option<usize>) -> Vec<Self> {
+        let unconnected = |rank| Self { layout, rank, to: Vec::new(), from: Vec::new(), ungathered };
         let mut ranks: Vec<_> = (0..layout.ranks()).map(unconnected).collect();
         for from in 0..ranks.len() {
             for to in 0..ranks.len() {
@@ -52,6 +55,10 @@ impl Channels {
             }
         }
         ranks
+    }
+
+    fn token_ranks(&self, TokenPart { index, count }: TokenPart) -> Range<usize> {
+        self.rank - index as usize..self.rank + (count - index) as usize
     }
 
     fn send(&self, to: usize, device: &mut CpuDevice, x: &Buffer, rows: usize) {
@@ -64,9 +71,6 @@ impl Channels {
 impl Collectives<CpuDevice> for Channels {
     fn all_reduce(&mut self, device: &mut CpuDevice, x: &mut Buffer, rows: usize, cols: Option<usize>) {
         assert!(cols.is_none_or(|cols| cols == x.cols()));
-        if self.unreduced == Some(x.cols()) {
-            return;
-        }
         let first = self.layout.stage(self.rank) * self.layout.tensor;
         let (stage, mut sum) = (first..first + self.layout.tensor, vec![0.0; rows * x.cols()]);
         stage.clone().for_each(|to| self.send(to, device, x, rows));
@@ -74,6 +78,39 @@ impl Collectives<CpuDevice> for Channels {
             sum.iter_mut().zip(from.recv().unwrap()).for_each(|(sum, part)| *sum += part);
         }
         device.upload(&sum, rows, x).unwrap();
+    }
+
+    fn all_gather(
+        &mut self,
+        device: &mut CpuDevice,
+        Parts { place, cols, own, all, staging }: Parts<'_, CpuDevice>,
+        rows: usize,
+    ) {
+        if self.ungathered == Some(cols) {
+            return device.copy_slice(own, rows, place.index as usize * cols, all);
+        }
+        let ranks = self.token_ranks(place);
+        ranks.clone().for_each(|to| self.send(to, device, own, rows));
+        let parts: Vec<_> = self.from[ranks].iter().flat_map(|from| from.recv().unwrap()).collect();
+        device.upload(&parts, rows, staging).unwrap();
+        device.reorder_parts(staging, rows, place.count as usize, PartOrder::ByRow, all);
+    }
+
+    fn reduce_scatter(
+        &mut self,
+        device: &mut CpuDevice,
+        Parts { place, cols, own, all, .. }: Parts<'_, CpuDevice>,
+        rows: usize,
+    ) {
+        let (ranks, mut sum) = (self.token_ranks(place), vec![0.0; rows * cols]);
+        for (part, to) in ranks.clone().enumerate() {
+            device.copy_slice(all, rows, part * cols, own);
+            self.send(to, device, own, rows);
+        }
+        for from in &self.from[ranks] {
+            sum.iter_mut().zip(from.recv().unwrap()).for_each(|(sum, part)| *sum += part);
+        }
+        device.upload(&sum, rows, own).unwrap();
     }
 
     fn receive_hidden(&mut self, device: &mut CpuDevice, x: &mut Buffer, rows: usize) {
@@ -136,7 +173,8 @@ fn logits_of_one_device(config: &ModelConfig, weights: &dyn WeightSource) -> Vec
 
 /// The rank's columns of all rows of logits; no rows before the last stage.
 fn logits_of_rank(partition: &Partition, weights: &dyn WeightSource, mut channels: Channels) -> Vec<Vec<f32>> {
-    let (share, groups) = (partition.share(channels.rank), partition.local_groups(BLOCK_TOKENS, KvDtype::F32));
+    let share = partition.share(channels.rank);
+    let groups = partition.local_groups(BLOCK_TOKENS / share.token_part().count as usize, KvDtype::F32);
     let (mut device, mut loaded, mut rows) = (cpu(), 0, Vec::new());
     let mut model =
         Transformer::load_share(&mut device, &share, weights, groups, MAX_ROWS, MAX_ROWS, |bytes| loaded = bytes)
@@ -205,6 +243,17 @@ fn golden(name: &str, changes: Value) -> (TempDir, ModelFiles) {
 }
 
 #[test]
+fn the_stage_of_a_prediction_head_has_another_attention_layer() {
+    let (_dir, files) = golden(
+        "nemotron3",
+        json!({"layers_block_type": ["attention", "moe", "attention", "moe", "mamba", "moe"], "num_hidden_layers": 6}),
+    );
+    let (config, layout) = (files.config.with_head().unwrap(), Layout { tensor: 1, pipeline: 2 });
+    let partition = Partition::new(&config, &*files.weights, layout, &[1 << 30, 1 << 24]).unwrap();
+    assert_eq!(partition.share(1).layers, 1..4);
+}
+
+#[test]
 fn every_family_gives_the_logits_of_one_device() {
     let mut refused = Vec::new();
     for model in GoldenModel::all() {
@@ -220,6 +269,47 @@ fn every_family_gives_the_logits_of_one_device() {
     assert_eq!(refused, ["gemma4-e", "granite4-h", "qwen3.5"]);
 }
 
+#[test]
+fn every_family_gives_the_logits_of_one_device_with_tokens_or_queries_divided() {
+    let mut undivided = Vec::new();
+    for model in GoldenModel::all() {
+        let dir = tempfile::tempdir().unwrap();
+        let ModelFiles { config, weights, .. } = model.open(dir.path(), DType::F32);
+        let whole = even(&config, &*weights, (*tensor_sizes(&config, &*weights).last().unwrap(), 1));
+        // The test's blocks are divided, and do not grow.
+        let mut sizes = whole.token_sizes();
+        sizes.retain(|size| BLOCK_TOKENS.is_multiple_of(*size) && (*size > 1 || config.attention.latent.is_some()));
+        let want = logits_of_one_device(&config, &*weights);
+        for &token_ranks in &sizes {
+            let partition = whole.clone().divide(&*weights, Division { token_ranks, ..Division::CPU }).unwrap();
+            assert_ne!(partition.share(0).weight_bytes(&*weights), whole.share(0).weight_bytes(&*weights));
+            let found = difference(&partition, &*weights, &want);
+            assert!(found <= ROUNDING, "{} with {token_ranks}: the logits differ by {found}", model.name);
+        }
+        undivided.extend(sizes.is_empty().then_some(model.name));
+    }
+    assert!(undivided.len() <= 8, "{undivided:?}");
+}
+
+#[test]
+fn a_gpu_divides_the_queries_of_deepseek_only_where_an_all_gather_takes_less_than_reading_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let saved = |shape: &str, quantization: Value, division| {
+        let mut config = distkv_model::synth::shape(shape).unwrap();
+        config["quantization_config"] = quantization;
+        std::fs::write(dir.path().join("config.json"), config.to_string()).unwrap();
+        let files = load::open_without_weights(dir.path(), &Default::default()).unwrap();
+        let weights = &*files.expected_weights().unwrap();
+        let whole = even(&files.config, weights, (8, 1));
+        let divided = whole.clone().divide(weights, division).unwrap();
+        assert_eq!(divided.block_format(), [8], "the blocks of release 0.2.0");
+        (whole.share(0).weight_bytes(weights) - divided.share(0).weight_bytes(weights)) / 1_000_000
+    };
+    let fp8 = json!({"quant_method": "fp8", "weight_block_size": [128, 128]});
+    assert_eq!(saved("deepseek-v3", fp8, Division::GPU), 2014);
+    assert_eq!([Division::GPU, Division::CPU].map(|it| saved("deepseek-v2-lite", Value::Null, it)), [0, 297]);
+}
+
 /// Proves that the sparse golden models are sensitive to the selection, at the tolerance of the tests of goldens.
 #[test]
 fn dense_attention_and_each_holders_own_best_keys_give_other_logits() {
@@ -231,7 +321,7 @@ fn dense_attention_and_each_holders_own_best_keys_give_other_logits() {
         let all_keys = difference(&even(&dense.config, &*weights, (1, 1)), &*weights, &want);
         // Each of two ranks holds half of the tokens, and does not learn of the other's selection.
         let halves = even(&config, &*weights, (2, 1));
-        let isolated = Channels::connect(halves.layout(), Some(2 * index.selection_width()));
+        let isolated = Channels::connect(halves.layout(), Some(index.selection_width()));
         let own_best = difference_over(isolated, &halves, &*weights, &want);
         assert!(all_keys > 0.02 && own_best > 0.02, "{name}: {all_keys} and {own_best}");
     }

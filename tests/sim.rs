@@ -27,9 +27,9 @@ fn seeds(range: std::ops::Range<u64>) -> Vec<Report> {
 
 #[test]
 fn every_request_gets_the_correct_tokens_under_faults() {
-    let count = std::env::var("DISTKV_TEST_SEEDS").map_or(240, |n| n.parse().expect("DISTKV_TEST_SEEDS is a number"));
-    // Fewer seeds may miss the rarest event, a lost loan, which one in about fifteen has.
-    let reports = seeds(0..u64::max(count, 240));
+    let count = std::env::var("DISTKV_TEST_SEEDS").map_or(400, |n| n.parse().expect("DISTKV_TEST_SEEDS is a number"));
+    // Fewer seeds may miss the rarest event, a lost loan, of which a hundred seeds have between 1 and 36.
+    let reports = seeds(0..u64::max(count, 400));
     for report in &reports {
         assert_eq!(report.violation, None, "seed {}", report.seed);
         assert_eq!(report.finished + report.too_long, Config::small(report.seed).jobs.len(), "seed {}", report.seed);
@@ -57,6 +57,8 @@ fn every_request_gets_the_correct_tokens_under_faults() {
         ("offloaded", sum(|r| r.offloaded)),
         ("helped", sum(|r| r.helped)),
         ("forwarded", sum(|r| r.forwarded)),
+        ("swaps", sum(|r| r.swaps)),
+        ("updates", sum(|r| r.updates)),
         ("truncated", sum(|r| r.truncated as u64)),
     ];
     println!("{seen:?}");

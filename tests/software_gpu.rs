@@ -5,6 +5,7 @@ mod adapters;
 mod delta;
 mod experts;
 mod fallbacks;
+mod heads;
 mod images;
 mod lending;
 mod mixers;
@@ -500,7 +501,7 @@ mod long {
 
     #[test]
     fn the_checks_of_features_raise_no_false_alarm() {
-        check(AMPERE, "graphs verification copies two_engines");
+        check(AMPERE, "graphs verification copies two_engines ahead_check");
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub fn requests(max_tokens: usize) -> Vec<Value> {
 }
 
 /// Sends the requests at once, and returns their choices.
-fn choices(node: &Node, requests: &[Value]) -> Vec<Value> {
+pub fn choices(node: &Node, requests: &[Value]) -> Vec<Value> {
     std::thread::scope(|scope| {
         let clients: Vec<_> = requests.iter().map(|request| scope.spawn(|| node.post(request))).collect();
         let choices = |(status, mut response): (u16, Value)| {
@@ -48,7 +48,7 @@ fn choices(node: &Node, requests: &[Value]) -> Vec<Value> {
     })
 }
 
-fn tokens(choices: &[Value]) -> Vec<&Value> {
+pub fn tokens(choices: &[Value]) -> Vec<&Value> {
     choices.iter().map(|choices| &choices[0]["logprobs"]["tokens"]).collect()
 }
 
@@ -62,7 +62,7 @@ pub fn counts(metrics: &str) -> (u64, u64) {
     (sum("draft_tokens"), sum("accepted_tokens"))
 }
 
-fn assert_some_accepted_and_rejected(node: &Node, what: &str) {
+pub fn assert_some_accepted_and_rejected(node: &Node, what: &str) {
     let (proposed, accepted) = counts(&node.get("/metrics"));
     assert!(accepted > 10 && proposed > accepted + 10, "{what}: {accepted} of {proposed} accepted");
 }
@@ -195,7 +195,7 @@ fn proposals_are_verified_with_remote_kv_and_across_ranks() {
     for model in ["qwen3", "qwen3-next"] {
         let ((_, dir), requests) = (golden(model), requests(90));
         let expected = choices(&node(dir.path(), PLAIN), &requests);
-        for layout in [&[][..], &["-tp", "2", "-pp", "2"]] {
+        for layout in [&[][..], &["-tp", "2", "-pp", "2"], crate::parallel::DIVIDED] {
             let cluster = name();
             let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "64MiB"]);
             let debtor = Node::start(dir.path(), &cluster, 64, Some(&lender), &[ALWAYS, layout].concat());

@@ -64,6 +64,9 @@ pub trait Executor {
     fn before_step(&mut self, iteration: &mut Iteration) -> Result<(), Ended>;
     /// Executes `actions`, and the other outputs of `iteration`. Returns true if one has already told the scheduler its result.
     fn execute(&mut self, iteration: &mut Iteration, actions: Vec<Action>) -> Result<bool, Ended>;
+    /// Runs the [steps of the prediction head](Batch::head_steps) that precede the batch of `iteration`, and gives the batch
+    /// their drafts. Errors are reported by [`poll_layers`](Self::poll_layers).
+    fn run_head(&mut self, iteration: &mut Iteration);
     /// Starts the batch of `iteration`. Errors are reported by [`poll_layers`](Self::poll_layers).
     fn submit(&mut self, iteration: &mut Iteration);
     /// Ready once the submitted step needs nothing more from creditors or from other instances.
@@ -132,6 +135,9 @@ impl<T> StepLoop<T> {
         let runs_ahead = self.in_flight.len() == executor.depth();
         if runs_ahead && !executor.may_run_ahead(&self.iteration.scheduler, Some(&self.iteration.batch)) {
             self.deliver_oldest(executor)?;
+        }
+        if !self.iteration.batch.head_steps.is_empty() {
+            executor.run_head(&mut self.iteration);
         }
         self.iteration.begin_step(executor.lanes());
         executor.submit(&mut self.iteration);

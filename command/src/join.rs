@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail};
 use distkv_engine::node::host::{self, Launcher};
 use distkv_engine::node::rank::Rank;
-use distkv_engine::node::{ClusterView, Job};
+use distkv_engine::node::{Job, Node};
 
 use super::pmi::Pmi;
 
@@ -147,10 +147,14 @@ impl JoinOptions {
         let launcher = || Some(host::resolve(rank.master.as_deref()?, 0).ok()?.iter().map(SocketAddr::ip).collect());
         let (masters, port): (Vec<IpAddr>, _) = match (&self.master, &self.rendezvous) {
             (Some(master), _) => {
-                let (host, own) = match master.rsplit_once(':').filter(|(host, _)| !host.contains(':')) {
-                    Some((host, port)) => (host, Some(port.parse().with_context(|| format!("--master {master}"))?)),
-                    None => (&**master, port),
-                };
+                let (host, own) =
+                    match master.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']')) {
+                        Some((host, port)) => (
+                            host.trim_matches(['[', ']']),
+                            Some(port.parse().with_context(|| format!("--master {master}"))?),
+                        ),
+                        None => (&**master, port),
+                    };
                 let found = host::resolve(host, 0).with_context(|| format!("--master {master}"))?;
                 (found.iter().map(SocketAddr::ip).collect(), own)
             }
@@ -263,16 +267,11 @@ impl Bootstrap {
         self.listen = listen;
     }
 
-    /// Passes the seed addresses to `join` and waits until `wanted` other members are up. Meanwhile publishes or
+    /// Passes the seed addresses to `node` and waits until `wanted` other members are up. Meanwhile publishes or
     /// discovers rank 0's address through the file or PMI, and warns if no peer responds. May be canceled and called
     /// again for another node.
-    pub async fn wait_for_members(
-        &mut self,
-        view: &ClusterView,
-        own: &str,
-        wanted: usize,
-        join: impl Fn(SocketAddr),
-    ) -> anyhow::Result<()> {
+    pub async fn wait_for_members(&mut self, node: &Node, wanted: usize) -> anyhow::Result<()> {
+        let (view, own, join) = (node.view(), node.control_address(), |address| node.join(address));
         self.join.iter().for_each(|seed| join(*seed));
         if let Some((path, true)) = &self.file {
             // Write and rename, so that readers never see a partial address.

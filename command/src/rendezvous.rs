@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use distkv_engine::node::transports::{self, FabricChoice, Ports};
+use distkv_engine::node::transports::{self, Ports};
 use distkv_engine::node::{Node, NodeConfig};
 use distkv_fabric::select::Kind;
 use distkv_fabric::{Address, Transport};
@@ -61,14 +61,9 @@ fn join_until<T>(
     timeout: Duration,
     mut condition: impl FnMut(&Node) -> Result<Option<T>>,
 ) -> Result<Option<T>> {
-    let config = NodeConfig {
-        job: bootstrap.job,
-        fabric: FabricChoice::Loopback,
-        require_rdma: false,
-        is_transient: true,
-        ..config
-    };
-    let node = Node::lender(&config, 1)?;
+    let config = NodeConfig { job: bootstrap.job, is_transient: true, ..config };
+    let node = Node::bind(&config)?;
+    node.vacate()?;
     let polling = async {
         loop {
             if let Some(found) = condition(&node)? {
@@ -78,13 +73,13 @@ fn join_until<T>(
         }
     };
     let result = tokio::runtime::Builder::new_current_thread().enable_time().build()?.block_on(async {
-        let joining = bootstrap.wait_for_members(node.view(), node.control_address(), usize::MAX, node.joiner());
+        let joining = bootstrap.wait_for_members(&node, usize::MAX);
         tokio::select! {
             found = polling => found,
             failed = joining => failed.map(|()| None),
             () = tokio::time::sleep(timeout) => Ok(None),
         }
     });
-    node.stop();
+    node.leave();
     result
 }

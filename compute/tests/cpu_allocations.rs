@@ -9,7 +9,7 @@ use distkv_compute::device::experts::Gating;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{
-    AttentionShape, AttnSeq, KvLayer, Norm, PositionEncoding, Rope, RowSlot, StepImages, StepInput,
+    AttentionShape, AttnSeq, HeadRows, KvLayer, Norm, PositionEncoding, Rope, RowSlot, StepImages, StepInput,
 };
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
@@ -78,6 +78,7 @@ fn allocates_nothing(math: Math) {
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     let mut host = vec![0.0; hidden];
     let mut counts = Vec::new();

@@ -1,4 +1,4 @@
-// The kernels around the collectives of tensor-parallel ranks: the all-reduces that merge the partials of ranks which
+// The kernels around the collectives of tensor-parallel ranks: those that merge the partials of ranks which
 // divide the tokens, and the all-gather of the logits.
 #include "driver/rows.cuh"
 
@@ -18,14 +18,23 @@ __device__ __forceinline__ void place_slice(const CopySlice &p) {
     });
 }
 
+__device__ __forceinline__ void reorder_parts(const ReorderParts &p) {
+    for_each_vec<1>(begin_kernel(p.rows), p.parts * p.words, [&](uint32_t row, uint32_t c) {
+        const uint64_t by_row = uint64_t(row) * p.parts * p.words + c;
+        const uint64_t by_part = (uint64_t(c / p.words) * p.padded_rows + row) * p.words + c % p.words;
+        p.out[p.to_rows != 0 ? by_row : by_part] = p.x[p.to_rows != 0 ? by_part : by_row];
+    });
+}
+
 template <class T> __device__ __forceinline__ void weigh_partial(const WeighPartial &p) {
     for_each_vec<VEC>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         T *const at = static_cast<T *>(p.o) + uint64_t(row) * p.cols + c;
-        const float *const lse = p.lse + uint64_t(row) * p.parts * p.heads + c / (p.cols / p.heads);
+        const uint32_t head = c / (p.cols / p.heads);
+        const float *const lse = p.lse + uint64_t(row) * p.parts * p.heads + head;
         const float own = lse[p.part * p.heads];
         float o[VEC] = {};
         if (own != -INFINITY) {
-            float total = 0.0f;
+            float total = p.sinks != nullptr ? expf(p.sinks[head] - own) : 0.0f;
             for (uint32_t part = 0; part < p.parts; part++) {
                 total += expf(lse[part * p.heads] - own);
             }
@@ -48,5 +57,8 @@ extern "C" __global__ void __launch_bounds__(256) copy_slice(const __grid_consta
 // Like `copy_slice` into a wider `out`, but leaves the rest of each row.
 extern "C" __global__ void __launch_bounds__(256) place_slice(const __grid_constant__ distkv::CopySlice p) {
     distkv::place_slice(p);
+}
+extern "C" __global__ void __launch_bounds__(256) reorder_parts(const __grid_constant__ distkv::ReorderParts p) {
+    distkv::reorder_parts(p);
 }
 DISTKV_KERNELS(weigh_partial, WeighPartial, 256)

@@ -163,7 +163,7 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
                     }
                 }
             }
-            if (head >= all) {
+            if (head >= (slot.block == NOT_STORED ? keys : all)) {
                 continue;
             }
             T *to = qkv + head * d;

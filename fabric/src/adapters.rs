@@ -21,27 +21,38 @@ pub struct Adapter {
 }
 
 /// The usable adapters of a transport for bulk transfers, best first: all that share the closest PCI switch with
-/// [`VerbsConfig::near`], and at least [`VerbsConfig::max_rails`]. Empty for other transports than verbs and ofi.
+/// [`VerbsConfig::near`], and at least [`VerbsConfig::max_rails`].
 pub fn for_bulk(kind: Kind, options: &Options, host: IpAddr) -> Vec<Adapter> {
-    let mut adapters = match kind {
-        Kind::Verbs => verbs_ports(&options.rdma).unwrap_or_default(),
-        Kind::Ofi => ofi::interfaces(&options.ofi_config(), host).iter().flatten().map(Adapter::from).collect(),
-        _ => Vec::new(),
-    };
+    let mut adapters = all(kind, options, host);
     adapters.truncate(on_closest_switch(&adapters).max(options.rdma.max_rails));
     adapters
 }
 
-fn verbs_ports(config: &VerbsConfig) -> Option<Vec<Adapter>> {
+/// The usable adapters of a transport, best first. Empty for other transports than verbs and ofi.
+pub fn all(kind: Kind, options: &Options, host: IpAddr) -> Vec<Adapter> {
+    match kind {
+        Kind::Verbs => verbs_ports(&options.rdma).unwrap_or_default(),
+        Kind::Ofi => ofi::interfaces(&options.ofi_config(), host).iter().flatten().map(Adapter::from).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// The verbs ports that `config` allows but that cannot be used now, each with the reason.
+pub fn standby_ports(config: &VerbsConfig) -> Vec<(String, String)> {
+    let device::Rails { mut skipped, standby, .. } = all_rails(config).unwrap_or_default();
+    skipped.retain(|(name, _)| standby.iter().any(|it| *name == format!("{}:{}", it.device, it.port)));
+    skipped
+}
+
+fn all_rails(config: &VerbsConfig) -> Option<device::Rails> {
     let sysfs = Path::new(SYSFS);
     let (found, near) = (device::discover(Lib::get().ok()?, sysfs).ok()?, config.near.locate(sysfs).ok()?);
-    let all = device::rails(&found.devices, &near, &VerbsConfig { max_rails: usize::MAX, ..config.clone() });
-    let adapter = |rail: device::Rail| Adapter {
-        name: format!("{}:{}", rail.device, rail.port),
-        distance: rail.distance,
-        gigabits: rail.gigabits,
-    };
-    Some(all.selected.into_iter().map(adapter).collect())
+    Some(device::rails(&found.devices, &near, &VerbsConfig { max_rails: usize::MAX, ..config.clone() }))
+}
+
+fn verbs_ports(config: &VerbsConfig) -> Option<Vec<Adapter>> {
+    let adapter = |rail: device::Rail| Adapter { name: rail.name(), distance: rail.distance, gigabits: rail.gigabits };
+    Some(all_rails(config)?.selected.into_iter().map(adapter).collect())
 }
 
 fn on_closest_switch(sorted: &[Adapter]) -> usize {
@@ -50,6 +61,17 @@ fn on_closest_switch(sorted: &[Adapter]) -> usize {
 }
 
 impl Adapter {
+    /// `options` with this adapter of the transport `kind` as the best. A verbs connection takes another one if its peer
+    /// is on another rail.
+    pub fn preferred(&self, kind: Kind, options: &Options) -> Options {
+        let mut options = options.clone();
+        match kind {
+            Kind::Ofi => options.ofi.domains = vec![self.name.clone()],
+            _ => (options.rdma.first, options.rdma.max_rails) = (Some(self.name.clone()), 1),
+        }
+        options
+    }
+
     /// `options`, restricted to this adapter of the transport `kind`.
     pub fn only(&self, kind: Kind, options: &Options) -> Options {
         let mut options = options.clone();

@@ -105,6 +105,7 @@ impl State {
         let Some(address) = self.target.as_ref().filter(|_| self.is_handshaking()) else { return reason };
         match reason {
             Error::Protocol(_) | Error::Refused(_) | Error::Os { .. } | Error::Unreachable(..) => reason,
+            Error::NoCommonRail { .. } => reason,
             Error::PeerGone => Error::Unreachable(address.clone(), closed_early.into()),
             Error::Lost(because) => Error::Unreachable(address.clone(), because),
             _ => Error::Unreachable(address.clone(), reason.to_string()),

@@ -41,6 +41,12 @@ pub enum Error {
     /// A connection attempt failed; the connection is closed.
     #[error("cannot connect to {0}: {1}")]
     Unreachable(Address, String),
+    /// A connection attempt failed because no local RDMA port has a route to one of the peer's. Both fields list ports.
+    #[error(
+        "no RDMA port shares a subnet with the peer's: this node has {local}, and the peer has {remote}; allow a port of a \
+         common rail in --verbs-devices or NCCL_IB_HCA, or add routes between the rails"
+    )]
+    NoCommonRail { local: String, remote: String },
     /// The peer closed the connection or its process exited.
     #[error("the peer closed the connection")]
     PeerGone,

@@ -99,7 +99,8 @@ pub enum Access {
     LocalOnly,
     /// Any connected peer that holds the remote key may write anywhere in the region.
     RemoteWrite,
-    /// A peer that holds the remote key may write the ranges that the guard allows.
+    /// A peer that holds the remote key may write the ranges that the guard allows. The region cannot be the source of
+    /// a write, so that an RDMA device need not pin it.
     Guarded(Arc<dyn WriteGuard>),
 }
 
@@ -154,6 +155,13 @@ pub trait Transport: Send {
     /// Returns false if [`register_gpu`](Self::register_gpu) is known to fail. True does not guarantee success.
     fn supports_gpu_memory(&self) -> bool {
         false
+    }
+
+    /// Fails if this connection uses an adapter that is too far from the GPU, so that its data should pass through host
+    /// memory although the transport supports GPU memory.
+    fn check_gpu_path(&self, peer: PeerId) -> Result<()> {
+        let _ = peer;
+        Ok(())
     }
 
     /// Returns false if GPU memory can be written only from GPU memory, and host memory only from host memory.

@@ -13,7 +13,7 @@ use rustix::net::{RecvFlags, SendFlags};
 use crate::secure::{Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
 use crate::{Address, Error, MAX_SEND, Result, Violation};
 
-/// Maximum size of a control message: an `Offer` that carries the largest `connect` payload.
+/// Maximum size of a control message: the first one, with the largest `connect` payload.
 const MAX_MESSAGE: usize = MAX_SEND + 256;
 
 /// Bytes read per `recv` call.

@@ -1,8 +1,9 @@
 //! The ofi transport: libfabric, for networks without verbs, such as Slingshot, EFA and Omni-Path.
 //!
-//! All connections of a transport share one reliable endpoint. Each connection also has a TCP control channel,
-//! encrypted with the cluster key, over which the two sides exchange endpoint addresses and tokens and detect a
-//! disconnect. Frames have the same format as on tcp and travel in messages of up to 64 KiB.
+//! All connections of a transport share one reliable endpoint, except after a failure on EFA (see `endpoints`). Each
+//! connection also has a TCP control channel, encrypted with the cluster key, over which the two sides exchange
+//! endpoint addresses and tokens and detect a disconnect. Frames have the same format as on tcp and travel in messages
+//! of up to 64 KiB.
 //!
 //! **Remote access.** No region is exposed to the network. Each message arrives in a receive buffer, is validated like
 //! a tcp frame (token, region, range, guard) and is then copied. This costs one copy on each side, but needs only send
@@ -11,6 +12,8 @@
 mod connection;
 mod discovery;
 mod endpoint;
+mod endpoints;
+mod slingshot;
 mod slots;
 pub mod sys;
 mod wire;
@@ -38,19 +41,20 @@ use crate::{
 use crate::{Transport, Waker, Write};
 use connection::Connection;
 pub use discovery::Interface;
-use endpoint::Endpoint;
-use slots::{Completion, Slots};
+use endpoints::{EndpointId, Endpoints};
+pub use slingshot::Slingshot;
+use slots::Completion;
 use sys::Lib;
 use wire::Header;
 
-/// The epoll token of the endpoint's completion queue.
+/// The epoll token of the endpoints' completion queues.
 const COMPLETIONS: u64 = 4 << 61;
 /// Maximum reads of the completion queue per poll.
 const CQ_READS_PER_POLL: usize = 16;
 
-/// If the provider has no wait object, as with EFA, nothing can wake a sleeping thread. So `wait` only yields for `SPIN`
-/// after a completion, which spans the gap between two layers' queries. It then sleeps for `MIN_SLEEP` and, while idle,
-/// backs off to `2^MAX_BACKOFF_SHIFT` times as long.
+/// If the provider has no usable wait object, as with older efa and cxi, nothing can wake a sleeping thread.
+/// So `wait` only yields for `SPIN` after a completion, which spans the gap between two layers' queries. It then sleeps
+/// for `MIN_SLEEP` and, while idle, backs off to `2^MAX_BACKOFF_SHIFT` times as long.
 const SPIN: Duration = Duration::from_millis(1);
 const MIN_SLEEP: Duration = Duration::from_micros(50);
 const MAX_BACKOFF_SHIFT: u32 = 5;
@@ -76,6 +80,8 @@ pub struct Config {
     /// Maximum pending handshakes of incoming connections. Further connections wait, and evict the oldest once it has
     /// used 2% of its timeout.
     pub max_half_open: usize,
+    /// The default is read from the environment, as the cxi provider does.
+    pub slingshot: Slingshot,
 }
 
 impl Default for Config {
@@ -86,6 +92,7 @@ impl Default for Config {
             local_rank: 0,
             handshake_timeout: Duration::from_secs(5),
             max_half_open: 64,
+            slingshot: Slingshot::from_variables(|name| std::env::var(name).ok()),
         }
     }
 }
@@ -135,7 +142,9 @@ pub fn interfaces(config: &Config, host: IpAddr) -> Result<Vec<Interface>> {
 pub struct OfiTransport {
     connections: Connections<Connection>,
     secret: Secret,
-    slots: Slots,
+    endpoints: Endpoints,
+    /// The first endpoint whose wait descriptor has not been added to epoll.
+    unwatched: EndpointId,
     regions: Regions,
     /// The number of `wait` calls since the last libfabric completion; drives the sleep backoff.
     idle_waits: u32,
@@ -148,15 +157,23 @@ pub struct OfiTransport {
 impl OfiTransport {
     /// Opens an endpoint and listens for control channels at `address`; port 0 picks a free port.
     pub fn bind(address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
-        let lib = Lib::get().map_err(|reason| unavailable(reason.0))?;
+        Self::with_library(Lib::get().map_err(|reason| unavailable(reason.0))?, address, secret, config)
+    }
+
+    /// Like [`bind`](Self::bind), with a library that the caller has loaded.
+    pub fn with_library(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let offer = discovery::discover(lib, &config, address.ip())?.swap_remove(0);
-        let endpoint = Endpoint::open(lib, offer).map_err(|error| unavailable(error.to_string()))?;
-        let connections = Connections::listen(address, None, config.max_half_open, config.handshake_timeout)?;
-        if let Some(signal) = endpoint.wait_fd() {
-            connections.poller.watch(signal, COMPLETIONS, EventFlags::IN)?;
-        }
-        let (slots, regions, completions) = (Slots::new(endpoint), Regions::default(), Vec::new());
-        Ok(Self { connections, secret, slots, regions, idle_waits: 0, idle_since: Instant::now(), completions })
+        let endpoints = Endpoints::new(lib, offer).map_err(|error| unavailable(error.to_string()))?;
+        Ok(Self {
+            connections: Connections::listen(address, None, config.max_half_open, config.handshake_timeout)?,
+            secret,
+            endpoints,
+            unwatched: 0,
+            regions: Regions::default(),
+            idle_waits: 0,
+            idle_since: Instant::now(),
+            completions: Vec::new(),
+        })
     }
 
     /// Counters since the transport was created.
@@ -164,41 +181,49 @@ impl OfiTransport {
         self.connections.incidents.stats
     }
 
-    /// Processes receive and send completions.
+    /// Processes the completions and errors of all endpoints.
     fn process_completions(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+        self.endpoints.close_unused();
         let mut completions = std::mem::take(&mut self.completions);
-        for _ in 0..CQ_READS_PER_POLL {
-            let more = self.slots.poll(&mut completions)?;
-            self.idle_waits = if completions.is_empty() { self.idle_waits } else { 0 };
-            for message in completions.drain(..) {
-                match message {
-                    Completion::Received { slot, len } => self.receive(slot, len, sink),
-                    Completion::Sent(peer, outcome) => self.on_send_completion(peer, outcome),
+        for index in 0..self.endpoints.open.len() {
+            let endpoint = self.endpoints.open[index].id;
+            for _ in 0..CQ_READS_PER_POLL {
+                let more = self.endpoints.open[index].poll(&mut completions)?;
+                self.idle_waits = if completions.is_empty() { self.idle_waits } else { 0 };
+                for message in completions.drain(..) {
+                    match message {
+                        Completion::Received { slot, len } => self.receive(endpoint, slot, len, sink),
+                        Completion::Sent(peer, outcome) => self.on_send_completion(peer, outcome),
+                        Completion::Stalled(entry, reason) => self.on_stall(endpoint, entry, &reason),
+                    }
                 }
-            }
-            if !more {
-                break;
+                if !more {
+                    break;
+                }
             }
         }
         self.completions = completions;
         Ok(())
     }
 
-    fn receive(&mut self, slot: u32, len: usize, sink: &mut dyn FnMut(Event<'_>)) {
-        let header = Header::decode(self.slots.endpoint.bytes(slot, len)).map(|(header, _)| header);
+    fn receive(&mut self, endpoint: EndpointId, slot: u32, len: usize, sink: &mut dyn FnMut(Event<'_>)) {
+        let slots = self.endpoints.get(endpoint);
+        let header = Header::decode(slots.endpoint.bytes(slot, len)).map(|(header, _)| header);
         let connection = header.and_then(|header| {
             let connection = self
                 .connections
                 .peers
                 .get_mut(PeerId(header.name))
                 .map_err(|_| Violation("message names an unknown connection"))?;
-            let genuine = connection.token.matches(&header.token) && connection.state.broken.is_none();
+            let genuine = connection.token.matches(&header.token)
+                && connection.uses(endpoint, None)
+                && connection.state.broken.is_none();
             if genuine { Ok((header, connection)) } else { Err(Violation("message has a wrong token")) }
         });
         // Drop messages for closed connections and messages from unauthenticated senders.
-        let Ok((header, connection)) = connection else { return self.slots.repost(slot) };
+        let Ok((header, connection)) = connection else { return slots.repost(slot) };
         let peer = PeerId(header.name);
-        let taken = connection.receive(peer, &header, (slot, len), (&mut self.slots, &self.regions), sink);
+        let taken = connection.receive(peer, &header, (slot, len), (slots, &self.regions), sink);
         if let Err(reason) = taken {
             connection.state.broken = Some(reason);
         }
@@ -219,12 +244,32 @@ impl OfiTransport {
         }
     }
 
+    /// Closes the connections that [use](Connection::uses) a stalled pair of endpoints.
+    fn on_stall(&mut self, endpoint: EndpointId, entry: Option<u64>, reason: &Error) {
+        for (peer, connection) in self.connections.peers.iter_mut().filter(|(_, of)| of.uses(endpoint, entry)) {
+            connection.state.broken.get_or_insert_with(|| reason.clone());
+            connection.state.mark_active(peer, &mut self.connections.active);
+        }
+    }
+
+    /// Adds the wait descriptors of new endpoints to epoll. Returns false if an endpoint has none.
+    fn watch_endpoints(&mut self) -> Result<bool> {
+        for slots in &self.endpoints.open {
+            let Some(signal) = slots.endpoint.wait_fd() else { return Ok(false) };
+            if slots.id >= self.unwatched {
+                self.connections.poller.watch(signal, COMPLETIONS, EventFlags::IN)?;
+                self.unwatched = slots.id + 1;
+            }
+        }
+        Ok(true)
+    }
+
     /// Sends a newly queued message or write at once if flow-control credits and the endpoint's send queue allow.
     fn send_queued(&mut self, peer: PeerId) -> Result<()> {
         let connection = self.connections.peers.get_mut(peer)?;
         if connection.state.phase == Phase::Open
             && connection.state.broken.is_none()
-            && let Err(reason) = connection.post(peer, &mut self.slots)
+            && let Err(reason) = connection.post(peer, &mut self.endpoints)
         {
             connection.state.broken = Some(reason);
         }
@@ -255,12 +300,12 @@ impl Driver for OfiTransport {
     }
 
     fn advance(&mut self, peer: PeerId, connection: &mut Connection, sink: &mut Sink<'_>) -> Result<()> {
-        let outcome = connection.advance(peer, &mut self.slots, sink);
+        let outcome = connection.advance(peer, &mut self.endpoints, sink);
         outcome.map_err(|reason| connection.state.close_reason(reason, connection.link.early_close_reason()))
     }
 
     fn release(&mut self, connection: &mut Connection, _: Option<&Error>) {
-        connection.release(&mut self.slots);
+        connection.release(&mut self.endpoints);
     }
 }
 
@@ -270,7 +315,7 @@ impl Lingering for OfiTransport {
     }
 
     fn is_delivering(&mut self, peer: PeerId, connection: &mut Connection) -> bool {
-        connection.is_delivering(peer, &mut self.slots)
+        connection.is_delivering(peer, &mut self.endpoints)
     }
 }
 
@@ -305,7 +350,7 @@ impl Transport for OfiTransport {
         let (socket, state) = self.connections.dial(address, self.connections.resolve(address, hello)?)?;
         let peer =
             self.connections.add(Connection::new(Link::connect(socket, address.clone(), &self.secret)?, state)?)?;
-        let offered = self.connections.peers.get_mut(peer)?.offer(peer, &self.slots, hello);
+        let offered = self.connections.peers.get_mut(peer)?.offer(peer, self.endpoints.newest(), hello);
         // The caller never learns this id, so no `Closed` event is needed.
         offered.inspect_err(|_| drop(self.connections.peers.remove(peer)))?;
         Ok(peer)
@@ -362,7 +407,7 @@ impl Transport for OfiTransport {
             return Ok(());
         }
         let mut timeout = self.connections.prepare_to_sleep(timeout)?;
-        if self.slots.endpoint.wait_fd().is_none() {
+        if !self.watch_endpoints()? {
             if self.idle_waits == 0 {
                 (self.idle_waits, self.idle_since) = (1, Instant::now());
             }
@@ -373,7 +418,7 @@ impl Transport for OfiTransport {
                 timeout = timeout.min(MIN_SLEEP * 2u32.pow((self.idle_waits / 16).min(MAX_BACKOFF_SHIFT)));
                 self.idle_waits = self.idle_waits.saturating_add(1);
             }
-        } else if self.slots.has_work() || !self.slots.endpoint.may_sleep() {
+        } else if self.endpoints.open.iter().any(|slots| slots.has_work() || !slots.endpoint.may_sleep()) {
             return Ok(());
         }
         self.connections.poll_ready(timeout, drop)

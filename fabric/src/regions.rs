@@ -119,6 +119,12 @@ impl Regions {
         })
     }
 
+    /// Checks that a range of host or GPU memory can be the source of a write.
+    pub fn check_source(&self, id: RegionId, offset: u64, len: u64) -> Result<()> {
+        let size = self.get(id)?.len();
+        offset.checked_add(len).filter(|end| *end <= size).map(drop).ok_or(Error::OutOfRange { offset, len, size })
+    }
+
     /// Checks the source range of a local write and returns its memory.
     pub fn source(&self, id: RegionId, offset: u64, len: u64) -> Result<&Arc<Memory>> {
         let memory = self.get(id)?.memory()?;

@@ -13,18 +13,24 @@
 //! **Remote access.** A peer that presents the key of an [`Access::RemoteWrite`] region gets a memory window bound to
 //! its queue pair alone. On devices without memory windows it gets the region's own rkey, which works for any connected
 //! peer that guesses it. A region with a [guard](crate::WriteGuard) is never exposed: writes to it arrive in a per-peer
-//! staging buffer ([`staging`]), are validated and are then copied.
+//! staging buffer ([`staging`]), are validated and are then copied. The device never accesses such a region, so it is
+//! not registered.
 //!
 //! Deregistering the source of a pending write fails the write, and with it the connection.
 //!
 //! **Failure.** A failed work request, port or device, or the end of the control channel, closes the connection. When
-//! the caller reconnects, the new attempt uses the next rail.
+//! the caller reconnects, the [`handshake`] tries other [`ports`] first.
 
 mod config;
 mod connection;
 mod credit;
 pub mod device;
+mod early;
+mod handshake;
+mod job;
 mod objects;
+mod pairing;
+mod ports;
 mod queue;
 mod rail;
 mod receiver;
@@ -38,39 +44,31 @@ pub mod sys;
 #[doc(hidden)]
 pub mod wire;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arrayvec::ArrayVec;
-use rustix::event::epoll::EventFlags;
 
 use crate::connections::{Connection as _, Connections, Driver, Lingering, Sink, State};
-use crate::key::{Issuer, Key, Token};
+use crate::key::Issuer;
 use crate::link::Link;
-use crate::poller::Poller;
 use crate::regions::{Bytes, Regions};
 use crate::secure::Secret;
 use crate::stats::Stats;
 use crate::{Access, Address, Error, Event, GpuRange, MAX_SEND, Memory, PeerId, RegionId, RemoteKey, Result};
 use crate::{Transport, Waker, Write};
 pub use config::Config;
-use connection::{Connection, select_rail};
+use connection::Connection;
+use handshake::{Handshake, Shared};
 use objects::AsyncEvent;
+use pairing::History;
+use ports::{ASYNC_EVENTS, COMPLETIONS, Ports, RAIL_BITS, STANDBY_PORTS};
 use rail::Rail;
 use receives::BUFFER;
 use sender::Outgoing;
-use standby::StandbyPort;
 use sys::{Lib, ibv_wc};
-
-/// The epoll tokens for a rail's completion channel, its device's async events, and the async events of ports that are
-/// not up yet. The low bits hold the index in `rails` or `standby_ports`.
-const COMPLETIONS: u64 = 4 << 61;
-const ASYNC_EVENTS: u64 = 6 << 61;
-const STANDBY_PORTS: u64 = 7 << 61;
-const RAIL_BITS: u64 = (1 << 16) - 1;
 
 /// Completions read per `ibv_poll_cq` call.
 const POLL_BATCH: usize = 16;
@@ -79,19 +77,11 @@ const BUDGET: usize = 256;
 
 /// A transport over RDMA devices.
 pub struct VerbsTransport {
-    lib: &'static Lib,
-    /// A random id that distinguishes this transport from earlier ones at the same address.
-    incarnation: u64,
     connections: Connections<Connection>,
-    config: Config,
     secret: Secret,
-    rails: Vec<Rail>,
-    /// RDMA ports that are not up yet. Each is added to `rails` when it comes up, until `max_rails` is reached.
-    standby_ports: Vec<Option<StandbyPort>>,
+    ports: Ports,
     regions: Regions,
-    /// Per address: the peer's incarnation id, which changes when it restarts, and the number of failed or lost
-    /// connections, which selects the next RDMA port to try. A new incarnation resets the count.
-    attempts: HashMap<Address, (Option<u64>, u32)>,
+    history: History,
     /// Scratch vector of `poll_ready`, kept to reuse its allocation.
     tokens: Vec<u64>,
     buffer: Box<[u8; BUFFER]>,
@@ -108,38 +98,14 @@ impl VerbsTransport {
     /// Like [`bind`](Self::bind), with a libibverbs that the caller has loaded.
     #[doc(hidden)]
     pub fn with_library(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
-        let incarnation = Token::random()?.low();
-        let (rails, standby) = config::open_rails(lib, &config, incarnation)?;
-        let advertise = config.advertise.as_deref();
-        let connections = Connections::listen(address, advertise, config.max_half_open, config.handshake_timeout)?;
-        for (i, rail) in rails.iter().enumerate() {
-            watch(&connections.poller, rail, i)?;
-        }
-        for (i, standby) in standby.iter().enumerate() {
-            connections.poller.watch(
-                objects::nonblocking_async_fd(&standby.context)?,
-                STANDBY_PORTS | i as u64,
-                EventFlags::IN,
-            )?;
-        }
-        let mut transport = Self {
-            lib,
-            incarnation,
-            connections,
-            config,
-            secret,
-            rails,
-            standby_ports: standby.into_iter().map(Some).collect(),
-            regions: Regions::default(),
-            attempts: HashMap::new(),
-            tokens: Vec::with_capacity(16),
-            buffer: Box::new([0; BUFFER]),
-        };
+        let (mut ports, regions) = (Ports::open(lib, config)?, Regions::default());
+        let Config { advertise, max_half_open, handshake_timeout, .. } = &ports.config;
+        let connections = Connections::listen(address, advertise.as_deref(), *max_half_open, *handshake_timeout)?;
+        ports.watch(&connections.poller)?;
         // A port that came up after device discovery, but before the epoll registration, produced no event.
-        for at in 0..transport.standby_ports.len() {
-            transport.check_standby_port(at);
-        }
-        Ok(transport)
+        ports.check_standby_ports(&connections.poller, &regions);
+        let (history, tokens, buffer) = (History::default(), Vec::with_capacity(16), Box::new([0; BUFFER]));
+        Ok(Self { connections, secret, ports, regions, history, tokens, buffer })
     }
 
     /// Counters since the transport was created.
@@ -147,9 +113,9 @@ impl VerbsTransport {
         self.connections.incidents.stats
     }
 
-    /// The device ports in use, best first, as `device:port`.
+    /// The device ports that are open, as `device:port`.
     pub fn rails(&self) -> impl Iterator<Item = &str> {
-        self.rails.iter().filter(|rail| rail.is_complete()).map(|rail| rail.name.as_str())
+        self.ports.rails.iter().filter(|rail| rail.is_complete()).map(|rail| rail.name.as_str())
     }
 
     /// For tests: moves a connection's queue pair to the error state, as a device does on a fatal error.
@@ -178,9 +144,9 @@ impl VerbsTransport {
         for token in tokens.drain(..) {
             let at = (token & RAIL_BITS) as usize;
             match token & !RAIL_BITS {
-                STANDBY_PORTS => self.check_standby_port(at),
+                STANDBY_PORTS => self.ports.check_standby_port(at, &self.connections.poller, &self.regions),
                 ASYNC_EVENTS => self.handle_async_events(at),
-                COMPLETIONS => self.rails.get(at).iter().for_each(|rail| rail.channel.drain()),
+                COMPLETIONS => self.ports.rails.get(at).iter().for_each(|rail| rail.channel.drain()),
                 // The token of a connection that is closed or lingering.
                 _ => {}
             }
@@ -191,9 +157,9 @@ impl VerbsTransport {
 
     /// Handles the async events of a rail's device: queue pair errors, port changes and device failure.
     fn handle_async_events(&mut self, at: usize) {
-        let Some(rail) = self.rails.get_mut(at) else { return };
+        let Some(rail) = self.ports.rails.get_mut(at) else { return };
         let mut broken = Vec::new();
-        let (port, name) = (rail.port(), rail.name.clone());
+        let (port, name) = (rail.port.port, rail.name.clone());
         // Even a brief port outage closes the port's connections.
         let mut ended = None;
         objects::drain_async_events(&rail.context, |incident| match incident {
@@ -216,13 +182,17 @@ impl VerbsTransport {
             AsyncEvent::PortDown(_) | AsyncEvent::PortUp(_) | AsyncEvent::PortChanged(_) => {}
         });
         if let Some(ended) = ended {
-            tracing::warn!(rail = name, "{ended}; closing its connections");
+            // A process has several transports on one port, most of them idle.
+            match rail.peers.len() {
+                0 => tracing::info!(rail = name, "{ended}"),
+                connections => tracing::warn!(rail = name, connections, "{ended}; closing its connections"),
+            }
             broken.extend(rail.peers.values().map(|peer| (*peer, Error::Lost(format!("{name}: {ended}")))));
         }
         for (peer, reason) in broken {
             if let Ok(connection) = self.connections.peers.get_mut(peer) {
                 // A failed work request gives a more specific close reason than the device's async event.
-                let failed = connection.service_send_queue(&self.rails[at]).err();
+                let failed = connection.service_send_queue(&self.ports.rails[at]).err();
                 connection.state.broken.get_or_insert(match reason {
                     Error::Lost(_) => failed.unwrap_or(reason),
                     reason => reason,
@@ -232,39 +202,21 @@ impl VerbsTransport {
         }
     }
 
-    /// Starts using the standby RDMA port at index `at` if it has come up.
-    fn check_standby_port(&mut self, at: usize) {
-        let Some(standby) = self.standby_ports.get_mut(at) else { return };
-        let Some(port) = standby.as_ref().and_then(|standby| standby.check(&self.config.ports)) else { return };
-        *standby = None;
-        let name = format!("{}:{}", port.device, port.port);
-        match self.add_rail(port) {
-            Ok(()) => tracing::info!(rail = name, "an RDMA port came up and is now in use"),
-            Err(error) => tracing::warn!(rail = name, %error, "an RDMA port came up but cannot be used"),
-        }
-        if self.rails.len() >= self.config.ports.max_rails {
-            self.standby_ports.clear();
-        }
-    }
-
     /// Registers a memory region with every working RDMA port. If one registration fails, undoes all of them.
     fn register_with_rails(&mut self, region: RegionId, bytes: &Bytes, access: &Access) -> Result<RegionId> {
-        let mut alive = self.rails.iter_mut().filter(|rail| rail.dead.is_none());
+        let mut alive = self.ports.rails.iter_mut().filter(|rail| rail.dead.is_none());
         let registered = alive.try_for_each(|rail| rail.register(region, bytes.clone(), access));
         registered.map(|()| region).inspect_err(|_| drop(self.deregister(region)))
     }
 
-    fn add_rail(&mut self, port: device::Rail) -> Result<()> {
-        let mut rail = Rail::open(self.lib, port, &self.config, self.incarnation)?;
-        watch(&self.connections.poller, &rail, self.rails.len())?;
-        rail.catch_up(&self.regions)?;
-        self.rails.push(rail);
-        Ok(())
+    /// The best port that works. Its distance from the GPU decides whether GPU memory is registered.
+    fn best_rail(&self) -> Option<&Rail> {
+        self.ports.rails.iter().find(|rail| rail.dead.is_none())
     }
 
     /// Handles a receive completion on the RDMA port `rails[at]`.
     fn receive(&mut self, at: usize, completion: &ibv_wc, sink: &mut dyn FnMut(Event<'_>)) {
-        let rail = &mut self.rails[at];
+        let rail = &mut self.ports.rails[at];
         let peer = rail.peer_of(completion.qp_num);
         let handled = match peer
             .and_then(|peer| self.connections.peers.get_mut(peer).ok().map(|connection| (peer, connection)))
@@ -300,17 +252,17 @@ impl VerbsTransport {
 
     /// Processes the receive completions of all RDMA ports.
     fn receive_all(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        for at in 0..self.rails.len() {
+        for at in 0..self.ports.rails.len() {
             let mut completions = ArrayVec::<ibv_wc, POLL_BATCH>::new();
             let mut taken = 0;
             loop {
-                self.rails[at].poll(&mut completions)?;
+                self.ports.rails[at].poll(&mut completions)?;
                 let got = completions.len();
                 for completion in &completions {
                     self.receive(at, completion, sink);
                 }
                 taken += got;
-                self.rails[at].receives.replenish(got > 0)?;
+                self.ports.rails[at].receives.replenish(got > 0)?;
                 if got < POLL_BATCH || taken >= BUDGET {
                     break;
                 }
@@ -328,34 +280,23 @@ impl Driver for VerbsTransport {
     }
 
     fn is_accepting(&self) -> bool {
-        !self.rails.is_empty()
+        !self.ports.rails.is_empty()
     }
 
     fn accepted(&mut self, socket: OwnedFd, state: State) -> Result<Connection> {
-        Ok(Connection::new(Link::accept(socket, &self.secret), state, 0))
+        Ok(Connection::new(Link::accept(socket, &self.secret), state, Handshake::accept()))
     }
 
     fn advance(&mut self, peer: PeerId, connection: &mut Connection, sink: &mut Sink<'_>) -> Result<()> {
-        connection.advance(peer, &mut self.rails, &self.regions, sink).map_err(|reason| {
+        let Self { ports, regions, history, connections: Connections { poller, .. }, .. } = self;
+        connection.advance(peer, &mut Shared { ports, regions, poller, history }, sink).map_err(|reason| {
             let closed_early = format!("{} (it also needs an active RDMA port)", connection.link.early_close_reason());
             connection.state.close_reason(reason, &closed_early)
         })
     }
 
     fn release(&mut self, connection: &mut Connection, reason: Option<&Error>) {
-        // Count the failure, so that the next connection attempt uses another RDMA port.
-        if let Some(target) = &connection.state.target
-            && matches!(reason, Some(Error::Lost(_) | Error::Unreachable(..)))
-        {
-            let (incarnation, attempts) = self.attempts.entry(target.clone()).or_default();
-            if connection.incarnation.is_some() && connection.incarnation != *incarnation {
-                (*incarnation, *attempts) = (connection.incarnation, 0);
-            }
-            *attempts += 1;
-        }
-        if let Some(rail) = self.rails.get_mut(connection.rail) {
-            connection.release(rail);
-        }
+        connection.release(&mut self.ports.rails, &mut self.history, reason);
     }
 }
 
@@ -367,12 +308,6 @@ impl Lingering for VerbsTransport {
     fn is_delivering(&mut self, _: PeerId, connection: &mut Connection) -> bool {
         connection.is_delivering()
     }
-}
-
-/// Registers a rail's completion channel and async event descriptor with epoll.
-fn watch(poller: &Poller, rail: &Rail, at: usize) -> Result<()> {
-    poller.watch(rail.channel.fd(), COMPLETIONS | at as u64, EventFlags::IN)?;
-    poller.watch(objects::nonblocking_async_fd(&rail.context)?, ASYNC_EVENTS | at as u64, EventFlags::IN)
 }
 
 impl Drop for VerbsTransport {
@@ -398,20 +333,25 @@ impl Transport for VerbsTransport {
     }
 
     fn is_up(&self) -> bool {
-        self.rails.iter().any(|rail| rail.dead.is_none())
+        self.ports.rails.iter().any(|rail| rail.dead.is_none())
     }
 
     fn supports_gpu_memory(&self) -> bool {
-        !self.rails.is_empty()
-            && self.config.check_gpu_distance(&self.rails).is_ok()
-            && self.rails.iter().all(|rail| rail.dead.is_some() || device::supports_gpu_direct(&rail.pd))
+        !self.ports.rails.is_empty()
+            && self.ports.config.check_gpu_distance(self.best_rail()).is_ok()
+            && self.ports.rails.iter().all(|rail| rail.dead.is_some() || device::supports_gpu_direct(&rail.pd))
+    }
+
+    fn check_gpu_path(&self, peer: PeerId) -> Result<()> {
+        let rail = self.connections.peers.get(peer).and_then(|connection| self.ports.rails.get(connection.rail));
+        self.ports.config.check_gpu_distance(rail)
     }
 
     fn register_gpu(&mut self, memory: &Arc<dyn GpuRange>, access: Access) -> Result<RegionId> {
         if matches!(access, Access::Guarded(_)) {
             return Err(config::unavailable("write guards are not supported for GPU memory".into()));
         }
-        self.config.check_gpu_distance(&self.rails)?;
+        self.ports.config.check_gpu_distance(self.best_rail())?;
         let region = self.regions.register_gpu(memory, access.clone())?;
         self.register_with_rails(region, &Bytes::Gpu(Arc::clone(memory)), &access)
     }
@@ -424,7 +364,7 @@ impl Transport for VerbsTransport {
         for (_, connection, _) in &mut self.connections.lingering {
             connection.receiver.revoke(region.0);
         }
-        for rail in &mut self.rails {
+        for rail in &mut self.ports.rails {
             rail.deregister(region);
         }
         Ok(())
@@ -436,21 +376,17 @@ impl Transport for VerbsTransport {
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
         let to = self.connections.resolve(address, hello)?;
-        let attempt = self.attempts.get(address).map_or(0, |(_, attempts)| *attempts);
         // Process pending port events first, so that the handshake sends the port's current attributes.
-        for at in 0..self.rails.len() {
+        for at in 0..self.ports.rails.len() {
             self.handle_async_events(at);
         }
         // A port may have come up since the last poll.
-        for at in 0..self.standby_ports.len() {
-            self.check_standby_port(at);
-        }
-        let rail = select_rail(&mut self.rails, attempt).map_err(|why| Error::os("connecting to a peer", why))?;
+        self.ports.check_standby_ports(&self.connections.poller, &self.regions);
+        self.ports.check_any().map_err(|why| Error::os("connecting to a peer", why))?;
         let (socket, state) = self.connections.dial(address, to)?;
-        let link = Link::connect(socket, address.clone(), &self.secret)?;
-        let peer = self.connections.add(Connection::new(link, state, rail))?;
-        let offered = self.connections.peers.get_mut(peer)?.offer(peer, &mut self.rails[rail], attempt, hello);
-        offered.map(|()| peer).inspect_err(|_| self.disconnect(peer))
+        let mut link = Link::connect(socket, address.clone(), &self.secret)?;
+        let handshake = Handshake::connect(&mut link, address.clone(), hello)?;
+        self.connections.add(Connection::new(link, state, handshake))
     }
 
     fn disconnect(&mut self, peer: PeerId) {
@@ -463,36 +399,30 @@ impl Transport for VerbsTransport {
         }
         let Connections { peers, active, .. } = &mut self.connections;
         let connection = peers.get_mut(peer)?;
-        let posted = connection.sender(peer)?.send(peer, payload);
+        let Some(sender) = &mut connection.sender else { return connection.early_posts(peer)?.send(peer, payload) };
+        let posted = sender.send(peer, payload);
         connection.after_post(peer, posted, active)
     }
 
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
-        let Self { connections: Connections { peers, active, .. }, rails, .. } = self;
+        let Self { connections: Connections { peers, active, .. }, ports: Ports { rails, .. }, regions, .. } = self;
         let connection = peers.get_mut(peer)?;
+        let Some(sender) = &mut connection.sender else {
+            regions.check_source(write.local, write.local_offset, write.len)?;
+            return connection.early_posts(peer)?.write(peer, write.local, Outgoing::of(&write)?);
+        };
         let source = rails[connection.rail].source(write.local, write.local_offset, write.len)?;
-        match connection.sender(peer)?.try_write_fast(source, &write) {
+        match sender.try_write_fast(source, &write) {
             Ok(true) => return connection.after_post(peer, Ok(()), active),
             Ok(false) => {}
             Err(error) => return connection.after_post(peer, Err(error), active),
         }
-        let key = Key::decode(&write.remote.0, Issuer::Verbs)?;
-        key.check(write.remote_offset, write.len)?;
-        let to = Outgoing {
-            offset: write.local_offset,
-            len: write.len,
-            region: key.region,
-            token: key.token,
-            region_size: key.size,
-            remote_offset: write.remote_offset,
-            notify: write.notify,
-        };
-        let posted = connection.sender(peer)?.write(peer, source, to);
+        let posted = sender.write(peer, source, Outgoing::of(&write)?);
         connection.after_post(peer, posted, active)
     }
 
     fn pending(&self, peer: PeerId) -> usize {
-        self.connections.peers.get(peer).and_then(|c| c.sender.as_ref()).map_or(0, |sender| sender.pending())
+        self.connections.peers.get(peer).map_or(0, |connection| connection.pending())
     }
 
     fn poll(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<usize> {
@@ -517,20 +447,20 @@ impl Transport for VerbsTransport {
     }
 
     fn wait(&mut self, timeout: Duration) -> Result<()> {
-        if self.rails.iter().any(Rail::has_backlog) {
+        if self.ports.rails.iter().any(Rail::has_backlog) {
             return Ok(());
         }
-        for rail in &self.rails {
+        for rail in &self.ports.rails {
             rail.arm()?;
         }
         // Completions that arrived before the completion queue was armed raise no event.
-        for rail in &mut self.rails {
+        for rail in &mut self.ports.rails {
             if rail.drain_completions()? {
                 return Ok(());
             }
         }
         for (_, connection) in self.connections.peers.iter_mut() {
-            if connection.has_work() || connection.arm_completions()? {
+            if connection.has_work() || connection.arm_completions(&self.ports.rails)? {
                 return Ok(());
             }
         }

@@ -8,6 +8,7 @@ mod hca_conformance;
 mod huge_pages;
 mod layout;
 mod loom_bell;
+mod ofi_providers;
 mod suite;
 mod verbs_device;
 mod verbs_faults;

@@ -10,5 +10,6 @@ mod gpu;
 mod guest;
 mod hostile;
 mod ports;
+mod rails;
 mod raw_peer;
 mod reconnects;

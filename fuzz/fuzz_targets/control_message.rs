@@ -26,7 +26,6 @@ fn deliver(bytes: &[u8]) {
         http: String::new(),
         peers: None,
         updates: None,
-        parent: None,
     };
     let config = Config::new(InstanceId(1), cluster, profile, ([127, 0, 0, 1], 1).into());
     let rmanager = || RManager::new(PoolSource::Bytes(4096), 0.5, Duration::from_secs(1));

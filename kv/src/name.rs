@@ -166,13 +166,15 @@ pub struct Chain {
     root: BlockHash,
     block_tokens: usize,
     images: Vec<ImageSpan>,
+    /// The tokens after a block that its name covers too.
+    lookahead: usize,
     names: Vec<BlockName>,
 }
 
 impl Chain {
     pub fn new(root: BlockHash, block_tokens: usize) -> Self {
         assert!(block_tokens > 0);
-        Self { root, block_tokens, images: Vec::new(), names: Vec::new() }
+        Self { root, block_tokens, images: Vec::new(), lookahead: 0, names: Vec::new() }
     }
 
     /// For a sequence with these images, in the order of their tokens. Call it before any block is named.
@@ -180,9 +182,21 @@ impl Chain {
         Self { images, ..self }
     }
 
-    /// Names the full blocks of `tokens`, which must begin with the tokens of all earlier calls.
+    /// With a prediction head, the KV of a position depends on the next token. A block's name then covers the token that
+    /// follows the block. Call it before any block is named.
+    pub fn with_head(self, has_head: bool) -> Self {
+        Self { lookahead: has_head.into(), ..self }
+    }
+
+    /// 1 [with a head](Self::with_head), and otherwise 0.
+    pub fn lookahead(&self) -> usize {
+        self.lookahead
+    }
+
+    /// Names the blocks that `tokens` determine. They must begin with the tokens of all earlier calls.
     pub fn extend(&mut self, tokens: &[u32]) {
-        for block in tokens.chunks_exact(self.block_tokens).skip(self.names.len()) {
+        let blocks = tokens.windows(self.block_tokens + self.lookahead).step_by(self.block_tokens);
+        for block in blocks.skip(self.names.len()) {
             let (index, last) = (self.names.len(), self.names.last());
             let before = |index: usize| self.images.partition_point(|it| it.tokens.start < index * self.block_tokens);
             let images = self.images[before(index)..before(index + 1)].iter();
@@ -236,6 +250,18 @@ impl SegmentCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn with_a_head_a_name_covers_the_next_token() {
+        let names = |tokens: &[u32]| {
+            let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 2).with_head(true);
+            (0..=tokens.len()).for_each(|end| chain.extend(&tokens[..end]));
+            chain.names().to_vec()
+        };
+        let [short, long, other] = [&[1, 2, 3, 4][..], &[1, 2, 3, 4, 5], &[1, 2, 3, 4, 6]].map(names);
+        assert_eq!((short.len(), long.len()), (1, 2));
+        assert!(short[0] == long[0] && long[0] == other[0] && long[1] != other[1]);
+    }
 
     fn chain(fingerprint: &[u8], salt: Salt, tokens: &[u32]) -> Vec<BlockName> {
         let mut chain = Chain::new(BlockHash::root(fingerprint, salt), 2);

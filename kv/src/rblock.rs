@@ -11,13 +11,37 @@ use super::heads::AttentionShape;
 /// Tokens of an rBlock unless configured otherwise.
 pub const DEFAULT_BLOCK_TOKENS: usize = 16;
 
-/// Names one instance (one process life: a restarted node has a new id).
+/// Names a node for the life of its process. It is equal to the id of the node's first instance.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NodeId(pub u64);
+
+impl NodeId {
+    pub const fn first_instance(self) -> InstanceId {
+        InstanceId(self.0)
+    }
+}
+
+impl fmt::Debug for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "n{:016x}", self.0)
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.first_instance().fmt(f)
+    }
+}
+
+/// Names one instance of a node. Each load has a new id, so nothing that was meant for one instance can reach the next.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InstanceId(pub u64);
 
 impl InstanceId {
     /// Set in the id of a host tier, clear in the id of an instance.
     const HOST_TIER: u64 = 1 << 63;
+    /// The bits that count a node's instances.
+    const SERIAL: u64 = 0xffff << 32;
 
     /// An instance id made from arbitrary bits.
     pub const fn from_bits(bits: u64) -> Self {
@@ -32,6 +56,16 @@ impl InstanceId {
 
     pub const fn is_host_tier(self) -> bool {
         self.0 & Self::HOST_TIER != 0
+    }
+
+    /// The node of this instance or pool.
+    pub const fn node(self) -> NodeId {
+        NodeId(self.0 & !(Self::HOST_TIER | Self::SERIAL))
+    }
+
+    /// The id of the node's next instance.
+    pub const fn next(self) -> Self {
+        Self(self.node().0 | (self.0 & Self::SERIAL).wrapping_add(1 << Self::SERIAL.trailing_zeros()) & Self::SERIAL)
     }
 
     /// The instance that owns the pool with this id.

@@ -11,12 +11,15 @@ use super::rblock::{BlockIndex, KvRun};
 /// logits from which it was chosen last (`Device::choose`).
 pub const CHOSEN: u32 = 1 << 31;
 
-/// The [block](RowSlot::block) of a row whose latent another rank stores, or whose index key is stored already. Only
+/// The [block](RowSlot::block) of a row whose KV another rank stores, or whose index key is stored already. Only
 /// the kernels that append those accept it.
 pub const NOT_STORED: BlockIndex = BlockIndex::MAX;
 
 /// The [adapter slot](StepInput::adapters) of a row that uses the base model.
 pub const NO_ADAPTER: u32 = u32::MAX;
+
+/// The [saved row](HeadRows::saved) of a row whose hidden state is not needed after its step.
+pub const NOT_SAVED: u32 = u32::MAX;
 
 /// One of the ranks that divide the tokens of every rBlock into equal, consecutive parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,6 +220,42 @@ impl StepImages {
     }
 }
 
+/// What a step computes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum StepKind {
+    #[default]
+    Model,
+    /// Only the KV of the prediction head. A row has the token that follows its position, and needs no runs.
+    HeadKv,
+    /// The whole prediction head, on the same kind of rows. Each row has logits, for the token after its own.
+    Draft,
+}
+
+/// What a prediction head adds to a step. The head's KV of a position is computed from the model's hidden state there
+/// and from the *next* token. Until that token has been sampled, the hidden state waits in a buffer of saved rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeadRows {
+    pub kind: StepKind,
+    /// In a step of the model: the token after each row, or any token if that is unknown. Empty if none is known.
+    pub next_tokens: Vec<u32>,
+    /// Each row's index among the saved rows. The model writes it, unless it is [`NOT_SAVED`] or the list is empty. The
+    /// head reads it, and a draft then replaces it with the head's own hidden state.
+    pub saved: Vec<u32>,
+}
+
+impl HeadRows {
+    pub const NONE: &Self = &Self { kind: StepKind::Model, next_tokens: Vec::new(), saved: Vec::new() };
+
+    /// Whether all refers to a step of `rows` rows, and to a buffer of `saved_rows` rows.
+    pub fn fits(&self, rows: usize, saved_rows: usize) -> bool {
+        let is_model = self.kind == StepKind::Model;
+        let has_each_row = |list: &[u32]| list.len() == rows || is_model && list.is_empty();
+        has_each_row(&self.saved)
+            && (self.next_tokens.is_empty() || is_model && has_each_row(&self.next_tokens))
+            && self.saved.iter().all(|&row| (row as usize) < saved_rows || is_model && row == NOT_SAVED)
+    }
+}
+
 /// The input of one step. `slots`, `seqs` and `runs` describe layer group 0.
 #[derive(Clone, Copy, Debug)]
 pub struct StepInput<'a> {
@@ -242,6 +281,7 @@ pub struct StepInput<'a> {
     pub images: &'a StepImages,
     /// The slot of each row's LoRA adapter, or [`NO_ADAPTER`]. Empty if no row has one.
     pub adapters: &'a [u32],
+    pub head: &'a HeadRows,
 }
 
 impl StepInput<'_> {

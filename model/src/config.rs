@@ -62,6 +62,15 @@ pub enum Family {
     GlmMoeDsa,
     /// Granite 3 (MoE).
     GraniteMoe,
+    /// This and the following families are [encoders](crate::encoder).
+    Bert,
+    Roberta,
+    XlmRoberta,
+    Mpnet,
+    NomicBert,
+    ModernBert,
+    /// Gemma 3 with bidirectional attention.
+    EmbeddingGemma,
 }
 
 /// How a layer mixes tokens.
@@ -219,6 +228,8 @@ pub struct Extras {
     /// See [`PositionEncoding::axes`]; empty without multimodal RoPE.
     pub rope_axes: Vec<u8>,
     pub bidirectional: Bidirectional,
+    /// The last layer is the block of a [prediction head](ModelConfig::with_head).
+    pub has_head: bool,
 }
 
 impl Default for Extras {
@@ -244,6 +255,7 @@ impl Default for Extras {
             keeps_all_kv: false,
             rope_axes: Vec::new(),
             bidirectional: Bidirectional::Never,
+            has_head: false,
         }
     }
 }
@@ -286,6 +298,39 @@ pub struct ModelConfig {
 impl ModelConfig {
     pub fn window(&self, layer: usize) -> Option<u32> {
         self.windows.get(layer).copied().flatten()
+    }
+
+    /// The layer of the prediction head.
+    pub fn head_layer(&self) -> Option<usize> {
+        self.extras.has_head.then(|| self.layers - 1)
+    }
+
+    /// The layers that the model's own logits depend on. These are the leading layers.
+    pub fn model_layers(&self) -> usize {
+        self.layers - usize::from(self.extras.has_head)
+    }
+
+    /// The same model with its multi-token prediction (MTP) head, which has one more layer with full attention. `None` if
+    /// the family has no head, or if the model has it already.
+    pub fn with_head(&self) -> Option<Self> {
+        crate::families::of(self.family).head.filter(|_| !self.extras.has_head && self.windows.is_empty())?;
+        let mut mixer = *self.mixers.iter().rfind(|mixer| !matches!(mixer, Mixer::Recurrent(_)))?;
+        if let Mixer::Latent { sparse: Some(sparse), .. } = &mut mixer {
+            sparse.is_shared = false;
+        }
+        let mut config = Self { layers: self.layers + 1, ..self.clone() };
+        config.mixers.push(mixer);
+        if !config.extras.feed_forwards.is_empty() {
+            self.mixture.as_ref()?;
+            config.extras.feed_forwards.push(FeedForwardKind::Experts);
+        }
+        config.extras.has_head = true;
+        Some(config)
+    }
+
+    /// The inverse of [`with_head`](Self::with_head).
+    pub fn without_head(&self) -> Self {
+        crate::share::narrow(self, 0..self.model_layers())
     }
 
     /// Number of layers with their own KV. These are the leading layers.

@@ -41,6 +41,9 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
         "feed-forward blocks".feed(&mut hasher);
         config.extras.feed_forwards.feed(&mut hasher);
     }
+    if config.extras.has_head {
+        "prediction head".feed(&mut hasher);
+    }
     *hasher.finalize().as_bytes()
 }
 
@@ -167,6 +170,13 @@ feed_numbers! {
         Family::DeepseekV32 => 27,
         Family::GlmMoeDsa => 28,
         Family::GraniteMoe => 29,
+        Family::Bert => 30,
+        Family::Roberta => 31,
+        Family::XlmRoberta => 32,
+        Family::Mpnet => 33,
+        Family::NomicBert => 34,
+        Family::ModernBert => 35,
+        Family::EmbeddingGemma => 36,
     };
 }
 
@@ -178,7 +188,7 @@ feed_structs! {
     Extras {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
         wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv;
-        rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps
+        rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, has_head
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
     Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent }

@@ -1,10 +1,13 @@
 //! The operations of a forward pass. They know the loaded layers, and nothing of the model's family or configuration.
 
+mod head;
+
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{self, Device, PositionEncoding, StepImages, StepInput};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
+use self::head::Head;
 use super::buffers::{BufferPlan, Buffers};
 use super::config::ModelConfig;
 use super::layer::{Input, Layer, Stream, all_reduce};
@@ -15,18 +18,24 @@ use super::share::{Collectives, GatheredLogits, StageRanks};
 use super::weights::Param;
 use crate::hook::LayerHook;
 
+pub(super) use self::head::HeadBuffers;
+
 /// The weights of a model, or of a rank's share of it, on a device.
 pub(super) struct Weights<D: Device> {
     pub positions: PositionEncoding,
     /// See [`StageRanks`]; `None` without tensor parallelism.
     tensor_rank: Option<usize>,
-    /// Only the first stage has it.
+    is_first_stage: bool,
+    /// The first stage has it, and so does the last with a prediction head.
     embedding: Option<D::Matrix>,
     /// The token of the embedding's first row.
     first_token: usize,
     embedding_scale: f32,
     inputs: Option<PerLayerInputs<D>>,
+    /// Without the layer of `head`.
     pub layers: Vec<Layer<D>>,
+    /// Only the last stage can have it.
+    pub head: Option<Head<D>>,
     /// The index of the first of `layers` in the whole model.
     first_layer: usize,
     hidden: usize,
@@ -44,19 +53,22 @@ impl<D: Device> Weights<D> {
         let (config, (positions, ropes)) = (loader.config, loader.config.position_encoding());
         let share = loader.share;
         let (is_first, is_last) = (share.is_first_stage(), share.is_last_stage());
-        let head = if config.tied_embeddings { (!is_first).then_some(Param::Embedding) } else { Some(Param::LmHead) };
+        let embeds = is_first || config.extras.has_head;
+        let head = if config.tied_embeddings { (!embeds).then_some(Param::Embedding) } else { Some(Param::LmHead) };
         // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, as
         // it was read and in the device's layout.
         Ok(Self {
             positions,
             tensor_rank: share.tensor_rank(),
-            embedding: is_first.then(|| loader.matrix(&[Param::Embedding])).transpose()?,
+            is_first_stage: is_first,
+            embedding: embeds.then(|| loader.matrix(&[Param::Embedding])).transpose()?,
             first_token: share.vocab.start,
             embedding_scale: config.extras.embedding_scale,
             lm_head: head.filter(|_| is_last).map(|head| loader.matrix(&[head])).transpose()?,
-            layers: (0..config.layers)
+            layers: (0..config.model_layers())
                 .map(|layer| Layer::load(loader, layer, ropes[layer]))
                 .collect::<Result<_, _>>()?,
+            head: config.head_layer().map(|layer| Head::load(loader, layer, ropes[layer])).transpose()?,
             first_layer: share.layers.start,
             hidden: config.hidden,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
@@ -68,15 +80,15 @@ impl<D: Device> Weights<D> {
 
     /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are
     /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A
-    /// stage that is not the last passes on all rows.
+    /// stage that is not the last passes on all rows, and a prediction head needs them all.
     pub fn gathers_early(&self, rows: usize, logits: usize, step: &StepInput<'_>) -> bool {
         let adds_images = self.image_level(self.layers.len() - 1, step.images).is_some();
-        logits < rows && self.inputs.is_none() && !adds_images && self.is_last_stage()
+        logits < rows && self.inputs.is_none() && !adds_images && self.is_last_stage() && self.head.is_none()
     }
 
     /// Drops all matrices. No step may run on what remains.
     pub fn clear(&mut self) {
-        (self.embedding, self.inputs, self.lm_head) = (None, None, None);
+        (self.embedding, self.inputs, self.lm_head, self.head) = (None, None, None, None);
         self.layers.clear();
     }
 
@@ -86,7 +98,7 @@ impl<D: Device> Weights<D> {
     }
 
     pub fn is_first_stage(&self) -> bool {
-        self.embedding.is_some()
+        self.is_first_stage
     }
 
     pub fn is_last_stage(&self) -> bool {
@@ -114,6 +126,7 @@ pub(super) struct Scratch<D: Device> {
     pub logits: D::Buffer,
     /// With tensor parallelism, if the device samples.
     pub all_logits: Option<GatheredLogits<D>>,
+    pub head: Option<HeadBuffers<D>>,
 }
 
 /// The activations that a step's rows keep while a layer waits for creditors.
@@ -131,7 +144,7 @@ impl<D: Device> RowState<D> {
 
     pub fn reserve_picks(&mut self, device: &mut D, config: &ModelConfig, rows: usize) -> device::Result<()> {
         let buffer = |layer| config.experts(layer).map(|it| device.buffer_f32(rows, it.routing.chosen)).transpose();
-        self.picks = (0..config.layers).map(buffer).collect::<device::Result<_>>()?;
+        self.picks = (0..config.model_layers()).map(buffer).collect::<device::Result<_>>()?;
         Ok(())
     }
 }
@@ -157,7 +170,7 @@ impl<D: Device> Forward<'_, D> {
     pub fn embed(&mut self, rows: usize, state: &mut RowState<D>) {
         let Self { weights, device, images, scratch, collectives, .. } = self;
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks: None };
-        let Some(embedding) = &weights.embedding else {
+        let Some(embedding) = weights.embedding.as_ref().filter(|_| weights.is_first_stage) else {
             return weights.layers[0].mixer_input().read(*device, stream);
         };
         match weights.tensor_rank {
@@ -177,53 +190,42 @@ impl<D: Device> Forward<'_, D> {
         weights.layers[0].mixer_input().read(*device, stream);
     }
 
+    /// What a mixer works with.
+    fn mixer_pass<'a, H>(
+        &'a mut self,
+        rows: usize,
+        hook: &'a mut H,
+    ) -> (MixerPass<'a, D, H>, &'a mut Scratch<D>, Option<StageRanks<'a, D>>) {
+        let Self { weights, device, pool, local_groups, images, scratch, is_local, collectives, .. } = self;
+        let pass =
+            MixerPass { device: *device, pool, local_groups: *local_groups, hook, rows, images, is_local: *is_local };
+        (pass, scratch, weights.stage_ranks(collectives))
+    }
+
     /// Runs a layer until it needs the creditors' partials.
     pub fn start_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let Self { weights, device, pool, local_groups, images, scratch, is_local, collectives, .. } = self;
-        let mut ranks = weights.stage_ranks(collectives);
-        let pass = &mut MixerPass {
-            device: *device,
-            pool,
-            local_groups: *local_groups,
-            hook,
-            rows,
-            images,
-            is_local: *is_local,
-        };
+        let mixer = &self.weights.layers[index].mixer;
+        let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
         pass.hook.layer_begins(index);
-        weights.layers[index].mixer.start(
-            pass,
-            ranks.as_mut(),
-            &scratch.normed,
-            &mut scratch.layers,
-            &mut state.layers,
-        );
+        mixer.start(&mut pass, ranks.as_mut(), &scratch.normed, &mut scratch.layers, &mut state.layers);
     }
 
     /// Merges the creditors' partials, and runs everything up to the next layer's mixer.
     pub fn finish_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let Self { weights, device, pool, local_groups, images, scratch, is_local, collectives, .. } = self;
+        let Self { weights, images, gathers_early, .. } = *self;
         let (layer, next) = (&weights.layers[index], weights.layers.get(index + 1).map(Layer::mixer_input));
-        let mut ranks = weights.stage_ranks(collectives);
-        let pass = &mut MixerPass {
-            device: *device,
-            pool,
-            local_groups: *local_groups,
-            hook,
-            rows,
-            images,
-            is_local: *is_local,
-        };
-        let mixed = layer.mixer.finish(pass, ranks.as_mut(), &mut state.layers);
+        let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
+        let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
+        let MixerPass { device, .. } = pass;
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
-        layer.output.add(*device, mixed, stream, layer.feed_forward_input());
+        layer.output.add(device, mixed, stream, layer.feed_forward_input());
         let buffers = [&mut scratch.layers, &mut state.layers];
         if let Some(level) = weights.image_level(index, images) {
-            feed_forward(*device, layer, stream, buffers, None);
+            feed_forward(device, layer, stream, buffers, None);
             device.place_images(images, level, stream.residual);
-            next.into_iter().for_each(|next| next.read(*device, stream));
-        } else if next.is_some() || !self.gathers_early {
-            feed_forward(*device, layer, stream, buffers, next);
+            next.into_iter().for_each(|next| next.read(device, stream));
+        } else if next.is_some() || !gathers_early {
+            feed_forward(device, layer, stream, buffers, next);
         }
         if let Some(Some(picks)) = state.picks.get_mut(index) {
             device.copy_picks(rows, picks);
@@ -243,10 +245,16 @@ impl<D: Device> Forward<'_, D> {
             feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], None);
         }
         device.rms_norm(stream.residual, count, final_norm.view(), stream.normed);
+        self.compute_logits(count);
+    }
+
+    /// Applies the LM head to the first `count` normalized rows.
+    fn compute_logits(&mut self, count: usize) {
+        let Self { weights, device, scratch, collectives, .. } = self;
         let head = weights.lm_head.as_ref().or(weights.embedding.as_ref()).expect("the last stage has an LM head");
-        device.linear(stream.normed, count, head, None, &mut scratch.logits);
+        device.linear(&scratch.normed, count, head, None, &mut scratch.logits);
         if let Some(site) = weights.head_site.filter(|_| device.has_adapters()) {
-            device.add_low_rank(site, stream.normed, count, &mut scratch.logits);
+            device.add_low_rank(site, &scratch.normed, count, &mut scratch.logits);
         }
         if let Some(limit) = weights.logit_cap {
             device.softcap(&mut scratch.logits, count, limit);

@@ -23,6 +23,9 @@ pub trait LayerHook<D: Device> {
     /// The local partials of `layer` are in `o` and `lse`. Merges the creditors' partials into them.
     fn local_done(&mut self, layer: usize, device: &mut D, o: &mut D::Buffer, lse: &mut D::Buffer);
 
+    /// The step's K and V of `layer` are in the pool, and nothing attends to them in this step.
+    fn stored(&mut self, _layer: usize) {}
+
     /// Called last. `whole` is true if the entire step was launched, and false if an error interrupted it.
     fn launched(&mut self, whole: bool);
 }

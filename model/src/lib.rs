@@ -4,6 +4,7 @@ pub mod adapter;
 mod buffers;
 pub mod chat;
 pub mod config;
+pub mod encoder;
 pub mod error;
 pub mod families;
 mod feed_forward;

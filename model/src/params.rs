@@ -129,6 +129,10 @@ const LATER_PARAMS: &[LayerParam] = &[
     LayerParam::XieluEps,
 ];
 
+/// What a prediction head has besides an ordinary layer.
+pub const HEAD_PARAMS: [LayerParam; 4] =
+    [LayerParam::HeadEmbeddingNorm, LayerParam::HeadHiddenNorm, LayerParam::HeadProjection, LayerParam::HeadNorm];
+
 fn expert_params(expert: u32) -> [LayerParam; 6] {
     use LayerParam as P;
     [P::ExpertGate, P::ExpertUp, P::ExpertDown, P::ExpertGateBias, P::ExpertUpBias, P::ExpertDownBias]
@@ -147,6 +151,7 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
         .into_iter()
         .chain(layers)
         .chain(LATER_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
+        .chain(config.head_layer().into_iter().flat_map(|layer| HEAD_PARAMS.map(|p| Param::Layer(layer, p))))
 }
 
 impl OptionalParams {
@@ -170,6 +175,9 @@ impl OptionalParams {
         let experts = config.experts(layer);
         let expert_input = experts.and_then(|mixture| mixture.latent).unwrap_or(hidden);
         match param {
+            _ if HEAD_PARAMS.contains(&param) && config.head_layer() != Some(layer) => None,
+            LayerParam::HeadProjection => Some((hidden, 2 * hidden)),
+            LayerParam::HeadEmbeddingNorm | LayerParam::HeadHiddenNorm | LayerParam::HeadNorm => Some((1, hidden)),
             LayerParam::MlpNorm if !config.has_feed_forward(layer) => None,
             LayerParam::Gate | LayerParam::ExpertGate(_) if config.extras.ungated.is_some() => None,
             LayerParam::XieluPositive | LayerParam::XieluNegative | LayerParam::XieluBeta | LayerParam::XieluEps => {

@@ -2,7 +2,7 @@
 
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{self, Device, Pass, SampleRequest, StepInput};
+use distkv_compute::device::{self, Device, HeadRows, Pass, SampleRequest, StepInput, StepKind};
 use distkv_kv::groups::{LayerGroups, LocalGroups};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
@@ -12,10 +12,10 @@ use super::adapter::Adapter;
 use super::adapter::sites::Sites;
 use super::buffers::BufferPlan;
 use super::config::ModelConfig;
-use super::forward::{Forward, RowState, Scratch, Weights, expect_collectives};
+use super::forward::{Forward, HeadBuffers, RowState, Scratch, Weights, expect_collectives};
 use super::loader::Loader;
 use super::routing::RoutingShape;
-use super::share::{Alone, Collectives, GatheredLogits, Lockstep, Share};
+use super::share::{Alone, Collectives, GatheredLogits, Lockstep, Share, Traffic};
 use super::stream::WeightStream;
 use super::weights::{LayerParam, WeightSource};
 use crate::hook::{LayerHook, SplitHook};
@@ -30,11 +30,14 @@ pub struct Transformer<D: Device> {
     local_groups: Option<LocalGroups>,
     /// See [`run_alone`](Self::run_alone).
     is_alone: bool,
+    /// See [`traffic`](Self::traffic).
+    traffic: Traffic,
     /// See [`run_in_lockstep`](Self::run_in_lockstep).
     lockstep: Option<Lockstep<D>>,
     token_part: TokenPart,
-    /// Scratch space for the slots, sequences and runs of a step that belong to `token_part`.
-    own_tokens: GroupInput,
+    /// Scratch space for the slots, sequences and runs of a step that belong to `token_part`: those of group 0, and of
+    /// each window group.
+    own_tokens: Vec<GroupInput>,
     weights: Weights<D>,
     sites: Sites,
     scratch: Scratch<D>,
@@ -105,6 +108,7 @@ impl<D: Device> Transformer<D> {
                 true => Some(GatheredLogits::new(device, share, logit_rows)?),
                 false => None,
             },
+            head: None,
         };
         let state = RowState::new(device, &kept, config.hidden, max_rows)?;
         Ok(Self {
@@ -112,9 +116,10 @@ impl<D: Device> Transformer<D> {
             groups,
             local_groups,
             is_alone: false,
+            traffic: Traffic::default(),
             lockstep: None,
             token_part: share.token_part(),
-            own_tokens: GroupInput::default(),
+            own_tokens: Vec::new(),
             weights,
             sites,
             scratch,
@@ -134,6 +139,15 @@ impl<D: Device> Transformer<D> {
             half.reserve_picks(device, config, rows)?;
         }
         self.second_half = Some(half);
+        Ok(())
+    }
+
+    /// For a model with a prediction head: allocates its activations, and this many [saved rows](device::HeadRows::saved).
+    /// Call it before the first step.
+    pub fn reserve_head(&mut self, device: &mut D, saved_rows: usize) -> device::Result<()> {
+        if self.weights.head.is_some() {
+            self.scratch.head = Some(HeadBuffers::new(device, self.share.config.hidden, self.max_rows, saved_rows)?);
+        }
         Ok(())
     }
 
@@ -258,6 +272,11 @@ impl<D: Device> Transformer<D> {
         device.forget_graphs().map(|()| result)
     }
 
+    /// What the rank would have sent to the others in the last step that [ran alone](Self::run_alone).
+    pub fn traffic(&self) -> Traffic {
+        self.traffic
+    }
+
     /// Calls `run`, during which [`forward`](Self::forward) runs a share together with the other ranks, on steps whose
     /// blocks are the rank's own. This is for warm-up: the results are meaningless, but the CUDA graphs serve real steps.
     /// All ranks must run the same steps, so any decision that depends on time or memory goes through
@@ -286,11 +305,18 @@ impl<D: Device> Transformer<D> {
     ) -> device::Result<()> {
         // No rank would embed such a token.
         let is_known = |token: &u32| (*token as usize) < self.share.config.vocab || token & CHOSEN != 0;
-        assert!(step.tokens.iter().all(is_known), "a token is outside the vocabulary");
+        assert!(step.tokens.iter().chain(&step.head.next_tokens).all(is_known), "a token is outside the vocabulary");
         let (mut step, mut own) = (*step, std::mem::take(&mut self.own_tokens));
         if self.token_part != TokenPart::ALL {
-            self.token_part.select(&step, pool.shape().block_tokens, &mut own);
-            step = StepInput { slots: &own.slots, seqs: &own.seqs, runs: &own.runs, ..step };
+            // Recurrent states have no tokens, and the kernels of index keys find their own.
+            let has_windows = matches!(self.local_groups(pool.shape()), LocalGroups::Windows(_));
+            own.resize_with(1 + if has_windows { step.local_groups.len() } else { 0 }, GroupInput::default);
+            for (group, own) in step.groups().zip(&mut own) {
+                self.token_part.select(&group, pool.shape().block_tokens, own);
+            }
+            let GroupInput { slots, seqs, runs } = &own[0];
+            let local_groups = if has_windows { &own[1..] } else { step.local_groups };
+            step = StepInput { slots, seqs, runs, local_groups, ..step };
         }
         let result = self.enqueue(device, pool, &step, hook, Some(collectives));
         self.own_tokens = own;
@@ -334,9 +360,15 @@ impl<D: Device> Transformer<D> {
     ) -> device::Result<()> {
         // Other ranks' tokens would be embedded as zeros.
         let own = |&token: &u32| (self.share.vocab.start + token as usize % self.share.vocab.len()) as u32;
-        let (tokens, mut alone) =
-            (step.tokens.iter().map(own).collect::<Vec<_>>(), Alone::new(self.share.config.hidden));
+        let (tokens, mut alone) = (
+            step.tokens.iter().map(own).collect::<Vec<_>>(),
+            Alone::new(self.share.config.hidden, self.share.tensor_ranks()),
+        );
         self.enqueue(device, pool, &StepInput { tokens: &tokens, ..*step }, hook, Some(&mut alone))?;
+        // A replayed CUDA graph makes no calls, and has the collectives of the step that captured it.
+        if alone.traffic.total() > 0 {
+            self.traffic = alone.traffic;
+        }
         alone.failure.map_or(Ok(()), Err)
     }
 
@@ -364,6 +396,13 @@ impl<D: Device> Transformer<D> {
         mut collectives: Option<&mut dyn Collectives<D>>,
     ) -> device::Result<()> {
         self.check(step, pool);
+        match (step.head.kind, &self.weights.head) {
+            (StepKind::Model, _) => {}
+            (_, Some(_)) => return self.enqueue_layers(device, pool, step, hook, collectives),
+            // Another stage has the head.
+            (_, None) => return Ok(()),
+        }
+        let step = &StepInput { head: if self.weights.head.is_some() { step.head } else { HeadRows::NONE }, ..*step };
         if !self.weights.is_first_stage() {
             expect_collectives(&mut collectives).receive_hidden(device, &mut self.state.residual, step.tokens.len());
         }
@@ -393,12 +432,17 @@ impl<D: Device> Transformer<D> {
         let gathers_early = state.picks.is_empty() && weights.gathers_early(rows, logits, step);
         let mut pass =
             Forward { weights, device, pool, local_groups, images, scratch, collectives, is_local, gathers_early };
+        if step.head.kind != StepKind::Model {
+            pass.run_head(rows, step.head.kind, state, hook);
+            return device.end_step();
+        }
         pass.embed(rows, state);
         for index in 0..weights.layers.len() {
             let _layer = range(c"layer");
             pass.start_layer(index, rows, state, hook);
             pass.finish_layer(index, rows, state, hook);
         }
+        pass.feed_head(rows, !step.head.next_tokens.is_empty(), state, hook);
         pass.finish(step.logit_rows, logits, state);
         device.end_step()
     }
@@ -413,6 +457,7 @@ impl<D: Device> Transformer<D> {
     ) -> device::Result<()> {
         self.check(step, pool);
         assert!(self.weights.is_first_stage() && self.weights.is_last_stage(), "a stage's steps are not split");
+        assert!(self.weights.head.is_none(), "steps with a prediction head are not split");
         assert!(halves[1].tokens.len() <= halves[0].tokens.len(), "the second half is the smaller one");
         let local_groups = self.local_groups(pool.shape());
         let Self { weights, scratch, state, second_half, .. } = self;
@@ -464,6 +509,12 @@ impl<D: Device> Transformer<D> {
     /// Copies the final hidden states of the last step's first `rows` logit rows to `to`, `[rows, hidden]`.
     pub fn hidden(&mut self, device: &mut D, rows: usize, to: &mut [f32]) -> device::Result<()> {
         device.download(&self.scratch.normed, rows, to)
+    }
+
+    /// Calls [`HeadKernels::choose_drafts`](device::HeadKernels::choose_drafts) with the last step's logits.
+    pub fn choose_drafts(&mut self, device: &mut D, depth: usize) -> device::Result<()> {
+        let Scratch { logits, all_logits, .. } = &self.scratch;
+        device.choose_drafts(all_logits.as_ref().map_or(logits, |gathered| &gathered.all), depth)
     }
 
     /// Samples tokens from the last step's logits on the device; [`Sampling::read_sampled`] returns them. Returns false

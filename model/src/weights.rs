@@ -126,6 +126,13 @@ pub enum LayerParam {
     XieluNegative,
     XieluBeta,
     XieluEps,
+    /// A prediction head's RMSNorms of the next token's embedding and of the model's hidden state.
+    HeadEmbeddingNorm,
+    HeadHiddenNorm,
+    /// Its projection of both, in that order, to the input of its layer `[hidden, 2 · hidden]`.
+    HeadProjection,
+    /// Its RMSNorm before the LM head.
+    HeadNorm,
     /// Multiplier of the layer's output `[1]`. This and all later variants are specific to Gemma 4.
     Scale,
     /// RMSNorm of the output of the dense MLP that runs in parallel with the experts.
@@ -155,6 +162,19 @@ impl LayerParam {
         }
     }
 
+    /// The same parameter of the layer's first expert.
+    pub fn of_first_expert(self) -> Self {
+        match self {
+            Self::ExpertGate(_) => Self::ExpertGate(0),
+            Self::ExpertUp(_) => Self::ExpertUp(0),
+            Self::ExpertDown(_) => Self::ExpertDown(0),
+            Self::ExpertGateBias(_) => Self::ExpertGateBias(0),
+            Self::ExpertUpBias(_) => Self::ExpertUpBias(0),
+            Self::ExpertDownBias(_) => Self::ExpertDownBias(0),
+            other => other,
+        }
+    }
+
     /// True for the parameters of a feed-forward block that a checkpoint [numbers
     /// separately](crate::config::Extras::feed_forwards).
     pub fn is_feed_forward(self) -> bool {
@@ -177,7 +197,7 @@ impl Param {
                     || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
                     || matches!(param, P::MambaC | P::MambaB | P::MambaX | P::ExpertsIn | P::ExpertsOut)
                     || matches!(param, P::IndexQ | P::IndexK | P::IndexWeights)
-                    || matches!(param, P::InputGate | P::InputProjection)
+                    || matches!(param, P::InputGate | P::InputProjection | P::HeadProjection)
                     || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
             }
         }
@@ -227,6 +247,12 @@ pub trait WeightSource: Send + Sync {
     fn kv_scales(&self, layer: usize) -> Option<KvScales> {
         let _ = layer;
         None
+    }
+
+    /// The bytes of a [prediction head](crate::config::ModelConfig::with_head) that the files have, but that the model was
+    /// opened without.
+    fn unused_head_bytes(&self) -> u64 {
+        0
     }
 
     /// Total bytes of all parameters, excluding quantization scales.

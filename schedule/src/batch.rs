@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use distkv_kv::rblock::KvRun;
-use distkv_kv::step::{AttnSeq, GroupInput, RowSlot, StepImages, StepInput};
+use distkv_kv::step::{AttnSeq, GroupInput, HeadRows, RowSlot, StepImages, StepInput};
 
 use super::cooperative::Turn;
 use super::sequence::SeqId;
@@ -57,6 +57,9 @@ pub struct Batch {
     pub(super) images: StepImages,
     /// The driver fills this.
     pub adapters: Vec<u32>,
+    pub head: HeadRows,
+    /// The steps of the [prediction head](super::head), which the driver runs in order before this one.
+    pub head_steps: Vec<Batch>,
     /// Parallel to `seqs`.
     pub items: Vec<BatchItem>,
     /// Blocks to write to creditors during this step.
@@ -85,6 +88,9 @@ impl Batch {
         self.local_groups.iter_mut().for_each(GroupInput::clear);
         self.images = StepImages::default();
         self.adapters.clear();
+        self.head.next_tokens.clear();
+        self.head.saved.clear();
+        self.head_steps.clear();
         self.items.clear();
         self.writes.clear();
         (self.turn, self.halves) = (None, None);
@@ -123,6 +129,7 @@ impl Batch {
             local_groups: &self.local_groups,
             images: &self.images,
             adapters: &self.adapters,
+            head: &self.head,
         }
     }
 }
@@ -152,6 +159,7 @@ impl Half {
             local_groups: &self.groups[1..],
             images: &self.images,
             adapters: batch.adapters.get(self.rows.start as usize..self.rows.end as usize).unwrap_or_default(),
+            head: HeadRows::NONE,
         }
     }
 }

@@ -14,6 +14,7 @@ use distkv_kv::step::{AttnSeq, RowSlot};
 use super::batch::{Batch, BatchItem};
 use super::chunk::Chunk;
 use super::fairness::Flow;
+use super::head::{self, DRAFTED};
 use super::interface::SchedulerConfig;
 use super::locate::Locator;
 use super::memory::Memory;
@@ -51,6 +52,8 @@ pub(super) struct Batcher {
     /// See [`Event::EncodedImages`](super::interface::Event::EncodedImages).
     pub skips_prefill: bool,
     pub has_skipped_prefill: bool,
+    /// See [`Event::BusyNeighbor`](super::interface::Event::BusyNeighbor).
+    pub has_busy_neighbor: bool,
     /// Blocks that the step may still take for checkpoints of recurrent states.
     checkpoint_budget: usize,
     proposal_budget: Budget,
@@ -71,6 +74,7 @@ impl Batcher {
             overdue_image: None,
             skips_prefill: false,
             has_skipped_prefill: false,
+            has_busy_neighbor: false,
             checkpoint_budget: 0,
             proposal_budget: Budget::default(),
         }
@@ -85,6 +89,21 @@ impl Batcher {
         locator: &dyn Locator,
     ) {
         batch.clear();
+        if memory.mode.has_head {
+            head::prepare(admitted);
+        }
+        self.add_all(batch, admitted, queue, memory, locator);
+        head::finish(batch);
+    }
+
+    fn add_all(
+        &mut self,
+        batch: &mut Batch,
+        admitted: &mut [Sequence],
+        queue: &Queue,
+        memory: &Memory,
+        locator: &dyn Locator,
+    ) {
         if admitted.first_mut().is_some_and(|s| s.blocks.local.state().is_some()) {
             self.checkpoint_budget = memory.available(admitted);
         }
@@ -96,7 +115,7 @@ impl Batcher {
         }
         self.order_prefills(admitted, queue);
         let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
-        let chunk = match batch.decoding as usize {
+        let chunk = match (batch.decoding as usize).max(self.has_busy_neighbor.into()) {
             // A long step would also delay the decodes that follow it through the stages.
             0 if !admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len) => {
                 self.config.chunk_rows
@@ -245,7 +264,9 @@ impl Batcher {
         if let Some(state) = s.blocks.local.state() {
             state.plan_checkpoint(end, &mut self.checkpoint_budget, &mut memory.pool.cache());
         }
-        let may_propose = decoding && !fills_gap && next.len() == 1 && !s.progress.proposal.is_empty();
+        // The head drafts from the hidden state of the open position.
+        let has_proposal = s.progress.proposal.first().is_some_and(|&it| it != DRAFTED || s.progress.open.is_some());
+        let may_propose = decoding && !fills_gap && next.len() == 1 && has_proposal;
         let proposal =
             if may_propose { speculation::take(s, start, &mut self.proposal_budget, memory) } else { Vec::new() };
         s.blocks.raise_quota(0);
@@ -276,10 +297,13 @@ impl Batcher {
         let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.progress.has_lost_tokens());
         let received = start.saturating_sub(s.progress.scheduled()) as u32;
         batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received, proposal });
+        if memory.mode.has_head {
+            head::add_item(batch, s);
+        }
 
         // A decoding sequence's blocks stay until memory is short. With stages, blocks leave once they are committed.
         if !decoding && !s.progress.flight.staged && !s.blocks.full.loans().is_empty() {
-            self.write_completed(s, start / size..end / size, fills_gap, &mut batch.writes);
+            self.write_completed(s, start / size..s.closed(end, ends) / size, fills_gap, &mut batch.writes);
         }
         end - start
     }

@@ -25,7 +25,8 @@ pub fn intersect(a: &Range<u32>, b: &Range<u32>) -> Option<Range<u32>> {
 pub(super) fn split(batch: &mut Batch, mode: SplitSteps, admitted: &[Sequence], locator: &dyn Locator) {
     let rows = batch.tokens.len();
     let is_remote = |s: &Sequence| s.progress.is_in_step() && s.blocks.full.loans().iter().any(|loan| loan.attends());
-    if mode == SplitSteps::Never || rows < 2 || batch.turn.is_some() || !admitted.iter().any(is_remote) {
+    let has_head = !batch.head.saved.is_empty();
+    if mode == SplitSteps::Never || rows < 2 || batch.turn.is_some() || has_head || !admitted.iter().any(is_remote) {
         return;
     }
     let cut = rows.div_ceil(2).next_multiple_of(if rows >= 4 * TILE_ROWS { TILE_ROWS } else { 1 }) as u32;

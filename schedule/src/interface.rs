@@ -42,7 +42,7 @@ pub struct SchedulerConfig {
 /// The default fraction of its pool that an instance with a model lends.
 pub const DEFAULT_LEND: f64 = 0.5;
 /// The default of [`SchedulerConfig::move_blocks`], in tokens.
-pub const DEFAULT_MOVE_TOKENS: u32 = 256;
+pub const DEFAULT_MOVE_TOKENS: u32 = 4096;
 
 impl SchedulerConfig {
     /// The defaults for CPUs. The cost per token is nearly flat from 32 tokens per step on. A full chunk takes most of a
@@ -83,11 +83,19 @@ pub struct Mode {
     pub stages: usize,
     /// Nothing is borrowed, pinned, migrated or loaded, not even from this node's other tiers.
     pub local_only: bool,
+    /// The model has a [prediction head](super::head).
+    pub has_head: bool,
 }
 
 impl Default for Mode {
     fn default() -> Self {
-        Self { local_groups: LocalGroups::default(), batch_invariant: false, stages: 1, local_only: false }
+        Self {
+            local_groups: LocalGroups::default(),
+            batch_invariant: false,
+            stages: 1,
+            local_only: false,
+            has_head: false,
+        }
     }
 }
 
@@ -147,6 +155,8 @@ pub enum Event<'a> {
     Sampling(SeqId, u32),
     /// Draft tokens for a decoding sequence. The next step may verify fewer, or none.
     Proposal(SeqId, Vec<u32>),
+    /// Like `Proposal`, for this many tokens that the [prediction head](super::head) will draft.
+    Draft(SeqId, usize),
     /// The driver holds the embeddings of this [image](super::sequence::Sequence::next_image) of a sequence, or of none.
     Image(SeqId, Option<usize>),
     /// The driver has spent the time of a prefill chunk on encoding images. If sequences decode, the next step has no
@@ -175,6 +185,8 @@ pub enum Event<'a> {
     Scored(u32, &'a [Score]),
     /// Invalidates the rows of a sequence in the step in progress, and ends its ring, if it has one.
     TurnFailed(SeqId),
+    /// Whether another model on the same device has work. Prefill then takes steps as short as alongside decodes.
+    BusyNeighbor(bool),
     /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them. With stages,
     /// both are sums over all stages, without the time spent behind other steps.
     PrefillTimed {

@@ -22,6 +22,8 @@
 //!
 //! `borrowing`, [`claims`], `oversized` and `recovery` are policies over that state, [`locate`] and [`pricing`] ask the
 //! cost model, and [`waits`] watches the scheduler from outside. No two files import each other, directly or indirectly.
+//!
+//! An encoder has no KV, so it needs none of this: [`encoding`] fills its steps.
 
 // The markets of the tests are also used by the tests of the planner, in another crate.
 #[cfg(test)]
@@ -40,12 +42,14 @@ mod checkpoint_search;
 mod chunk;
 pub mod claims;
 pub mod cooperative;
+pub mod encoding;
 mod exclusions;
 pub mod failure;
 pub mod fairness;
 mod flight;
 pub mod gaps;
 pub mod halves;
+pub mod head;
 pub mod images;
 mod index;
 #[cfg(test)]
@@ -85,6 +89,8 @@ pub mod windows;
 mod cache_tests;
 #[cfg(test)]
 mod claim_tests;
+#[cfg(test)]
+mod encoding_tests;
 #[cfg(test)]
 mod exclusion_tests;
 #[cfg(test)]

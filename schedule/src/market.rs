@@ -154,7 +154,7 @@ pub struct Demand {
     pub steps: f64,
     /// Prompt tokens that the requests compute for each token that they generate.
     pub prefill_ratio: f64,
-    /// The most rBlocks that migrate per step.
+    /// The rBlocks that can be counted on to migrate per step.
     pub move_blocks: usize,
     /// Pipeline stages. The batch takes this many steps for one token of each request.
     pub stages: usize,

@@ -118,7 +118,16 @@ impl Memory {
 
     /// The error for `s` if it needs temporarily unavailable memory or an avoided creditor's memory.
     pub fn unavailable(&self, s: &Sequence) -> Option<RequestError> {
-        self.capacity().unavailable(s.tokens.len() + 1, self.cluster.away, &self.cluster.avoided)
+        self.capacity_for(s).unavailable(s.tokens.len() + 1, self.cluster.away, &self.cluster.avoided)
+    }
+
+    /// The local blocks for the windows of an image, which is computed in one step, hold none of the context.
+    fn capacity_for(&self, s: &Sequence) -> Capacity {
+        let windows = match s.images.longest_step() {
+            0 => 0,
+            tokens => s.blocks.local.chunk_need(tokens.div_ceil(s.block_tokens()) + 1),
+        };
+        Capacity { local: self.blocks().saturating_sub(windows), ..self.capacity() }
     }
 
     /// For a sequence that must compute an image of this many `tokens` in one step, all in local blocks.
@@ -129,7 +138,7 @@ impl Memory {
             need if need > local => {
                 Err(TooLong(format!("an image needs {need} local rBlocks; this instance has {local}")))
             }
-            _ => Capacity { local: local - windows, ..self.capacity() }.check(s.tokens.len() + 1),
+            _ => self.capacity_for(s).check(s.tokens.len() + 1),
         }
     }
 
@@ -231,7 +240,7 @@ impl Memory {
         assert!(!s.progress.flight.is_invalid(), "an invalid step of sequence {} was not discarded", s.id);
         self.finish_step(s);
         let size = s.block_tokens();
-        let end = tokens.end / size;
+        let end = s.closed(tokens.end, ends) / size;
         if s.progress.flight.staged && s.blocks.full.unassigned() > 0 && !ends {
             // The chunk's blocks go to creditors, which frees them for a later chunk.
             s.blocks.pending_spills += end - tokens.start / size;
@@ -240,8 +249,8 @@ impl Memory {
             (s.blocks.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.blocks.committed);
         let committed = std::mem::replace(&mut s.blocks.committed, complete);
         self.name_blocks(s, committed..complete);
-        if s.blocks.local.groups() > 0 && end > 0 {
-            s.name(end - 1);
+        if s.blocks.local.groups() > 0 {
+            end.checked_sub(1).into_iter().for_each(|last| _ = s.name(last));
             s.blocks.local.commit(tokens.end, &s.chain.names()[..end], &mut self.pool.cache());
         }
     }

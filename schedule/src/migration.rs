@@ -25,7 +25,7 @@ use super::sequence::{Pending, SeqId, Sequence};
 /// By way of home, how many blocks may leave before others have arrived. They free blocks for the arrivals.
 const MAX_LEAD: usize = 4;
 
-/// A move borrows what it can fill in this many steps at the highest pace.
+/// A move borrows what it can fill in this many steps.
 const INSTALLMENT_STEPS: usize = 32;
 
 /// An rBlock on its way home.
@@ -65,8 +65,6 @@ pub(super) struct Migrations {
     detours: BTreeSet<(InstanceId, InstanceId)>,
     next_ticket: u64,
     pub pace: Pace,
-    /// Most blocks that a move borrows ahead.
-    installment: usize,
     /// Blocks moved to creditors since startup.
     pub sent: u64,
     /// Blocks moved home since startup.
@@ -83,8 +81,13 @@ pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut
 }
 
 impl Migrations {
-    pub fn new(max_blocks: usize) -> Self {
-        Self { pace: Pace::new(max_blocks), installment: INSTALLMENT_STEPS * max_blocks, ..Self::default() }
+    pub fn new(max_blocks: usize, block_tokens: usize) -> Self {
+        Self { pace: Pace::new(max_blocks, block_tokens), ..Self::default() }
+    }
+
+    /// Most blocks that a move borrows ahead.
+    fn installment(&self) -> usize {
+        INSTALLMENT_STEPS * self.pace.planning_rate()
     }
 
     /// Replaces the plan. Blocks in flight count toward the new one.
@@ -135,7 +138,7 @@ impl Migrations {
             return;
         }
         self.pace.begin_step();
-        let mut installment = self.installment;
+        let mut installment = self.installment();
         for index in 0..self.plan.len() {
             let None = self.relayed(&self.plan[index]) else { continue };
             let entry = &mut self.plan[index];
@@ -266,7 +269,7 @@ impl Migrations {
             let Some(pair) = self.relayed(entry) else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == entry.migration.request) else { continue };
             let rest = (entry.migration.blocks as usize).saturating_sub(entry.requested);
-            let count = rest.min(self.installment).min(relay::MAX_BLOCKS);
+            let count = rest.min(self.installment()).min(relay::MAX_BLOCKS);
             let is_moving = self.is_relaying(s) || self.fetches.iter().any(|fetch| fetch.seq == s.id);
             if count > 0
                 && s.is_steady()

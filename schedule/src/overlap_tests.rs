@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};
-use super::interface::{Action, Event, SchedulerConfig, SharePrompts};
+use super::interface::{Action, Event, Mode, SchedulerConfig, SharePrompts};
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId, Sequence};
 use super::tests::OwnTiers;
@@ -258,4 +258,21 @@ fn one_seed(seed: u64) -> (usize, u64) {
 fn overlapping_steps_give_the_same_completions() {
     let (wasted, preemptions) = (0..300).map(one_seed).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     assert!(wasted > 100 && preemptions > 10, "{wasted} wasted, {preemptions} preempted: too few to tell");
+}
+
+/// A draft is asked for while no token is being sampled, but its sequence may not be scheduled until one is.
+#[test]
+fn a_head_does_not_draft_while_another_sequence_awaits_its_token() {
+    for (event, draft_steps) in [(Event::Token(1, 7), 2), (Event::Sampling(1, 1), 0)] {
+        let mut scheduler = World::new(0).scheduler.with_mode(Mode { has_head: true, ..Mode::default() });
+        (0..2)
+            .for_each(|id| scheduler.add(NewSequence { id, prompt: vec![3; 5], limit: 30, ..NewSequence::default() }));
+        let mut batch = Batch::default();
+        scheduler.poll_batch(Duration::ZERO, &mut batch);
+        scheduler.complete(&mut batch);
+        scheduler.commit(&batch.items);
+        [Event::Token(0, 7), Event::Draft(0, 2), event].into_iter().for_each(|event| scheduler.handle(event));
+        scheduler.poll_batch(Duration::ZERO, &mut batch);
+        assert_eq!((batch.items.len(), batch.draft_steps().len()), (2, draft_steps));
+    }
 }

@@ -51,6 +51,12 @@ pub enum Bug {
     LateProposal,
     /// An update waits for ever for a member that gossips but does not reply.
     NoPatience,
+    /// A node asks its peers for a model's updates only when it loads the model.
+    AskOnce,
+    /// Memory that is away for a swap, a sleep or a drain counts as memory that the cluster lacks.
+    AwayIsLacking,
+    /// No turn passes one whose files do not open.
+    SerialOpening,
 }
 
 thread_local! {

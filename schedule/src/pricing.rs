@@ -11,6 +11,7 @@ use distkv_kv::rblock::InstanceId;
 
 use super::block_table::Role;
 use super::memory::Memory;
+use super::pace::Pace;
 use super::queue::Queue;
 use super::sequence::Sequence;
 use crate::market::{Demand, Forecast, POLICY, Quote, Share};
@@ -85,7 +86,7 @@ pub(super) fn demand(head: Option<&Sequence>, queue: &Queue, admitted: &[Sequenc
         steps: sum(&steps).max(1.0) / admitted.len().max(1) as f64,
         prefill_ratio: sum(&|s| (s.params.prompt_len - s.lookup.cached_tokens()) as f64)
             / sum(&|s| generated(s) as f64 + steps(s)).max(1.0),
-        move_blocks: memory.config.move_blocks,
+        move_blocks: Pace::calm_rate(memory.config.move_blocks, memory.pool.shape().block_tokens as usize),
         stages: memory.mode.stages,
     }
 }

@@ -25,6 +25,10 @@ pub struct Progress {
     pub(super) turn: Option<Range<usize>>,
     /// Tokens that may follow the newest, for the next step to [verify](super::speculation).
     pub(super) proposal: Vec<u32>,
+    /// With a [prediction head](super::head): the first of the sequence's saved rows.
+    pub(super) first_saved: Option<u32>,
+    /// Set while the last scheduled position is open: which of the sequence's saved rows has its hidden state.
+    pub(super) open: Option<u32>,
     /// While a recurrent state lags behind accepted draft tokens: the length up to which the next step replays them.
     replay_end: usize,
     /// Tokens in `gaps` that had been computed and were lost.
@@ -108,7 +112,7 @@ impl Progress {
     }
 
     /// Puts the step in progress in flight. Returns how many of its tokens had been computed before.
-    pub(super) fn complete_step(&mut self, serial: u64, fills_gap: bool) -> usize {
+    pub(super) fn complete_step(&mut self, serial: u64, fills_gap: bool, leaves_open: bool) -> usize {
         let tokens = std::mem::take(&mut self.step);
         assert!(!tokens.is_empty(), "no step is in progress");
         self.flight.push(serial, tokens.clone(), fills_gap);
@@ -117,7 +121,7 @@ impl Progress {
             return 0;
         }
         if !fills_gap {
-            self.scheduled = tokens.end;
+            (self.scheduled, self.open) = (tokens.end, leaves_open.then_some(0));
             return self.restarted_at.min(tokens.end).saturating_sub(tokens.start);
         }
         let repeated = self.lost_tokens.min(tokens.len());
@@ -128,6 +132,8 @@ impl Progress {
 
     /// A verification has left KV up to `scheduled`. A recurrent state may have to be replayed from there.
     pub(super) fn verified(&mut self, scheduled: usize, replay_end: Option<usize>) {
+        // The step has saved each of its rows, of which only the first was scheduled.
+        self.open = self.open.and(scheduled.checked_sub(self.scheduled)).map(|accepted| accepted as u32);
         (self.scheduled, self.replay_end) = (scheduled, replay_end.unwrap_or(self.replay_end));
     }
 
@@ -143,7 +149,7 @@ impl Progress {
         for step in self.flight.invalidate() {
             match step.fills_gap {
                 true => self.gaps.add(step.tokens.clone()),
-                false => self.scheduled = step.tokens.start,
+                false => (self.scheduled, self.open) = (step.tokens.start, None),
             }
         }
         true

@@ -41,7 +41,7 @@ use super::migration::{self, Fetch, Migrations};
 use super::queue::Queue;
 use super::relay::Relay;
 use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, State};
-use super::{borrowing, exclusions, halves, pricing, recovery, speculation};
+use super::{borrowing, exclusions, halves, head, pricing, recovery, speculation};
 use crate::failure::RequestError;
 use crate::market::Demand;
 use crate::planted::{Bug, planted};
@@ -82,6 +82,7 @@ impl Scheduler {
     /// `fingerprint` identifies the model in block names.
     pub fn new(config: SchedulerConfig, tiers: Tiers, fingerprint: &[u8], locator: Box<dyn Locator>) -> Self {
         assert!(config.max_sequences <= config.max_logits && config.chunk_rows <= config.max_rows);
+        let block_tokens = tiers.main.shape().block_tokens as usize;
         Self {
             fingerprint: fingerprint.to_vec(),
             admitted: Vec::new(),
@@ -91,7 +92,7 @@ impl Scheduler {
             admission: Admission::new(tiers, locator),
             loads: Loads::default(),
             batcher: Batcher::new(config),
-            migrations: Migrations::new(config.move_blocks),
+            migrations: Migrations::new(config.move_blocks, block_tokens),
             runner: Runner::new(config, fingerprint),
             helper: Helper::new(fingerprint),
             counters: Counters::default(),
@@ -119,7 +120,7 @@ impl Scheduler {
         let size = self.memory.pool.shape().block_tokens as usize;
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(new.variant)), size);
-        let mut s = Sequence::new(new, chain, size, self.memory.mode.local_groups);
+        let mut s = Sequence::new(new, chain.with_head(self.memory.mode.has_head), size, self.memory.mode.local_groups);
         if s.params.prompt_logprobs.is_some() {
             self.memory.exclusions.note(exclusions::CACHE_PROMPT_LOGITS);
         }
@@ -169,11 +170,8 @@ impl Scheduler {
         match event {
             Event::Token(seq, token) => find(admitted, seq).into_iter().for_each(|s| s.push_token(token)),
             Event::Sampling(seq, row) => self.handle(Event::Token(seq, CHOSEN | row)),
-            Event::Proposal(seq, tokens) => {
-                if let Some(s) = find(admitted, seq) {
-                    s.progress.proposal = tokens;
-                }
-            }
+            Event::Proposal(seq, tokens) => _ = find(admitted, seq).map(|s| s.progress.proposal = tokens),
+            Event::Draft(seq, count) => self.handle(Event::Proposal(seq, vec![head::DRAFTED; count])),
             Event::Image(seq, index) => find(admitted, seq).into_iter().for_each(|s| s.images.ready = index),
             Event::EncodedImages => self.batcher.skips_prefill = true,
             Event::Granted(seq, loans) => self.granted(seq, loans),
@@ -217,6 +215,7 @@ impl Scheduler {
                 self.runner.fail(seq);
                 find(admitted, seq).into_iter().for_each(Sequence::undo_step);
             }
+            Event::BusyNeighbor(is_busy) => self.batcher.has_busy_neighbor = is_busy,
             Event::PrefillTimed { rows, took_ns, without_ns } => self.batcher.chunk.observe(rows, took_ns, without_ns),
             Event::MigrationTimed { took_ns, without_ns } => self.migrations.pace.observe(took_ns, without_ns),
         }
@@ -272,7 +271,9 @@ impl Scheduler {
         batch.items.retain(|item| {
             let mut sequences = self.admitted.iter_mut().chain(self.helper.sequence_mut());
             let Some(s) = sequences.find(|s| s.id == item.seq && s.progress.is_in_step()) else { return false };
-            self.counters.recomputed_tokens += s.progress.complete_step(self.batcher.serial, item.fills_gap) as u64;
+            let leaves_open = item.ends && self.memory.mode.has_head;
+            let repeated = s.progress.complete_step(self.batcher.serial, item.fills_gap, leaves_open);
+            self.counters.recomputed_tokens += repeated as u64;
             if !item.fills_gap && item.proposal.is_empty() && !s.progress.flight.is_invalid() {
                 s.blocks.local.state().into_iter().for_each(|state| state.complete(item.end()));
             }
@@ -481,6 +482,8 @@ impl Scheduler {
         }
         halves::split(batch, self.memory.config.split_steps, &self.admitted, &*self.admission.locator);
         self.counters.split_steps += u64::from(batch.halves.is_some());
+        let running = self.admitted.len();
+        self.migrations.pace.weigh(self.queue.waiting.iter().take(running).count(), running);
         self.migrations.send(batch, &mut self.admitted, &mut self.memory);
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         self.admission.time_pins(now, &self.admitted, &mut self.counters.cache.pinned);

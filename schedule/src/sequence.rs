@@ -359,7 +359,16 @@ impl Sequence {
     /// Block `index` is full, and its KV exists.
     pub fn is_complete(&self, index: usize) -> bool {
         let tokens = self.tokens_of(index);
-        tokens.end <= self.progress.scheduled() && !self.progress.gaps.touch(tokens)
+        let last_named = self.tokens.get(tokens.end - 1 + self.chain.lookahead());
+        tokens.end <= self.closed(self.progress.scheduled(), self.progress.open.is_some())
+            && last_named.is_some_and(|token| token & CHOSEN == 0)
+            && !self.progress.gaps.touch(tokens)
+    }
+
+    /// How many of the first `tokens` tokens have their KV in all layers. If the last `is_newest`, the token after it is
+    /// unknown, so a [prediction head](super::head) lacks its KV.
+    pub(super) fn closed(&self, tokens: usize, is_newest: bool) -> usize {
+        tokens - usize::from(is_newest) * self.chain.lookahead()
     }
 
     pub(super) fn tokens_of(&self, index: usize) -> Range<usize> {
@@ -446,7 +455,7 @@ impl Sequence {
     /// The name of a full block.
     pub(super) fn name(&mut self, index: usize) -> BlockName {
         if index >= self.chain.names().len() {
-            let tokens = &self.tokens[..self.tokens_of(index).end];
+            let tokens = &self.tokens[..self.tokens_of(index).end + self.chain.lookahead()];
             assert!(tokens.last().is_some_and(|token| token & CHOSEN == 0), "block {index} has an unsampled token");
             self.chain.extend(tokens);
         }

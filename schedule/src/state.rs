@@ -182,11 +182,19 @@ impl StateTable {
         }
     }
 
-    /// The device has finished the step that ends at `end`, up to which `names` covers the full blocks: names the
+    /// The device has finished the step that ends at `end`, up to which `names` covers the complete blocks: names the
     /// checkpoint that the step has written, and releases the one that it has read.
     pub(super) fn commit(&mut self, end: usize, names: &[BlockName], cache: &mut PrefixCache) {
+        // With a prediction head, a checkpoint's name may have lacked the next token until this step.
+        self.name_oldest(0..end, names, cache);
         self.release_before(end, cache);
-        let Some(held) = self.held.front().filter(|held| held.tokens == end && !held.is_named) else { return };
+        self.name_oldest(end..end + 1, names, cache);
+    }
+
+    /// Names the oldest checkpoint, if its length is among these `tokens` and `names` reaches it.
+    fn name_oldest(&mut self, tokens: Range<usize>, names: &[BlockName], cache: &mut PrefixCache) {
+        let is_due = |held: &&Held| tokens.contains(&held.tokens) && held.tokens <= names.len() * self.block_tokens;
+        let Some(held) = self.held.front().filter(|held| !held.is_named).filter(is_due) else { return };
         let length = held.tokens / self.block_tokens;
         let is_permanent = self.is_permanent(length);
         for (name, &block) in in_groups(&names[length - 1..length], self.size).zip(&held.blocks) {

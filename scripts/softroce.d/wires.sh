@@ -74,6 +74,46 @@ wire_netns() {
     await_gid $DEV_A $ADDR_A A && await_gid $DEV_B $ADDR_B B
 }
 
+# rails_up: adds two rails, each a veth pair in a subnet of its own. Rail 0 joins the RDMA devices a0 (10.10.0.1) and b1
+# (10.10.0.2), and rail 1 joins a1 (10.11.0.1) and b0 (10.11.0.2). Their network devices are net-a0 and so on. As on a
+# real host with several rails, each port has its own routing table.
+rails_up() {
+    local rail side port address
+    echo 0 >/proc/sys/net/ipv4/conf/all/rp_filter
+    ip rule add pref 3 lookup local 2>/dev/null && ip rule del pref 0
+    for rail in 0 1; do
+        ip link add net-a$rail mtu $WIRE_MTU type veth peer name net-b$((1 - rail)) mtu $WIRE_MTU || return 1
+        for side in a$rail:1 b$((1 - rail)):2; do
+            port=${side%:*} address=10.1$rail.0.${side#*:}
+            echo 1 >/proc/sys/net/ipv4/conf/net-$port/accept_local
+            ip addr add $address/32 dev net-$port && ip rule add pref 1 iif net-$port lookup local || return 1
+            ip rule add pref 1 from $address to $address lookup local || return 1
+            ip rule add pref 2 from $address lookup 1$rail${side#*:} || return 1
+            # Without this, packets for the other rail would be delivered locally.
+            ip route add unreachable default table 1$rail${side#*:} || return 1
+            rdma link add $port type rxe netdev net-$port || return 1
+        done
+        rail_link $rail && await_gid a$rail 10.1$rail.0.1 && await_gid b$((1 - rail)) 10.1$rail.0.2 || return 1
+    done
+}
+
+# rail_link RAIL: brings a rail's link up, and adds the routes and neighbors that the kernel drops when it goes down.
+rail_link() {
+    local nets=("" "net-a$1" "net-b$((1 - $1))") own
+    ip link set "${nets[1]}" up && ip link set "${nets[2]}" up || return 1
+    for own in 1 2; do
+        ip route replace "10.1$1.0.0/24" dev "${nets[own]}" table "1$1$own" || return 1
+        ip neigh replace "10.1$1.0.$((3 - own))" dev "${nets[own]}" nud permanent \
+            lladdr "$(cat "/sys/class/net/${nets[3 - own]}/address")" || return 1
+    done
+}
+
+rails_down() {
+    local port
+    for port in a0 a1 b0 b1; do rdma link delete $port; done
+    ip link delete net-a0 && ip link delete net-a1
+}
+
 # await_gid DEVICE ADDRESS [NAMESPACE]: waits for the GID, which appears some time after the address is added.
 await_gid() {
     local within=() tries

@@ -103,7 +103,6 @@ def full(is_long: bool) -> list[Step]:
         script("dashboard", "the dashboard in a browser", "test-dashboard", unittest, LIGHT),
         scenario("conflicts", "conflicts over memory", f"tests/chaos/conflicts{long}", unittest, LIGHT),
         scenario("creditors", "slow, silent and lossy creditors", "tests/chaos/creditors", unittest, LIGHT),
-        scenario("chaos-swaps", "swaps and sleep, under faults", "tests/chaos/swaps", closing_line, LIGHT),
         script("swaps", "the resources of a node that swaps", "swaps --swaps 40", share=LIGHT),
         script("mpirun", "three ranks under mpirun", "mpirun-serve", share=LIGHT),
         script("doctor", "the cluster check under mpirun", "doctor-cluster", unittest, LIGHT),
@@ -113,6 +112,7 @@ def full(is_long: bool) -> list[Step]:
         script("drain-creditor", "a creditor that drains", "drain-creditor"),
         script("rolling-restart", "a rolling restart", "rolling-restart"),
         script("openai", "OpenAI's and Anthropic's Python clients", "test-openai", unittest),
+        script("retrieval", "LangChain's and Cohere's clients with three models", "retrieval", unittest),
         script("agents", "requests of coding agents", "test-agents", unittest),
         script("npm", "JavaScript clients", "test-npm", node),
         script("long-prompt", "a long prompt on three nodes", "long-prompt"),
@@ -140,6 +140,7 @@ def long_only() -> list[Step]:
         script("real-swaps", "three published models on two nodes", "real-swaps", unittest),
         script("many-swaps", "200 swaps", "swaps"),
         on_software_gpu(script("many-gpu-swaps", "200 swaps on the software GPU", "swaps --software-gpu")),
+        script("scores", "embeddings and scores against transformers", "scores", unittest),
         script("saved-files", "files of the newest transformers and PEFT", "saved-files", unittest),
         script("trainer-clients", "TRL's client for vLLM", "trainer-clients", unittest),
         script("real-images", "images with real weights", "real-images"),
@@ -150,7 +151,6 @@ def long_only() -> list[Step]:
         scenario("program", "the program without dev-dependencies", "cargo check --locked --bin distkv"),
         chaos("chaos-seeds", "200 seeds of the chaos test", "--seeds 0-199 --idle-limit 1"),
         on_software_gpu(chaos("chaos-gpu-seeds", "60 GPU seeds of the chaos test", "--gpu-seeds 0-59 --seconds 20")),
-        scenario("chaos-swap-seeds", "100 seeds with swaps", "tests/chaos/swaps --seeds 0-99", closing_line),
         chaos("chaos-soak", "one cluster under faults for 30 minutes", "--seeds 7 --soak 30"),
     ]
 

@@ -62,7 +62,7 @@ pub(super) async fn chat_completions(
     let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
-    let model = Model::of(&state, &fields).await?;
+    let model = Model::generating(&state, &fields).await?;
     let names = TokenNames::read(&fields)?;
     let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
     let request = ChatRequest {

@@ -74,7 +74,7 @@ pub(super) async fn completions(
     let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &Model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
     let mut options = Options::read(&fields, caller, model)?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {

@@ -171,7 +171,7 @@ impl Conversation {
 }
 
 /// Reads extra template variables. The reserved ones have their own request fields and cannot be overridden.
-fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
+pub(super) fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
     const RESERVED: [&str; 4] = ["messages", "tools", "documents", "add_generation_prompt"];
     let mut variables = fields.object("chat_template_kwargs")?.cloned().unwrap_or_default();
     if let Some(effort) = fields.string("reasoning_effort")? {

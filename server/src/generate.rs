@@ -49,7 +49,7 @@ pub(super) async fn generate(
     let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &Model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
     if fields.get("features").is_some() {
         return Err(ApiError::unsupported("features", "images are taken only by the chat routes"));

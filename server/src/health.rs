@@ -8,9 +8,11 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use distkv_cluster::dispatch::message::Refusal;
+use distkv_engine::engine::EngineStats;
 use distkv_engine::watchdog;
+use prometheus_client::encoding;
 use serde::{Serialize, Serializer};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::cache;
 use super::catalog;
@@ -18,7 +20,7 @@ use super::conversation::Conversation;
 use super::dispatch::RequestStats;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids};
-use super::instance::Monitor;
+use super::instance::{Instance, Monitor};
 use super::job::blocking;
 use super::keys::Caller;
 use super::model::{Model, unknown_model};
@@ -33,9 +35,10 @@ type Shared = State<Arc<ServerState>>;
 
 /// Liveness probe: fails only if a restart would help. A draining node ends by itself, and must not be cut short.
 pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError> {
-    let stats = state.stats();
-    let stuck = watchdog::stalled().or_else(|| stats.stuck()).or_else(|| state.residence.as_ref()?.stuck());
-    match (&stats.lost, stuck.filter(|_| !state.is_draining())) {
+    let all = state.all_stats();
+    let stuck =
+        watchdog::stalled().or_else(|| all.iter().find_map(|it| it.stuck())).or_else(|| state.residence.stuck());
+    match (all.iter().find_map(|stats| stats.lost.as_ref()), stuck.filter(|_| !state.is_draining())) {
         (Some(reason), _) => Err(ApiError::device_lost(reason)),
         (None, Some(reason)) => Err(ApiError::stuck(&reason)),
         (None, None) => Ok(Json(json!({"status": "ok"}))),
@@ -44,21 +47,23 @@ pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError
 
 /// Readiness probe: succeeds while the node accepts requests, and can have some of them answered.
 pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError> {
-    if let Some(reason) = state.stats().lost {
+    if let Some(reason) = state.all_stats().into_iter().find_map(|stats| stats.lost) {
         return Err(ApiError::device_lost(&reason));
     }
     state.check_ready()?;
-    if let Some(residence) = &state.residence {
-        if residence.refuses_requests() {
-            return Err(Refusal::Asleep.into());
-        }
-        state.check_started()?;
-        let table = state.catalog.table();
-        let can_forward =
-            || table.sites().any(|it| it.group.nodes.iter().any(|at| catalog::is_loaded(&state, &it, *at)));
-        if let Some(failure) = residence.failure().filter(|_| state.member.places_locally || !can_forward()) {
-            return Err(ApiError::not_ready(&format!("no model can be served: {}", ApiError::from(failure).message)));
-        }
+    if state.residence.refuses_requests() {
+        return Err(Refusal::Asleep.into());
+    }
+    if state.residence.is_starting() {
+        return Err(ApiError { code: "loading", ..ApiError::not_ready("the first model is loading") });
+    }
+    if let Some(cause) = state.only_models_refusal() {
+        return Err(ApiError::not_ready(&cause));
+    }
+    let table = state.catalog.table();
+    let can_forward = || table.sites().any(|it| it.group.nodes.iter().any(|at| catalog::is_loaded(&state, &it, *at)));
+    if let Some(failure) = state.residence.failure().filter(|_| state.member.places_locally || !can_forward()) {
+        return Err(ApiError::not_ready(&format!("no model can be served: {}", ApiError::from(failure).message)));
     }
     Ok(Json(json!({"status": "ready"})))
 }
@@ -69,7 +74,7 @@ pub(super) async fn version() -> Json<Value> {
 
 /// Serves OpenMetrics if the `Accept` header names it, else the Prometheus text format.
 pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<Response, ApiError> {
-    let text = state.monitor().metrics.encode().map_err(|_| ApiError::internal("cannot encode the metrics"))?;
+    let text = encode_metrics(&state).map_err(|_| ApiError::internal("cannot encode the metrics"))?;
     let accepts =
         |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains("application/openmetrics-text"));
     if headers.get_all(header::ACCEPT).iter().any(accepts) {
@@ -80,6 +85,38 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
     Ok(([(header::CONTENT_TYPE, kind)], prometheus::from_openmetrics(&text)).into_response())
 }
 
+/// On a node that can hold several models at once, the series of each instance have its model's name.
+fn encode_metrics(state: &ServerState) -> Result<String, std::fmt::Error> {
+    let residents = if state.residence.can_hold_several() { state.host.residents() } else { Vec::new() };
+    let of_resident = |it: &Arc<Instance>| Ok((Some(state.residence.name(it.model)), it.monitor.metrics.encode()?));
+    let mut parts = residents.iter().map(of_resident).collect::<Result<Vec<_>, std::fmt::Error>>()?;
+    if parts.is_empty() {
+        parts.push((None, state.monitor().metrics.encode()?));
+    }
+    let mut of_node = String::new();
+    state.metrics.get().iter().try_for_each(|registry| encoding::text::encode(&mut of_node, registry))?;
+    parts.push((None, of_node));
+    Ok(prometheus::join(&parts))
+}
+
+/// The `resident` models of `/cluster`.
+fn resident_json(state: &ServerState, instance: &Instance) -> Value {
+    let EngineStats { blocks, running, waiting, .. } = (instance.monitor.stats)();
+    let bytes = |blocks| instance.bytes_of(blocks);
+    json!({
+        "name": state.residence.name(instance.model),
+        "instance": instance.id.to_string(),
+        "weight_bytes": state.residence.weight_bytes(instance.model),
+        "kv_bytes": bytes(blocks.total),
+        "kv_used_bytes": bytes(blocks.total.saturating_sub(blocks.free + blocks.cached + blocks.lent)),
+        "kv_lent_bytes": bytes(blocks.lent),
+        "kv_borrowed_bytes": bytes(blocks.borrowed),
+        "running": running,
+        "waiting": waiting,
+        "latency": instance.monitor.metrics.latencies(),
+    })
+}
+
 /// This node's view of the cluster, plus its own latency percentiles.
 pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
     let Monitor { cluster, metrics, .. } = state.monitor();
@@ -87,13 +124,29 @@ pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
     if let Value::Object(map) = &mut cluster {
         map.insert("requests".into(), RequestStats::json(&state));
         map.insert("latency".into(), metrics.latencies());
-        map.extend(state.host.resident().and_then(|it| Some(("updates".into(), it.updates.as_ref()?.status()))));
-        if let (Some(residence), Some(Value::Array(waits))) = (&state.residence, map.get_mut("waits")) {
-            waits.extend(residence.waits());
+        let residents = state.host.residents();
+        map.extend(residents.iter().find_map(|it| Some(("updates".into(), it.updates.as_ref()?.status()))));
+        if state.residence.can_hold_several() {
+            map.insert("resident".into(), residents.iter().map(|it| resident_json(&state, it)).collect());
+        }
+        let is_further = |it: &&Arc<Instance>| !Arc::ptr_eq(&it.monitor.metrics, &metrics);
+        for further in residents.iter().filter(is_further).map(|it| (it.monitor.cluster)()) {
+            ["waits", "loans", "paths"].into_iter().for_each(|list| append(map, list, &further));
+        }
+        drop(residents);
+        if let Some(Value::Array(waits)) = map.get_mut("waits") {
+            waits.extend(state.residence.waits());
         }
         catalog::describe(&state, &mut cluster).await;
     }
     Json(cluster)
+}
+
+/// Adds the entries of a `list` that only the view of a `further` instance has.
+fn append(cluster: &mut Map<String, Value>, list: &str, further: &Value) {
+    let Some(Value::Array(entries)) = cluster.get_mut(list) else { return };
+    let new = further[list].as_array().into_iter().flatten().filter(|entry| !entries.contains(entry));
+    entries.extend(Vec::from_iter(new.cloned()));
 }
 
 pub(super) async fn models(State(state): Shared) -> Json<Value> {

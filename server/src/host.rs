@@ -42,7 +42,7 @@ struct Inner {
     latest: Vec<Latest>,
     /// The indices of the models that are listed, in the order of the list.
     list: Vec<usize>,
-    resident: Option<Arc<Instance>>,
+    residents: Vec<Arc<Instance>>,
     /// `None` if it is outdated.
     listing: Option<Arc<Listing>>,
 }
@@ -55,7 +55,7 @@ struct Latest {
     is_followed: bool,
     packed: Packed,
     facts: Option<Facts>,
-    /// The resident instance's state when it was last merged into the keeper.
+    /// Its resident instance's state when it was last merged into the keeper.
     observed: Option<Arc<State>>,
     setup: Option<Setup>,
     keeper: Keeper<Content>,
@@ -125,28 +125,33 @@ impl Host {
         inner.list.iter().copied().find(|index| inner.latest[*index].id == id)
     }
 
-    pub fn resident(&self) -> Option<Arc<Instance>> {
-        self.lock().resident.clone()
+    pub fn resident(&self, model: usize) -> Option<Arc<Instance>> {
+        self.lock().residents.iter().find(|instance| instance.model == model).cloned()
+    }
+
+    pub fn residents(&self) -> Vec<Arc<Instance>> {
+        self.lock().residents.clone()
     }
 
     pub fn install(&self, instance: Arc<Instance>) {
         let mut inner = self.lock();
         inner.latest[instance.model].packed = inner.shared(instance.packed.clone());
         inner.latest[instance.model].setup = Setup::of(&instance);
-        (inner.resident, inner.listing) = (Some(instance), None);
+        inner.residents.push(instance);
+        inner.listing = None;
     }
 
-    /// Lets go of the resident instance, and keeps its desired state for the next one.
-    pub fn vacate(&self) {
-        self.observe_adapters();
+    /// Lets go of a model's instance, and keeps its desired state for the next one.
+    pub fn vacate(&self, model: usize) {
+        self.observe_adapters(model);
         let mut inner = self.lock();
         inner.observe();
-        inner.resident = None;
+        inner.residents.retain(|instance| instance.model != model);
     }
 
-    /// Keeps the adapters of the resident instance, which may have got them after its state.
-    pub fn observe_adapters(&self) {
-        let Some(instance) = self.resident() else { return };
+    /// Keeps the adapters of a model's instance, which may have got them after its state.
+    pub fn observe_adapters(&self, model: usize) {
+        let Some(instance) = self.resident(model) else { return };
         instance.updates.iter().for_each(|api| self.take_from(instance.model, &api.updates));
     }
 
@@ -232,7 +237,8 @@ impl Host {
         };
         let build = || Listing {
             models: list.iter().map(|index| listed(&latest[*index])).collect(),
-            is_fixed: state.residence.is_none(),
+            is_fixed: state.residence.is_fixed,
+            is_local: state.member.places_locally,
             stores_responses: state.responses.is_enabled(),
             isolates_keys: state.api_keys.separates_caches(),
             created: self.started,
@@ -259,14 +265,20 @@ impl Inner {
         self.latest.iter().map(|it| &it.packed).find(|it| it.outline == packed.outline).cloned().unwrap_or(packed)
     }
 
-    /// Takes note of the resident instance's updates.
+    /// Takes note of the resident instances' updates.
     fn observe(&mut self) {
-        let Some(instance) = &self.resident else { return };
-        let (latest, facts) = (&mut self.latest[instance.model], Some(instance.facts()));
-        let state = instance.read_updates(|snapshot| Some(snapshot.state.clone()));
-        if latest.facts != facts || latest.observed.as_ref().map(Arc::as_ptr) != state.as_ref().map(Arc::as_ptr) {
-            instance.facts().group.zip(state.as_ref()).into_iter().for_each(|(at, it)| _ = latest.keeper.merge(at, it));
-            (latest.facts, latest.observed, self.listing) = (facts, state, None);
+        for instance in &self.residents {
+            let (latest, facts) = (&mut self.latest[instance.model], Some(instance.facts()));
+            let state = instance.read_updates(|snapshot| Some(snapshot.state.clone()));
+            if latest.facts != facts || latest.observed.as_ref().map(Arc::as_ptr) != state.as_ref().map(Arc::as_ptr) {
+                instance
+                    .facts()
+                    .group
+                    .zip(state.as_ref())
+                    .into_iter()
+                    .for_each(|(at, it)| _ = latest.keeper.merge(at, it));
+                (latest.facts, latest.observed, self.listing) = (facts, state, None);
+            }
         }
     }
 }

@@ -71,6 +71,11 @@ impl Instance {
         }
     }
 
+    /// The size of this many of its rBlocks.
+    pub(crate) fn bytes_of(&self, blocks: usize) -> u64 {
+        blocks as u64 * u64::from(self.identity.sizes.block_tokens) * self.identity.sizes.token_bytes
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
         self.read_updates(|snapshot| snapshot.state.pause()).is_some()
     }

@@ -42,11 +42,13 @@ mod parsed;
 mod parser;
 pub mod peer;
 mod policy;
+mod pooling;
 mod prometheus;
 mod request;
 mod residence;
 mod responses;
 mod routed_experts;
+mod scores;
 mod state;
 mod stop;
 mod text;
@@ -84,7 +86,7 @@ pub use loading::LoadProgress;
 pub use metrics::{Latency, Metrics};
 pub use parser::{Parsers, ReasoningParser, ToolParser};
 pub use policy::{DEFAULT_MAX_LOGPROBS, MIN_CHOICES, Policy};
-pub use residence::{KnownModel, Opening, Order, Residence, ResidenceConfig};
+pub use residence::{KnownModel, Opening, Order, Residence, ResidenceConfig, Seat};
 pub use responses::StoreReply;
 pub use state::ServerState;
 pub use text::{ModelText, TextModel, TextStream};
@@ -109,12 +111,18 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
         .route("/v1/messages", post(messages::messages))
         .route("/v1/messages/count_tokens", post(messages::count_tokens))
         .route("/v1/embeddings", post(embeddings::embeddings))
+        .route("/v1/score", post(scores::score))
+        .route("/score", post(scores::score))
+        .route("/v1/rerank", post(scores::rerank))
+        .route("/v2/rerank", post(scores::rerank))
+        .route("/rerank", post(scores::rerank))
+        .route("/classify", post(scores::classify))
         .route("/inference/v1/generate", post(generate::generate))
         .route("/tokenizer_info", get(health::tokenizer_info))
         .route("/tokenize", post(health::tokenize))
         .route("/detokenize", post(health::detokenize))
         .merge(updates::routes(state))
-        .merge(state.residence.as_deref().map(residence::routes).unwrap_or_default())
+        .merge(residence::routes(&state.residence))
 }
 
 fn router(state: Arc<ServerState>) -> Router {

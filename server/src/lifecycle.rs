@@ -59,12 +59,13 @@ impl Server {
 
     /// New generation requests get 503 while running ones finish, then the listener closes. Requests that outlast the
     /// drain limit fail with an error that tells their clients to retry.
-    pub async fn drain(self, state: &ServerState) -> io::Result<()> {
+    pub async fn drain(self, state: &Arc<ServerState>) -> io::Result<()> {
         let Self { stop, task, .. } = self;
         let listener = task.abort_handle();
         state.drain();
         let mut closed = pin!(async {
             state.activity.idle().await;
+            state.hand_over_updates().await;
             drop(stop);
             task.await.map_err(io::Error::other)
         });

@@ -34,6 +34,11 @@ impl LoadProgress {
         self.loaded.store(bytes, Ordering::Relaxed);
     }
 
+    pub(super) fn reset(&self) {
+        self.set_total(0);
+        self.set_loaded(0);
+    }
+
     /// The loaded and the total bytes.
     fn bytes(&self) -> (u64, u64) {
         let total = self.total.load(Ordering::Relaxed);

@@ -40,7 +40,7 @@ pub(super) async fn messages(
     }
     require_single_choice(&fields)?;
     let max_tokens = fields.count("max_tokens").ok().flatten();
-    let model = Model::of(&state, &fields).await?;
+    let model = Model::generating(&state, &fields).await?;
     let request = request::translate(&fields, model.attachments())?;
     drop(fields);
     chat::run(state, (caller, model), request, arrival, |model, _, parser_config| {

@@ -1,7 +1,7 @@
 //! Prometheus metrics, named as LLM serving dashboards expect.
 
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use distkv_engine::engine::EngineStats;
@@ -68,7 +68,6 @@ pub(super) struct FinishLabels {
 /// The metrics exported at `/metrics`.
 pub struct Metrics {
     registry: Mutex<Registry>,
-    has_node_metrics: Once,
     /// Arrival to first token.
     pub time_to_first_token: Latency,
     /// Time between consecutive output tokens.
@@ -113,7 +112,6 @@ impl Metrics {
     pub fn with_model_name(stats: Stats, model: &str) -> Self {
         let mut metrics = Self {
             registry: Mutex::default(),
-            has_node_metrics: Once::new(),
             time_to_first_token: Latency::new(&REQUEST_BOUNDS),
             inter_token: Latency::new(&TOKEN_BOUNDS),
             time_per_output_token: Latency::new(&TOKEN_BOUNDS),
@@ -159,11 +157,6 @@ impl Metrics {
     /// ```
     pub fn register(&self, add: impl FnOnce(&mut Registry)) {
         add(&mut lock(&self.registry));
-    }
-
-    /// Like [`register`](Self::register), for the metrics of the node. A fixed instance shares its node's `Metrics`.
-    pub(super) fn register_once(&self, add: impl FnOnce(&mut Registry)) {
-        self.has_node_metrics.call_once(|| self.register(add));
     }
 
     /// Encodes all metrics as OpenMetrics text.

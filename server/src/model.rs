@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use distkv_cluster::dispatch::message::Source;
 use distkv_cluster::updates::state::Mark;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_model::adapter::Adapter;
 use futures_util::future::OptionFuture;
 use rand::seq::SliceRandom;
@@ -66,6 +66,12 @@ impl Model {
         }
     }
 
+    /// Like [`of`](Self::of), for a route that generates text.
+    pub async fn generating(state: &Arc<ServerState>, fields: &Fields) -> Result<Arc<Self>, ApiError> {
+        let model = Self::of(state, fields).await?;
+        model.check_generates().map(|()| model)
+    }
+
     /// Without a name, it is the first model that this node lists.
     pub async fn named(state: &Arc<ServerState>, name: Option<&str>) -> Result<Arc<Self>, ApiError> {
         let (table, target) = resolve(state, name).await?;
@@ -75,13 +81,13 @@ impl Model {
             .next()
             .filter(|site| site.group.is_own)
             .and_then(|site| state.host.index_of(site.id));
-        let instance = state.host.resident().filter(|instance| Some(instance.model) == own);
+        let instance = own.and_then(|model| state.host.resident(model));
         let (updates, metrics) = (
             instance.as_ref().and_then(|instance| instance.mark()),
             instance.as_ref().map(|instance| Arc::downgrade(&instance.monitor.metrics)).unwrap_or_default(),
         );
         let (mut pin, mut adapter) = (None, None);
-        if let Some(instance) = instance.filter(|_| state.residence.is_none()) {
+        if let Some(instance) = instance.filter(|_| state.residence.is_fixed) {
             if let Some(name) = target.adapter.as_ref().map(|adapter| &adapter.name) {
                 let found = OptionFuture::from(instance.updates.as_ref().map(|api| api.updates.adapter(name))).await;
                 let found = found.flatten().ok_or_else(|| unknown_model(&table, name))?;
@@ -113,7 +119,7 @@ impl Model {
     }
 
     /// The other nodes that have the model and are `suitable`, in random order.
-    pub fn peers(&self, state: &ServerState, suitable: impl Fn(&Site) -> bool) -> Vec<InstanceId> {
+    pub fn peers(&self, state: &ServerState, suitable: impl Fn(&Site) -> bool) -> Vec<NodeId> {
         let table = state.catalog.table();
         shuffled(table.holders(&self.target).filter(|site| suitable(site)))
     }
@@ -128,7 +134,7 @@ impl Model {
     }
 }
 
-fn shuffled<'a>(sites: impl Iterator<Item = &'a Site>) -> Vec<InstanceId> {
+fn shuffled<'a>(sites: impl Iterator<Item = &'a Site>) -> Vec<NodeId> {
     let mut nodes = Vec::from_iter(sites.filter(|site| !site.group.is_own).flat_map(|site| site.group.nodes.clone()));
     nodes.shuffle(&mut rand::rng());
     nodes
@@ -157,7 +163,7 @@ async fn resolve(state: &Arc<ServerState>, name: Option<&str>) -> Result<(Arc<Ta
 /// The description of a site's model.
 pub(crate) async fn describe(state: &Arc<ServerState>, site: &Site) -> Result<Description, ApiError> {
     let hash = site.outline.hash;
-    if let Some(instance) = state.host.resident().filter(|instance| instance.packed.outline.hash == hash) {
+    if let Some(instance) = state.host.residents().into_iter().find(|instance| instance.packed.outline.hash == hash) {
         return Ok(instance.description.clone());
     }
     let fetch = async {

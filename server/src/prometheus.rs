@@ -1,6 +1,34 @@
-//! Converts OpenMetrics text to the Prometheus text format.
+//! Joins OpenMetrics texts, and converts them to the Prometheus text format.
 
+use std::collections::HashMap;
 use std::fmt::Write as _;
+
+/// One text with the series of all `parts`, in which each family appears once. A part may come with a model's name. Its series
+/// then get that as the label `model_name`, unless they have the label already.
+pub(super) fn join(parts: &[(Option<String>, String)]) -> String {
+    let (mut families, mut positions) = (Vec::<String>::new(), HashMap::new());
+    for (model, text) in parts {
+        let escape = |name: &String| name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        let label = model.as_ref().map(|name| format!("model_name=\"{}\"", escape(name)));
+        let (mut family, mut is_new) = (0, false);
+        for line in text.lines().filter(|line| *line != "# EOF") {
+            if let Some(rest) = line.strip_prefix("# HELP ") {
+                family = *positions.entry(rest.split(' ').next()).or_insert(families.len());
+                is_new = family == families.len();
+                families.extend(is_new.then(String::new));
+            }
+            let (name, rest) = line.split_at(line.find(['{', ' ']).unwrap_or(0));
+            let line = match (label.as_ref().filter(|_| !rest.contains("model_name=\"")), rest.strip_prefix('{')) {
+                _ if name == "#" && !is_new => continue,
+                (Some(label), Some(labels)) => format!("{name}{{{label},{labels}\n"),
+                (Some(label), None) if name != "#" => format!("{name}{{{label}}}{rest}\n"),
+                _ => format!("{line}\n"),
+            };
+            families.get_mut(family).into_iter().for_each(|family| family.push_str(&line));
+        }
+    }
+    families.concat() + "# EOF\n"
+}
 
 /// The Prometheus format differs in two ways: `HELP` and `TYPE` lines name counters with their `_total` suffix, and
 /// there are no `UNIT` or `EOF` lines.
@@ -31,6 +59,21 @@ pub(super) fn from_openmetrics(openmetrics: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn the_series_of_several_models_share_their_families() {
+        let text = |n| {
+            format!(
+                "# HELP a A.\n# TYPE a gauge\na {n}\n# HELP b B.\nb{{x=\"y\"}} {n}\nb{{model_name=\"{n}\"}} 0\n# EOF\n"
+            )
+        };
+        let parts = [(Some("1".into()), text(1)), (Some("2".into()), text(2)), (None, "# HELP c C.\nc 3\n".into())];
+        let joined = "# HELP a A.\n# TYPE a gauge\na{model_name=\"1\"} 1\na{model_name=\"2\"} 2\n# HELP b B.\n\
+                      b{model_name=\"1\",x=\"y\"} 1\nb{model_name=\"1\"} 0\nb{model_name=\"2\",x=\"y\"} 2\n\
+                      b{model_name=\"2\"} 0\n# HELP c C.\nc 3\n# EOF\n";
+        assert_eq!(super::join(&parts), joined);
+        assert_eq!(super::join(&[(None, text(1))]), text(1));
+    }
+
     #[test]
     fn counter_metadata_gets_the_total_suffix() {
         let openmetrics = "# HELP a_seconds How long.\n# TYPE a_seconds histogram\n# UNIT a_seconds seconds\na_seconds_sum 1.0\n\

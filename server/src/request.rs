@@ -279,6 +279,7 @@ pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Res
         updates: model.updates,
         is_timed_by_runner: model.metrics.strong_count() == 0,
         prompt: Vec::new(),
+        inputs: Vec::new(),
         images: Vec::new(),
         sampling: SamplingParams::default(),
         stop_tokens: Vec::new(),

@@ -52,7 +52,7 @@ pub(super) async fn responses(
             return Err(ApiError::unsupported(field, reason));
         }
     }
-    let (model, stores) = (Model::of(&state, &fields).await?, Stores { state: state.clone(), caller });
+    let (model, stores) = (Model::generating(&state, &fields).await?, Stores { state: state.clone(), caller });
     let previous = fields.string("previous_response_id")?.map(str::to_owned);
     let (history, holder) = match &previous {
         Some(id) => stores.history(id, state.max_upload_bytes()).await?,

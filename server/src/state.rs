@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use distkv_cluster::control::message::Role;
 use distkv_engine::engine::EngineStats;
 use distkv_engine::node::{ClearReport, Snapshot, Updates};
 use futures_util::future::join_all;
+use prometheus_client::registry::Registry;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -36,8 +37,7 @@ type ClearCache = Arc<dyn Fn(Duration) -> ClearReport + Send + Sync>;
 pub struct ServerState {
     pub(super) member: Member,
     pub(super) host: Host,
-    /// Set if the node can swap or sleep. Otherwise its only model, if it has one, is *fixed*.
-    pub(super) residence: Option<Arc<Residence>>,
+    pub(super) residence: Arc<Residence>,
     pub(super) catalog: Catalog,
     pub(super) library: Library,
     pub(super) ingress: Ingress,
@@ -45,6 +45,8 @@ pub struct ServerState {
     pub(super) requests: RequestStats,
     /// For the time in which no model is loaded.
     monitor: Monitor,
+    /// The metrics that outlive an instance.
+    pub(super) metrics: OnceLock<Registry>,
     ready: Arc<AtomicBool>,
     pub(super) api_keys: ApiKeys,
     /// CORS origins allowed in addition to localhost.
@@ -56,8 +58,6 @@ pub struct ServerState {
     pub(super) drain_limit: Duration,
     pub(super) keep_alive: Duration,
     pub(super) responses: ResponseStore,
-    /// With a residence: whether its first load has ended.
-    has_started: AtomicBool,
     pub(super) clear_cache: Option<ClearCache>,
     /// The source of seeds for requests that have none.
     seeds: Option<Mutex<ChaCha8Rng>>,
@@ -67,18 +67,24 @@ pub struct ServerState {
 
 impl ServerState {
     /// Creates the state of a node that knows these `models`, or only lends memory if there are none. The caller sets
-    /// `ready` once the node can accept requests.
-    pub fn new(member: Member, models: Vec<(OwnModel, Packed)>, monitor: Monitor, ready: Arc<AtomicBool>) -> Self {
+    /// `ready` once the node has joined its cluster.
+    pub fn new(
+        member: Member,
+        (residence, models): (Arc<Residence>, Vec<(OwnModel, Packed)>),
+        monitor: Monitor,
+        ready: Arc<AtomicBool>,
+    ) -> Self {
         Self {
             host: Host::new(models, &member.key),
             ingress: Ingress::new(&member),
             held_adapters: HeldAdapters::default(),
             member,
-            residence: None,
+            residence,
             catalog: Catalog::default(),
             library: Library::new(0),
             requests: RequestStats::default(),
             monitor,
+            metrics: OnceLock::new(),
             ready,
             api_keys: ApiKeys::default(),
             origins: Vec::new(),
@@ -88,7 +94,6 @@ impl ServerState {
             drain_limit: Duration::from_secs(300),
             keep_alive: Duration::from_secs(15),
             responses: ResponseStore::new(256 << 20),
-            has_started: AtomicBool::new(false),
             clear_cache: None,
             seeds: None,
             draining: AtomicBool::new(false),
@@ -98,8 +103,13 @@ impl ServerState {
 
     /// Starts the node's tasks on the current runtime.
     pub(super) fn start(self: &Arc<Self>) {
-        self.register(&self.monitor);
-        self.host.resident().iter().for_each(|instance| self.register(&instance.monitor));
+        self.metrics.get_or_init(|| {
+            let mut registry = Registry::default();
+            dispatch::register(self, &mut registry);
+            self.residence.register(self, &mut registry);
+            registry
+        });
+        self.residence.start_ticking();
         catalog::current(self);
         dispatch::start(self);
         tokio::spawn(catalog::follow(self.clone()));
@@ -111,12 +121,12 @@ impl ServerState {
         new.for_each(|model| drop(tokio::spawn(keeping::follow(self.clone(), model))));
     }
 
-    /// Replaces the list of a node with a residence. Each model is marked if it is new or has changed.
+    /// Replaces the list of models. Each model is marked if it is new or has changed.
     pub fn relist(self: &Arc<Self>, models: Vec<(OwnModel, Packed, KnownModel, bool)>) {
         let (own, known): (Vec<_>, Vec<_>) =
             models.into_iter().map(|(own, packed, known, is_new)| ((own, packed, is_new), (known, is_new))).unzip();
         // The residence comes first, because a request finds its model's index through the host.
-        self.residence.as_ref().expect("the node can swap").relist(known);
+        self.residence.relist(known);
         self.host.relist(own.into_iter());
         catalog::current(self);
         self.follow_updates();
@@ -126,36 +136,21 @@ impl ServerState {
         self.host.list().into_iter().filter(|model| self.host.own(*model).routes.takes_updates())
     }
 
-    /// Adds the metrics that outlive an instance.
-    fn register(self: &Arc<Self>, monitor: &Monitor) {
-        monitor.metrics.register_once(|registry| {
-            dispatch::register(self, registry);
-            self.residence.iter().for_each(|residence| residence.register(registry));
-        });
-    }
-
-    /// Makes `instance` the node's fixed model.
+    /// Like [`install`](Self::install), for a model that was loaded before the server was built.
     pub fn with_instance(self, instance: Instance) -> Self {
         self.host.install(instance.into());
         self
     }
 
-    /// Makes the node load its models when `residence` says so.
-    pub fn with_residence(mut self, residence: Arc<Residence>) -> Self {
-        self.residence = Some(residence);
-        self
-    }
-
     /// Call it before the residence is told of a load.
     pub fn install(self: &Arc<Self>, instance: Arc<Instance>) {
-        self.register(&instance.monitor);
         self.host.install(instance);
         catalog::current(self);
     }
 
-    /// Lets go of the resident instance, which must be [idle](Activity::idle).
-    pub fn vacate(&self) {
-        self.host.vacate();
+    /// Lets go of a model's instance, which must be [idle](Activity::idle).
+    pub fn vacate(&self, model: usize) {
+        self.host.vacate(model);
     }
 
     /// Makes requests without a seed repeatable, if they arrive in the same order at a node that serves alone.
@@ -169,10 +164,9 @@ impl ServerState {
         let Some(seeds) = &self.seeds else { return rand::random() };
         let seed: u64 = seeds.lock().unwrap_or_else(PoisonError::into_inner).random();
         let contents = self.member.directory.read();
-        let mut others =
-            contents.ledger.rows().filter(|it| ![Some(it.instance), it.profile.parent].contains(&Some(contents.own)));
+        let mut others = contents.ledger.rows().filter(|row| row.process() != contents.own.node());
         // Nodes with the same option must not give their clients the same samples.
-        if others.any(|row| row.profile.role == Role::Engine) { derive_seed(seed, contents.own.0) } else { seed }
+        if others.any(|row| row.profile.role == Role::Engine) { derive_seed(seed, contents.own.node().0) } else { seed }
     }
 
     /// Clients must send `key` as a bearer token.
@@ -211,19 +205,17 @@ impl ServerState {
         }
     }
 
-    /// Makes a node with a residence pass its readiness probe.
-    pub fn set_started(&self) {
-        self.has_started.store(true, Ordering::Release);
+    /// Other nodes fetch updates a moment after their calls have returned, and this node may be gone by then.
+    pub(super) async fn hand_over_updates(self: &Arc<Self>) {
+        join_all(self.updated_models().map(|model| Keeping { state: self, model }.hand_over())).await;
     }
 
-    pub(super) fn check_started(&self) -> Result<(), ApiError> {
-        let loading = || ApiError { code: "loading", ..ApiError::not_ready("the first model is loading") };
-        self.has_started.load(Ordering::Acquire).then_some(()).ok_or_else(loading)
-    }
-
-    /// That of the resident instance, or else the node's.
+    /// That of the instance in the node's first seat, or else the node's.
     pub(super) fn monitor(&self) -> Monitor {
-        self.host.resident().map_or_else(|| self.monitor.clone(), |instance| instance.monitor.clone())
+        let (own, mut residents) = (self.member.id(), self.host.residents().into_iter());
+        // After a reload of the list, a node's only model may be in another seat.
+        let first = residents.find(|instance| instance.id.node() == own || !self.residence.can_hold_several());
+        first.map_or_else(|| self.monitor.clone(), |instance| instance.monitor.clone())
     }
 
     /// Enables `/cache/clear`. `clear` may block for the time that it is given.
@@ -294,10 +286,16 @@ impl ServerState {
         (self.monitor().stats)()
     }
 
+    /// Those of all resident instances.
+    pub(super) fn all_stats(&self) -> Vec<EngineStats> {
+        let all = Vec::from_iter(self.host.residents().iter().map(|instance| (instance.monitor.stats)()));
+        if all.is_empty() { vec![self.stats()] } else { all }
+    }
+
     /// Starts draining: new requests get 503, those of other nodes are handed back, and running ones finish.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::SeqCst);
-        self.residence.iter().for_each(|residence| residence.drain());
+        self.residence.drain();
     }
 
     /// Whether [`drain`](Self::drain) was called.
@@ -345,7 +343,18 @@ impl ServerState {
     }
 
     fn fixed(&self) -> Option<Arc<Instance>> {
-        self.residence.is_none().then(|| self.host.resident())?
+        self.residence.is_fixed.then(|| self.host.residents().pop())?
+    }
+
+    /// True if the node accepts requests.
+    pub fn is_ready(&self) -> bool {
+        self.check_ready().is_ok() && !self.residence.is_starting() && self.only_models_refusal().is_none()
+    }
+
+    /// Why the instance of the node's only model answers no request, if that is so.
+    pub(super) fn only_models_refusal(&self) -> Option<String> {
+        let instance = self.host.residents().pop().filter(|_| self.host.list().len() == 1)?;
+        instance.unready().filter(|_| instance.read_updates(Snapshot::failure).is_some())
     }
 
     /// Fails unless the node accepts requests.

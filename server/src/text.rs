@@ -39,6 +39,10 @@ pub trait TextModel: Send + Sync {
         add_special: bool,
         purpose: Purpose,
     ) -> anyhow::Result<Prompt>;
+    /// For joining and truncating the inputs of embedding models and classifiers.
+    fn tokenizer(&self) -> Option<&Tokenizer> {
+        None
+    }
     /// Set if the model takes images.
     fn images(&self) -> Option<&ImageLayout> {
         None
@@ -157,6 +161,10 @@ impl TextModel for ModelText {
         purpose: Purpose,
     ) -> anyhow::Result<Prompt> {
         Ok(self.chat_template(template)?.prompt(&self.tokenizer, &self.with_defaults(chat), add_special, purpose)?)
+    }
+
+    fn tokenizer(&self) -> Option<&Tokenizer> {
+        Some(&self.tokenizer)
     }
 
     fn images(&self) -> Option<&ImageLayout> {

@@ -49,7 +49,7 @@ pub struct UpdateRoutes {
 }
 
 impl UpdateRoutes {
-    pub(crate) fn takes_updates(&self) -> bool {
+    pub fn takes_updates(&self) -> bool {
         self.takes_adapters || self.is_for_training
     }
 
@@ -151,7 +151,7 @@ pub(super) fn routes(state: &ServerState) -> Router<Arc<ServerState>> {
         router.route(path, handler.route_layer(middleware::from_fn(require_operator)))
     };
     // A model that takes adapters may join the list of a node that can swap.
-    let may_join = |path: &str| state.residence.is_some() && ADAPTER_PATHS.contains(&path);
+    let may_join = |path: &str| !state.residence.is_fixed && ADAPTER_PATHS.contains(&path);
     let exists = |path: &str| may_join(path) || state.host.list().iter().any(|it| state.host.own(*it).routes.has(path));
     routes.filter(|(path, _)| exists(path)).fold(Router::new(), guarded)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::Stamp;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{InstanceId, LoanId};
+use distkv_kv::rblock::{InstanceId, LoanId, NodeId};
 use distkv_kv::table::{BlockRef, BrokenInvariant, State};
 
 use super::instance::Instance;
@@ -14,6 +14,9 @@ use super::instance::Instance;
 /// Checks one instance's memory: in each pool, every block has exactly the references of the sequences, loans and
 /// transfers that use it.
 pub fn instance(it: &Instance) -> Result<(), BrokenInvariant> {
+    if !it.has_kv() {
+        return Ok(());
+    }
     it.steps.in_flight().try_for_each(|step| step.check(it.worker.tiers.main.table()))?;
     let mut own = it.steps.iteration.scheduler.audit()?;
     own.extend(it.steps.detached().flat_map(|sequence| sequence.references()));
@@ -80,21 +83,21 @@ fn pool(
 
 /// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
 /// carries the rows' version stamps from the previous call.
-pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, Stamp>) -> Result<(), BrokenInvariant> {
+pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<NodeId, Stamp>) -> Result<(), BrokenInvariant> {
     let ledger = it.worker.control.controller().ledger();
-    let now: BTreeMap<InstanceId, Stamp> = ledger.rows().map(|row| (row.instance, row.stamp)).collect();
-    for (instance, stamp) in &now {
-        if seen.get(instance).is_some_and(|before| stamp < before) {
+    let now: BTreeMap<NodeId, Stamp> = ledger.rows().map(|row| (row.node(), row.stamp)).collect();
+    for (node, stamp) in &now {
+        if seen.get(node).is_some_and(|before| stamp < before) {
             return Err(BrokenInvariant(format!(
-                "the stamp of {instance}'s row regressed from {:?} to {stamp:?}",
-                seen.get(instance)
+                "the stamp of {node}'s row regressed from {:?} to {stamp:?}",
+                seen.get(node)
             )));
         }
-        let owner = all.iter().find(|other| other.id == *instance);
-        let own = owner.and_then(|owner| owner.worker.control.controller().ledger().get(*instance));
+        let owner = all.iter().find(|other| other.id.node() == *node);
+        let own = owner.and_then(|owner| owner.worker.control.controller().ledger().node(*node));
         if let Some(own) = own.filter(|own| own.stamp < *stamp) {
             return Err(BrokenInvariant(format!(
-                "{instance} has only published {:?}, but a peer has its row at {stamp:?}",
+                "{node} has only published {:?}, but a peer has its row at {stamp:?}",
                 own.stamp
             )));
         }

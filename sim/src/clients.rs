@@ -84,11 +84,12 @@ fn histogram() -> Histogram<u64> {
 }
 
 impl Clients {
-    /// The workload begins at `start`. The first `warm_up` jobs are left out of the latencies.
-    pub fn new(jobs: &[Job], warm_up: usize, start: Duration) -> Self {
-        let request = |job: &Job| Request {
+    /// The workload begins at `start`. The jobs of the warm-up are left out of the latencies.
+    pub fn new(config: &Config, start: Duration) -> Self {
+        let (jobs, warm_up) = (&config.jobs, config.warm_up);
+        let request = |(index, job): (usize, &Job)| Request {
             state: State::Unassigned,
-            model: job.model,
+            model: config.class_of(index),
             arrived: if job.pause.is_some() { Duration::MAX } else { start + job.at },
             next_turn: None,
             unshared: 0,
@@ -100,7 +101,7 @@ impl Clients {
             cached: 0,
             expected: None,
         };
-        let (mut requests, mut latest): (Vec<_>, _) = (jobs.iter().map(request).collect(), BTreeMap::new());
+        let (mut requests, mut latest): (Vec<_>, _) = (jobs.iter().enumerate().map(request).collect(), BTreeMap::new());
         for (index, job) in jobs.iter().enumerate() {
             let previous = job.session.and_then(|session| latest.insert(session, index));
             if job.pause.is_some() {
@@ -160,7 +161,7 @@ impl Clients {
 
     pub fn complete(&mut self, now: Duration, index: usize) -> Result<(), BrokenInvariant> {
         let request = &mut self.requests[index];
-        if request.expected.take().is_none() || request.tokens == 0 {
+        if request.expected.take().is_none_or(|(output, _)| request.tokens == 0 && !output.is_empty()) {
             return Err(BrokenInvariant(format!("request {index} has completed twice, or without a token")));
         }
         request.state = State::Done;
@@ -174,7 +175,7 @@ impl Clients {
         } else if index >= self.warm_up {
             self.ttft.saturating_record(us(request.arrived, first).max(1));
             self.latency.saturating_record(us(request.arrived, now).max(1));
-            self.per_token.saturating_record((us(request.arrived, now) / count).max(1));
+            self.per_token.saturating_record((us(request.arrived, now) / count.max(1)).max(1));
             if count > 1 {
                 self.inter_token.saturating_record((us(first, now) / (count - 1)).max(1));
             }

@@ -15,12 +15,15 @@ use super::capacity::Objectives;
 use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::features::Features;
+use super::groups::Groups;
 use super::path::Weights;
 use super::router::Policy;
 use super::{toy, workload};
 
 /// Number of requests of [`Config::small`].
 const SMALL_REQUESTS: usize = 24;
+/// Each [name](Paths::names) has tenants of its own, so that its KV differs from that of the others.
+pub(crate) const TENANTS_PER_NAME: u64 = 64;
 /// A run's time is about proportional to the rBlocks that its decode steps attend to; see [`block_tokens_for`].
 const BLOCK_VISITS: u64 = 1 << 28;
 
@@ -81,6 +84,9 @@ pub enum Routing {
     Router(Policy),
     /// One queue holds the requests until an instance can start them. It knows all loads and output lengths exactly.
     Central,
+    /// To the instance with the fewest requests among those that have the request's [name](Paths::names). If none has it,
+    /// it is loaded in place of the least recently used one.
+    Gateway,
 }
 
 /// The nodes to which the clients of a pooled cluster send their requests.
@@ -103,13 +109,31 @@ pub struct Paths {
     pub max_waiting: usize,
     /// Some clients stop reading for a while.
     pub has_slow_clients: bool,
-    /// The first model's requests ask for this many names in turn. Only the nodes that swap have more than the first.
+    /// The number of models with the first one's setup. Only the nodes that swap have more than the first of these names.
     pub names: usize,
     /// The number of leading nodes that swap, and the time of a load.
     pub swapping: usize,
     pub load: Duration,
+    /// The time that an instance takes to free the device.
+    pub unload: Duration,
+    /// The name that each node starts with. If this is empty, they take the names in turn.
+    pub first_names: Vec<usize>,
+    /// Set if the nodes that swap can keep several models resident.
+    pub groups: Option<Groups>,
+    /// Set if the instances of the first name take updates.
+    pub training: Option<Training>,
     /// This node has other weights under the same names.
     pub odd_node: Option<usize>,
+}
+
+/// How a trainer and the faults behave.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Training {
+    /// One node at a time has a fault, and the trainer calls only healthy nodes. Otherwise both sides of a partition take
+    /// updates, and one side's are lost.
+    pub is_orderly: bool,
+    /// The trainer deletes a checkpoint once a later one has been loaded.
+    pub deletes: bool,
 }
 
 impl Default for Paths {
@@ -121,6 +145,10 @@ impl Default for Paths {
             names: 1,
             swapping: 0,
             load: Duration::ZERO,
+            unload: Duration::ZERO,
+            first_names: Vec::new(),
+            groups: None,
+            training: None,
             odd_node: None,
         }
     }
@@ -129,6 +157,14 @@ impl Default for Paths {
 impl Paths {
     pub fn swaps(&self, slot: usize) -> bool {
         slot < self.swapping
+    }
+
+    pub fn first_name(&self, slot: usize) -> usize {
+        self.first_names.get(slot).copied().unwrap_or(if self.swaps(slot) { slot % self.names } else { 0 })
+    }
+
+    pub fn load_of(&self, name: usize) -> Duration {
+        self.groups.as_ref().map_or(self.load, |groups| groups.models[name].load)
     }
 
     pub fn weights(&self, slot: usize, name: usize) -> Weights {
@@ -286,33 +322,40 @@ impl Config {
         if config.forwards && seed % 17 >= 9 { config.with_small_paths() } else { config }
     }
 
-    /// Lets any node be the ingress, and adds some of: short queues, slow clients, other weights under the same name, and
-    /// nodes that swap, whose loads may fail or hang.
-    fn with_small_paths(mut self) -> Self {
-        let (rng, engines) = (&mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x9a75), self.engines());
-        let swapping = if rng.random_bool(0.6) { rng.random_range(1..=engines) } else { 0 };
-        self.paths = Paths {
-            ingress: if rng.random_bool(0.3) { Ingress::First } else { Ingress::Any },
-            max_waiting: if rng.random_bool(0.3) { rng.random_range(1..=4) } else { usize::MAX },
-            has_slow_clients: rng.random_bool(0.6),
-            names: if swapping > 0 { rng.random_range(1..=3) } else { 1 },
-            swapping,
-            load: Duration::from_millis(rng.random_range(50..1500)),
-            odd_node: rng.random_bool(0.5).then(|| rng.random_range(0..engines)),
-        };
-        for _ in 0..if swapping > 0 && !self.faults.is_empty() { 3 } else { 0 } {
-            let (node, ms) = (rng.random_range(0..swapping), rng.random_range(500..15_000));
-            let fault =
-                if rng.random_bool(0.5) { Fault::FailLoads { node, ms } } else { Fault::HangLoads { node, ms } };
-            self.faults.push(Timed { at_ms: rng.random_range(0..20_000), fault });
-        }
-        self.faults.sort_by_key(|timed| timed.at_ms);
-        self
-    }
-
     /// The [name](Paths::names) that a request asks for.
     pub fn name_of(&self, index: usize) -> usize {
-        if self.jobs[index].model == 0 { index % self.paths.names } else { 0 }
+        if self.jobs[index].model == 0 {
+            (self.jobs[index].tenant / TENANTS_PER_NAME) as usize % self.paths.names
+        } else {
+            0
+        }
+    }
+
+    /// Makes each of the first model's requests ask for the name that `name_of` gives its index.
+    pub fn name_jobs(&mut self, name_of: impl Fn(usize) -> usize) {
+        let jobs = self.jobs.iter_mut().enumerate().filter(|(_, job)| job.model == 0);
+        jobs.for_each(|(index, job)| job.tenant += TENANTS_PER_NAME * name_of(index) as u64);
+    }
+
+    /// The setup of the model that a request asks for.
+    pub fn setup_of_job(&self, index: usize) -> &Setup {
+        match (&self.paths.groups, self.jobs[index].model) {
+            (Some(groups), 0) => &groups.models[self.name_of(index)].setup,
+            (_, model) => self.setup_for(model),
+        }
+    }
+
+    /// The number under which a request's latencies are reported. With groups, each name is a model of its own.
+    pub fn class_of(&self, index: usize) -> usize {
+        match (&self.paths.groups, self.jobs[index].model) {
+            (None, model) => model,
+            (Some(_), 0) => self.name_of(index),
+            (Some(_), model) => self.paths.names + model,
+        }
+    }
+
+    pub fn takes_updates(&self, slot: usize) -> bool {
+        self.paths.training.is_some() && slot < self.engines()
     }
 
     /// Makes requests compete for memory, mostly without faults. They come in bursts, their outputs fill the pool or

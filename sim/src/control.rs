@@ -8,7 +8,7 @@ use std::time::Duration;
 use distkv_cluster::control::controller::{Config, ControlAction, Controller, Input, LocalStats, Note};
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::rmanager::RManager;
-use distkv_cluster::control::row::{Profile, RankLayout, Tier};
+use distkv_cluster::control::row::{Profile, RankLayout, Tier, UpdateGroup};
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::tiers::DiskIndex;
 use distkv_schedule::interface::Lendable;
@@ -16,6 +16,7 @@ use distkv_schedule::interface::Lendable;
 use super::disk::Disk;
 use super::instance::{Payload, SimAction};
 use super::network::{Arrival, Port, Slot};
+use super::updates::GROUP;
 
 /// A notification from the controller to the engine.
 #[derive(Clone, Debug)]
@@ -34,15 +35,19 @@ pub struct Identity {
     pub instance: InstanceId,
     pub role: Role,
     pub model: usize,
+    /// See [`Paths::names`](crate::config::Paths::names).
+    pub name: usize,
+    pub takes_updates: bool,
     pub top_k: Option<usize>,
     pub query_bytes: u64,
     pub slot: Slot,
     pub host: u64,
-    /// Cluster size, from which the seed addresses are derived; 0 for an isolated instance.
-    pub instances: usize,
+    /// The nodes that it joins.
+    pub seeds: Vec<Slot>,
     pub shares_cache: bool,
     pub tier: Tier,
-    pub shape: KvShape,
+    /// `None` if the seat has no instance, or an encoder.
+    pub shape: Option<KvShape>,
     pub layout: RankLayout,
     pub disk: Option<Arc<Disk>>,
 }
@@ -80,38 +85,48 @@ pub fn slot_of(address: &str) -> Option<Slot> {
     address.rsplit('-').next()?.parse().ok()
 }
 
+impl Identity {
+    fn config(&self) -> Config {
+        let model = std::array::from_fn(|at| if at == 1 { self.name as u8 } else { 7 + self.model as u8 });
+        let cache = format!("{}://node-{}", super::transfers::ADAPTER.scheme, self.slot);
+        let profile = Profile {
+            cache: Vec::from_iter(self.shares_cache.then_some(cache)),
+            role: self.role,
+            model: (self.role == Role::Engine).then_some(model),
+            host: self.host,
+            rank: 0,
+            layout: self.layout.clone(),
+            control: vec![address(self.slot)],
+            creditor: Vec::from_iter(self.shape.map(|_| format!("lane-{}", self.slot))),
+            http: String::new(),
+            peers: Some(address(self.slot)),
+            updates: self.takes_updates.then(|| UpdateGroup { id: GROUP, address: address(self.slot), runs: model }),
+        };
+        Config {
+            shape: self.shape,
+            is_isolated: self.role == Role::Engine && self.shape.is_none(),
+            top_k: self.top_k,
+            query_bytes: self.query_bytes,
+            tier: self.tier,
+            disk: self.disk.clone().filter(|_| self.shape.is_some()).map(|disk| disk as Arc<dyn DiskIndex>),
+            cleared_at: self.disk.as_ref().map_or(0, |disk| disk.cleared_at()),
+            join: self.seeds.iter().copied().map(gossip).collect(),
+            ..Config::new(self.instance, CLUSTER, profile, gossip(self.slot))
+        }
+    }
+
+    fn host_tier(&self, rmanager: Option<RManager>) -> Option<(RManager, Vec<String>)> {
+        Some((rmanager?, vec![format!("host-lane-{}", self.slot)]))
+    }
+}
+
 impl Control {
     pub fn new(identity: &Identity, rmanager: RManager, host_tier: Option<RManager>, seed: u64) -> Self {
-        let cache = format!("{}://node-{}", super::transfers::ADAPTER.scheme, identity.slot);
-        let profile = Profile {
-            cache: Vec::from_iter(identity.shares_cache.then_some(cache)),
-            role: identity.role,
-            model: (identity.role == Role::Engine).then_some([7 + identity.model as u8; 32]),
-            host: identity.host,
-            rank: 0,
-            layout: identity.layout.clone(),
-            control: vec![address(identity.slot)],
-            creditor: vec![format!("lane-{}", identity.slot)],
-            http: String::new(),
-            peers: Some(address(identity.slot)),
-            updates: None,
-            parent: None,
-        };
-        // Use up to three seed addresses, as an operator would.
-        let others = (0..identity.instances).filter(|slot| *slot != identity.slot).take(3);
-        let config = Config {
-            shape: Some(identity.shape),
-            top_k: identity.top_k,
-            query_bytes: identity.query_bytes,
-            tier: identity.tier,
-            disk: identity.disk.clone().map(|disk| disk as Arc<dyn DiskIndex>),
-            cleared_at: identity.disk.as_ref().map_or(0, |disk| disk.cleared_at()),
-            join: others.map(gossip).collect(),
-            ..Config::new(identity.instance, CLUSTER, profile, gossip(identity.slot))
-        };
-        let controller = Controller::new(config, rmanager, seed).and_then(|controller| match host_tier {
-            Some(host_tier) => controller.with_host_tier(host_tier, vec![format!("host-lane-{}", identity.slot)]),
-            None => Ok(controller),
+        let controller = Controller::new(identity.config(), rmanager, seed).and_then(|controller| {
+            match identity.host_tier(host_tier) {
+                Some((rmanager, addresses)) => controller.with_host_tier(rmanager, addresses),
+                None => Ok(controller),
+            }
         });
         let mut controller =
             controller.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}"));
@@ -127,6 +142,22 @@ impl Control {
             events: Vec::new(),
             clear: None,
         }
+    }
+
+    /// Passes the control plane on to the node's next instance.
+    pub fn replace_instance(
+        mut self,
+        now: Duration,
+        identity: &Identity,
+        rmanager: RManager,
+        host_tier: Option<RManager>,
+    ) -> Self {
+        let replaced =
+            self.controller.replace_instance(now, identity.config(), (rmanager, identity.host_tier(host_tier)));
+        replaced.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}"));
+        (self.creditors, self.unmeasured, self.lent, self.events, self.clear) = Default::default();
+        self.feed(now, Input::Tick);
+        self
     }
 
     /// Index of the simulated node at which a creditor accepts lanes (data connections).
@@ -223,7 +254,6 @@ impl Control {
                 }
             }
             ControlAction::ClearCache { at_ms } => self.clear = Some(at_ms),
-            ControlAction::Drained => {}
             _ => self.events.push(EngineEvent::Action(output)),
         }
     }

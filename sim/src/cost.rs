@@ -20,6 +20,9 @@ impl<S: Into<String>> From<S> for InvalidCostModel {
 
 /// The latency of an all-reduce over NVLink. vLLM has published 7 µs for 0.5 MB on two H100s (its pull request 24111).
 const ALL_REDUCE_NS: f64 = 5e3;
+/// The bytes of an H200 that the memory plan leaves for a rank's weights and KV of that model, without and with
+/// divided tokens.
+const QWEN3_235B_MEMORY: [f64; 2] = [144.6e9, 143.8e9];
 
 /// Performance parameters of one instance's device, model and network links. Times and bytes are those of
 /// the whole model on one device; links are those of one device.
@@ -170,6 +173,7 @@ impl CostModel {
     ///   KV, 3.9 TB/s for weights, and 550 TFLOP/s in prefill.
     /// - `h100-32b` is a dense 32B model whose weights nearly fill an H100 with 80 GB. It is derived, not measured.
     /// - `h100-8b` is an 8B model on the same GPU, derived from `h100-32b` by the sizes of the two models.
+    /// - `h200-235b` and `h200-235b-dcp2` are instances of eight H200s; see `qwen3_235b`.
     ///
     /// An exchange within a host takes 25 µs; NanoCP has published 23 to 35 µs for H200s (arXiv 2605.21100). The time
     /// between hosts is an assumption.
@@ -251,7 +255,51 @@ impl CostModel {
                 pair_ns: 0.9,
                 ..Self::preset("h100-32b")?
             }),
+            "h200-235b" => Some(Self::qwen3_235b(name, 1)),
+            "h200-235b-dcp2" => Some(Self::qwen3_235b(name, 2)),
             _ => None,
+        }
+    }
+
+    /// Qwen3-235B-A22B in bf16 on eight tensor-parallel H200s, of which `token_ranks` divide the tokens of a KV head. It has
+    /// the rates of `h200`, and the pool of `distkv model inspect`. Every step is taken to read all experts, which holds
+    /// from a few dozen rows on.
+    fn qwen3_235b(name: &str, token_ranks: u32) -> Self {
+        const LAYERS: f64 = 94.0;
+        const HIDDEN: f64 = 4096.0;
+        /// The elements of the eight query heads that a rank projects to the residual stream.
+        const OWN_HEADS: f64 = 8.0 * 128.0;
+        /// A kernel that does next to nothing, in a CUDA graph; an assumption.
+        const LAUNCH_NS: f64 = 2e3;
+        let h200 = Self::preset("h200").expect("a preset");
+        let (ranks, link_ns, flop_ns) = (f64::from(token_ranks), 1e9 / h200.host_link_bytes_s, 1e9 / 550e12);
+        // Ranks that divide tokens also project each other's queries.
+        let copied = LAYERS * HIDDEN * OWN_HEADS * (ranks - 1.0);
+        let (weights, active) = (59.0e9 + 2.0 * copied, 21.6e9 / 8.0 + copied);
+        // An all-gather and a reduce-scatter, with a kernel before, between and after them.
+        let merge_ns = if token_ranks > 1 { 2.0 * ALL_REDUCE_NS + 3.0 * LAUNCH_NS } else { 0.0 };
+        let sent = 2.0 * 2.0 * HIDDEN * (1.0 + 1.0 / 8.0) + (ranks - 1.0) * (2.0 * OWN_HEADS + 4.0 * 8.0 * ranks);
+        let rank_token_bytes = LAYERS * 2.0 * 128.0 * 2.0 / ranks;
+        let block_tokens = 16 * token_ranks;
+        Self {
+            name: name.into(),
+            source: "Derived from the model's shape and the rates of one H200, not measured.".into(),
+            layers: LAYERS as u32,
+            block_tokens,
+            blocks: ((QWEN3_235B_MEMORY[usize::from(token_ranks > 1)] - weights) / rank_token_bytes) as u32
+                / block_tokens,
+            weight_bytes: 8 * weights as u64,
+            token_bytes: 8 * rank_token_bytes as u64,
+            query_bytes: (8.0 * LAYERS * 2.0 * OWN_HEADS * ranks) as u64,
+            fixed_ns: weights / 3.9e3 + LAYERS * (2.0 * ALL_REDUCE_NS + merge_ns),
+            row_ns: 2.0 * active * flop_ns + LAYERS * sent * link_ns,
+            key_ns: rank_token_bytes / 4.3e3,
+            pair_ns: 4.0 * LAYERS * OWN_HEADS * flop_ns,
+            host_instances: 1,
+            link_bytes_s: 8.0 * h200.link_bytes_s,
+            bus_bytes_s: 8.0 * h200.bus_bytes_s,
+            chain_rows: 0,
+            ..h200
         }
     }
 

@@ -15,6 +15,8 @@ pub struct InvalidFaults(pub String);
 
 /// How long a stage may be silent before its instance ends; an assumption.
 pub const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// `--drain-seconds`. It is short, so that some drains and unloads reach it.
+pub const DRAIN_LIMIT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -42,12 +44,34 @@ pub enum Fault {
     /// Large packets to the node are lost, as with mismatched MTUs. A connection stalls at its first write of KV or its
     /// first request.
     Lossy { node: Slot, ms: u64 },
-    /// The loads of a node that swaps fail.
+    /// Nothing reaches the node, but all that it sends arrives.
+    Deaf { node: Slot, ms: u64 },
+    /// The opposite.
+    Mute { node: Slot, ms: u64 },
+    /// The node's loads of models and of new weights fail.
     FailLoads { node: Slot, ms: u64 },
     /// They do not end.
     HangLoads { node: Slot, ms: u64 },
+    /// The files of the model with this [name](crate::config::Paths::names) do not respond.
+    HangFiles { node: Slot, name: usize, ms: u64 },
+    /// An operator puts a node that swaps to sleep, and wakes it.
+    Sleep { node: Slot, ms: u64 },
+    /// The process gets SIGTERM. A new one starts `back_ms` after it has left.
+    Drain { node: Slot, back_ms: u64 },
+    /// A trainer calls this node, or all at once.
+    Update { node: Option<Slot>, change: Update },
     /// An operator clears the cluster's prefix cache through this instance.
     Clear { node: Slot },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Update {
+    Weights,
+    /// Replaces the one adapter.
+    Adapter,
+    Pause,
+    Resume,
 }
 
 /// A fault with its start time.
@@ -71,10 +95,15 @@ impl Timed {
             | Fault::Lossy { ms, .. }
             | Fault::FailLoads { ms, .. }
             | Fault::HangLoads { ms, .. }
+            | Fault::HangFiles { ms, .. }
+            | Fault::Sleep { ms, .. }
+            | Fault::Deaf { ms, .. }
+            | Fault::Mute { ms, .. }
             | Fault::Cut { ms, .. }
             | Fault::Isolate { ms, .. } => ms,
             Fault::HangStage { back_ms, .. } => back_ms.saturating_add(STAGE_TIMEOUT.as_millis() as u64),
-            Fault::Clear { .. } => 0,
+            Fault::Drain { back_ms, .. } => back_ms.saturating_add(DRAIN_LIMIT.as_millis() as u64),
+            Fault::Clear { .. } | Fault::Update { .. } => 0,
         };
         Duration::from_millis(self.at_ms.saturating_add(ms))
     }
@@ -91,9 +120,15 @@ impl Timed {
             | Fault::Lossy { node, .. }
             | Fault::FailLoads { node, .. }
             | Fault::HangLoads { node, .. }
+            | Fault::HangFiles { node, .. }
+            | Fault::Sleep { node, .. }
+            | Fault::Drain { node, .. }
+            | Fault::Deaf { node, .. }
+            | Fault::Mute { node, .. }
             | Fault::Isolate { node, .. }
             | Fault::Clear { node } => vec![node],
             Fault::Cut { a, b, .. } => vec![a, b],
+            Fault::Update { node, .. } => node.into_iter().collect(),
         }
     }
 }

@@ -21,6 +21,8 @@ pub struct Features {
     pub runs_ahead: bool,
     /// The most tokens in a proposal.
     pub proposed_tokens: u64,
+    /// The model has a prediction head, which makes about half of the proposals.
+    pub has_head: bool,
     pub images: Option<ImageAttention>,
     /// A job's tenant stands for an adapter instead of a cache salt.
     pub has_adapters: bool,
@@ -37,13 +39,15 @@ pub enum ImageAttention {
 impl Features {
     pub fn draw(rng: &mut impl Rng) -> Self {
         let attention = if rng.random_bool(0.5) { ImageAttention::Causal } else { ImageAttention::Bidirectional };
-        Self {
+        let features = Self {
             runs_ahead: rng.random_bool(0.5),
             proposed_tokens: if rng.random_bool(0.3) { rng.random_range(1..=5) } else { 0 },
             images: rng.random_bool(0.3).then_some(attention),
             has_adapters: rng.random_bool(0.3),
             scores_prompts: rng.random_bool(0.3) && attention == ImageAttention::Causal,
-        }
+            has_head: rng.random_bool(0.25),
+        };
+        Self { proposed_tokens: features.proposed_tokens.max(2 * u64::from(features.has_head)), ..features }
     }
 
     pub fn salt_and_variant(&self, job: &Job) -> (Salt, Variant) {
@@ -76,10 +80,10 @@ impl Features {
 
     /// The names of the prompt's blocks, if they depend on more than the job's salt and tokens.
     pub fn names(&self, job: &Job, prompt: &[u32], block_tokens: u32) -> Option<Chain> {
-        (self.has_adapters || self.images.is_some()).then(|| {
+        (self.has_adapters || self.has_head || self.images.is_some()).then(|| {
             let (salt, variant) = self.salt_and_variant(job);
             let chain = Chain::new(BlockHash::root(FINGERPRINT, salt.for_variant(variant)), block_tokens as usize);
-            let mut chain = chain.with_images(self.images(prompt).spans().to_vec());
+            let mut chain = chain.with_head(self.has_head).with_images(self.images(prompt).spans().to_vec());
             chain.extend(prompt);
             chain
         })
@@ -87,8 +91,13 @@ impl Features {
 
     /// A draft of what follows `tokens`. Some are empty, and about every fourth token is wrong.
     pub fn proposal(&self, tenant: u64, tokens: &[u32]) -> Vec<u32> {
-        let word = |index: u64| mix(tokens.len() as u64, index);
-        let right = toy::reference(tenant, tokens, (word(0) % (self.proposed_tokens + 1)) as u32);
-        right.into_iter().zip(1..).map(|(token, index)| token ^ u32::from(word(index).is_multiple_of(4))).collect()
+        draft(tenant, tokens, (mix(tokens.len() as u64, 0) % (self.proposed_tokens + 1)) as u32)
     }
+}
+
+/// The `count` tokens that follow `tokens`, of which about every fourth is wrong.
+pub fn draft(tenant: u64, tokens: &[u32], count: u32) -> Vec<u32> {
+    let is_wrong = |index: u64| mix(tokens.len() as u64, index).is_multiple_of(4);
+    let right = toy::reference(tenant, tokens, count);
+    right.into_iter().zip(1..).map(|(token, index)| token ^ u32::from(is_wrong(index))).collect()
 }

@@ -154,7 +154,6 @@ impl World {
                 http: format!("10.0.0.{i}:8000"),
                 peers: None,
                 updates: None,
-                parent: None,
             };
             let config = Config {
                 join: vec![address(0), address(n / 2)],

@@ -5,29 +5,36 @@
 mod actions;
 mod compute;
 mod cooperative;
-pub mod inputs;
+mod encoder;
+pub mod head;
+mod inputs;
 mod requests;
 pub mod stages;
 mod worker;
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::control::controller::{ControlAction, Input, Loan, LocalStats};
+use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::perf::PerfModel;
+use distkv_cluster::control::residency_row::Kind;
 use distkv_cluster::control::rmanager::{PoolSource, RManager};
-use distkv_cluster::control::row::{Backlog, LinkRow, RankLayout, Tier};
+use distkv_cluster::control::row::{Backlog, LinkRow, RankLayout, Tier, UpdateRow};
 use distkv_cluster::policy::locator::ClusterLocator;
+use distkv_cluster::residency::Grant;
 use distkv_cluster::step_loop::{Executor, StepLoop};
 use distkv_cluster::transfer;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::{DiskIndex, Loaded, Tiers};
 use distkv_schedule::block_table::HeldLoan;
 use distkv_schedule::interface::{Event, Mode};
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::SeqId;
 
+use self::encoder::Encoder;
 use self::stages::InFlight;
 use self::worker::{MIN_REPLY_TIMEOUT, POLL_INTERVAL, Worker};
 use super::config::{Config, Routing, Setup};
@@ -35,6 +42,7 @@ use super::control::{Control, EngineEvent, Identity};
 use super::cost::CostModel;
 use super::debtor::{Debtor, LANE_ASK};
 use super::disk::Disk;
+use super::groups::Device;
 use super::lender::{Lender, Work};
 use super::network::{Arrival, Port, Slot};
 use super::oracle::FINGERPRINT;
@@ -53,13 +61,23 @@ pub fn slot_of_instance(instance: InstanceId) -> Slot {
     (instance.0 & SLOT_BITS) as Slot
 }
 
-/// Startup parameters of a simulated process.
+pub fn slot_of_node(node: NodeId) -> Slot {
+    slot_of_instance(node.first_instance())
+}
+
+/// Startup parameters of a simulated instance.
 pub struct Start {
     pub slot: Slot,
-    /// Number of times that the node has started, including this one.
+    /// Counts the node's processes and instances, including this one.
     pub life: u64,
     pub seed: u64,
     pub disk: Option<Arc<Disk>>,
+    /// The [name](crate::config::Paths::names) of its model; `None` for a node whose device is empty.
+    pub name: Option<usize>,
+    pub grant: Grant,
+    pub device: Rc<Device>,
+    /// The instance that it replaces in the same process, and the time of that.
+    pub earlier: Option<(Instance, Duration)>,
 }
 
 /// The toy model divides evenly into any number of stages, up to 16.
@@ -68,12 +86,18 @@ fn layout(tensor: u32, stages: u32) -> RankLayout {
     RankLayout { tensor, pipeline: stages, cuts: (1..stages).map(|stage| stage * (LAYERS / stages)).collect() }
 }
 
-/// One simulated process; a restart creates a new one.
+/// A restart or a load creates a new one. Between two loads, it is vacant, and only its node's control plane runs.
 pub struct Instance {
     pub id: InstanceId,
     pub steps: StepLoop<InFlight>,
     pub worker: Worker,
+    /// See [`Start::name`].
+    pub name: Option<usize>,
+    /// For its ledger row.
+    pub updates: Option<UpdateRow>,
     role: Role,
+    /// It takes the place of the step loop.
+    encoder: Option<Encoder>,
     /// Until the first of these, each reply to a debtor is late by the second.
     slowness: (Duration, Duration),
     lender: Lender,
@@ -91,61 +115,84 @@ pub struct Instance {
     host_serving: Duration,
     /// Upper limit on the rBlocks that other instances can lend, as last reported.
     lendable: usize,
+    /// The further ones that are away.
+    away: usize,
+}
+
+/// The nodes that the member in `slot` joins.
+fn seeds(cluster: &Config, slot: Slot) -> Vec<Slot> {
+    match (&cluster.routing, cluster.place_of(slot)) {
+        (Routing::Pooled, (node, 1..)) => vec![node],
+        // Up to three, as an operator would give.
+        (Routing::Pooled, _) => (0..cluster.instances).filter(|other| *other != slot).take(3).collect(),
+        _ => Vec::new(),
+    }
 }
 
 impl Instance {
     /// Creates an instance; the first [`tick`](Self::tick) starts it.
-    pub fn new(cluster: &Config, Start { slot, life, seed, disk }: Start) -> Self {
-        let (setup, model) = (cluster.setup_of(slot), cluster.model_of(slot));
-        let role = if cluster.memory_node(slot).is_some() { Role::Lender } else { Role::Engine };
-        let stages: Vec<_> = (0..cluster.instances).map(|slot| cluster.stages_of(slot)).collect();
+    pub fn new(
+        cluster: &Config,
+        Start { slot, life, seed, disk, name, grant, device: shared, earlier }: Start,
+    ) -> Self {
+        let ((node, _), model) = (cluster.place_of(slot), cluster.model_of(slot));
+        let resident = name.and_then(|name| cluster.resident(slot, name));
+        let setup = resident.map_or_else(|| cluster.setup_of(slot), |(model, room)| model.setup_with(grant, room));
+        let encoder =
+            resident.filter(|(it, _)| it.kind == Kind::Encoder).map(|_| Encoder::new(setup.schedule.max_rows));
+        let has_kv = name.is_some() && encoder.is_none();
+        let role = if cluster.memory_node(slot).is_some() || name.is_none() { Role::Lender } else { Role::Engine };
         // As on real nodes, the shape is the same with any number of stages.
         let shape = setup.cost.of_stage().shape();
-        let first = if cluster.neighbors.is_empty() { &setup.cost } else { &cluster.setup.cost };
+        let first = if cluster.neighbors.is_empty() && resident.is_none() { &setup.cost } else { &cluster.setup.cost };
         let chunk_bytes = transfers::chunk_bytes(&first.of_stage().shape(), first.blocks);
-        let setup = Setup { cost: CostModel { stages: stages[slot], ..setup.cost }.of_stage(), ..setup };
+        let setup = Setup { cost: CostModel { stages: cluster.stages_of(slot), ..setup.cost }.of_stage(), ..setup };
         let cost = &setup.cost;
         let main = toy::pool(shape, cost.blocks);
-        let host = (setup.host_blocks > 0).then(|| toy::pool(shape, setup.host_blocks));
+        let host = (setup.host_blocks > 0 && has_kv).then(|| toy::pool(shape, setup.host_blocks));
         let manage = |pool: &Arc<_>, lend| RManager::new(PoolSource::Pool(Arc::clone(pool)), lend, setup.lease);
         let (rmanager, host_rmanager) =
             (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
+        let rmanager = if has_kv { rmanager } else { RManager::new(PoolSource::Nothing, 0.0, setup.lease) };
         let mut lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
         lender.is_on_cpus = role == Role::Lender && cost.tier == Tier::Host;
-        lender.mismatched = (0..stages.len()).filter(|&other| !stages[other].is_multiple_of(cost.stages)).collect();
-        // The simulated devices are all alike, so another model's attention takes as long here as on one of its own.
-        let device = |model| if model == 0 { cluster.hardware().0 } else { &cluster.setup_for(model).cost };
-        let others = (0..cluster.instances).filter(|other| cluster.model_of(*other) != model);
-        lender.other_models = others.map(|other| (other, device(cluster.model_of(other)).of_stage())).collect();
+        lender.meet_others(cluster, resident.is_some());
         let host_lender = host_rmanager.as_ref().map(|host| Lender::of_host_tier(slot, host.lent_pool().clone(), cost));
         // The id's low bits hold the node's index, which keeps logs readable.
-        let id =
-            InstanceId::from_bits(distkv_workload::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
-        let top_k = cost.sparse.map(|indexer| indexer.top_k);
+        let bits = distkv_workload::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS;
+        let id = earlier.as_ref().map_or(InstanceId::from_bits(bits), |(earlier, _)| earlier.id.next());
         let identity = Identity {
             instance: id,
             role,
-            top_k,
+            top_k: cost.sparse.map(|indexer| indexer.top_k),
             query_bytes: cost.query_bytes,
             slot,
-            host: cost.host(slot) as u64,
+            host: cost.host(node) as u64,
             model,
-            instances: if cluster.routing == Routing::Pooled { cluster.instances } else { 0 },
-            shares_cache: cluster.shares_cache,
+            name: name.unwrap_or(0),
+            takes_updates: name == Some(0) && cluster.takes_updates(slot),
+            seeds: seeds(cluster, slot),
+            shares_cache: cluster.shares_cache && has_kv,
             tier: cost.tier,
-            shape,
-            layout: layout(if model == 0 { cluster.tensor } else { 1 }, cost.stages),
+            shape: has_kv.then_some(shape),
+            layout: name
+                .map(|_| layout(if model == 0 && resident.is_none() { cluster.tensor } else { 1 }, cost.stages))
+                .unwrap_or_default(),
             disk: disk.clone(),
         };
         let loans = std::iter::once(&rmanager).chain(&host_rmanager).map(|it| it.lent_pool().clone()).collect();
-        let control = Control::new(&identity, rmanager, host_rmanager, seed);
+        let control = match earlier {
+            Some((earlier, now)) => earlier.worker.control.replace_instance(now, &identity, rmanager, host_rmanager),
+            None => Control::new(&identity, rmanager, host_rmanager, seed),
+        };
         let directory = control.controller().directory().clone();
         let pools: Vec<_> = std::iter::once(&main).chain(&host).cloned().collect();
         let tiers = Tiers { main, host, disk: disk.clone().map(|disk| disk as Arc<dyn DiskIndex>) };
-        let locator = ClusterLocator::new(directory.clone(), cost.sizes(), tiers.disk.clone());
+        let locator = ClusterLocator::new(id, directory.clone(), cost.sizes(), tiers.disk.clone());
         let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).with_mode(Mode {
             local_groups: setup.local_groups,
             stages: cost.stages as usize,
+            has_head: setup.features.has_head,
             ..Mode::default()
         });
         let config = transfer::Config {
@@ -163,8 +210,11 @@ impl Instance {
         Self {
             id,
             steps: StepLoop::new(scheduler),
-            worker: Worker::new(setup, tiers, control, driver, debtor),
+            worker: Worker::new(setup, tiers, control, driver, debtor, shared),
+            name,
+            updates: None,
             role,
+            encoder,
             slowness: Default::default(),
             lender,
             host_lender,
@@ -176,7 +226,33 @@ impl Instance {
             serving: Duration::ZERO,
             host_serving: Duration::ZERO,
             lendable: 0,
+            away: 0,
         }
+    }
+
+    pub fn is_vacant(&self) -> bool {
+        self.name.is_none()
+    }
+
+    pub fn has_kv(&self) -> bool {
+        !self.is_vacant() && self.encoder.is_none()
+    }
+
+    pub fn ledger(&self) -> &Ledger {
+        self.worker.control.controller().ledger()
+    }
+
+    /// Passes an input of the node to its controller.
+    pub fn feed(&mut self, now: Duration, input: Input<'_>) {
+        self.worker.control.feed(now, input);
+        self.work(now);
+    }
+
+    /// Offers the cached blocks to peers. Returns true once they take no more.
+    pub fn hand_over(&mut self, now: Duration) -> bool {
+        self.worker.driver.transfers.drain(now);
+        self.work(now);
+        self.worker.driver.transfers.is_drained()
     }
 
     /// Drains the pending actions.
@@ -195,7 +271,10 @@ impl Instance {
         let scheduler = &self.steps.iteration.scheduler;
         let copies =
             scheduler.stats().loads > 0 || self.worker.driver.transfers.is_writing_back() && scheduler.needs_polling();
-        self.worker.step.is_some() || self.steps.in_flight().len() > 0 || copies
+        self.worker.step.is_some()
+            || self.steps.in_flight().len() > 0
+            || copies
+            || self.encoder.as_ref().is_some_and(Encoder::is_working)
     }
 
     /// Number of rBlocks moved to creditors.
@@ -207,6 +286,8 @@ impl Instance {
     pub fn tick(&mut self, now: Duration) {
         let stats = self.steps.iteration.scheduler.stats();
         let (running, waiting) = (stats.running as u32, (stats.waiting - stats.deferred) as u32);
+        let (running, waiting) =
+            self.encoder.as_ref().map(Encoder::load).map_or((running, waiting), |it| (it.running, it.waiting));
         let cost = &self.worker.setup.cost;
         // With sparse attention, the GPU gathers the keys of its own host tier if that is faster.
         let gathers = cost.sparse.is_some() && self.role == Role::Engine;
@@ -217,8 +298,15 @@ impl Instance {
             Role::Lender => PerfModel::of_memory(if self.lender.is_on_cpus { host_key_ns } else { cost.key_ns as f32 }),
         });
         let host_key_ns = Some(host_key_ns);
-        let stats =
-            LocalStats { running, waiting, perf, backlog: self.backlog(), host_key_ns, ..LocalStats::default() };
+        let stats = LocalStats {
+            running,
+            waiting,
+            perf,
+            backlog: self.backlog(),
+            host_key_ns,
+            updates: self.updates,
+            ..LocalStats::default()
+        };
         self.worker.control.tick(now, stats);
         self.measure_lanes(now);
         if let Some(report) = self.steps.iteration.report(now) {
@@ -242,7 +330,8 @@ impl Instance {
         let cost = &self.worker.setup.cost;
         let prefill = self.worker.perf(cost.sparse.map_or(cost.pair_ns, |indexer| indexer.pair_ns));
         // A node without a model has no prefill to measure.
-        Backlog { prefill: (self.role == Role::Engine).then_some(prefill), ..self.steps.iteration.backlog() }
+        let backlog = self.encoder.as_ref().map_or_else(|| self.steps.iteration.backlog(), |it| it.load().backlog);
+        Backlog { prefill: (self.role == Role::Engine).then_some(prefill), ..backlog }
     }
 
     /// Delays each reply to a debtor, up to the time `until`.
@@ -348,9 +437,16 @@ impl Instance {
         // device is not charged.
         *serving = self.worker.driver.stream(now.max(*serving), streamed) + query.attention + cpu;
         let mut at = *serving + query.exchanges + if now < self.slowness.0 { self.slowness.1 } else { Duration::ZERO };
+        let device = &self.worker.device;
         if let Some(step) = self.worker.step.as_ref().filter(|_| !query.attention.is_zero()) {
             self.worker.lent_time += query.attention;
             at += step.launches.delay(&self.worker.setup.cost, now, &query);
+        } else if let Some(launches) =
+            device.launches.get().filter(|_| device.free_at.get() > now && !query.attention.is_zero())
+        {
+            // A neighbor's step is running.
+            device.free_at.set(device.free_at.get() + query.attention);
+            at += launches.delay(&self.worker.setup.cost, now, &query);
         }
         if at > now + MIN_REPLY_TIMEOUT / 2 {
             lender.report_busy(conn, at);
@@ -367,6 +463,7 @@ impl Instance {
             self.worker.driver.clear(at_ms);
             self.worker.control.feed(now, Input::CacheCleared { at_ms });
         }
+        self.encoder.iter_mut().for_each(|encoder| encoder.work(now, &mut self.worker));
         self.worker.driver.tick(now);
         self.collect();
         if self.worker.step.is_some() {
@@ -447,6 +544,7 @@ impl Instance {
         match event {
             EngineEvent::Action(output) => self.handle_output(output),
             EngineEvent::Slack(slack) => {
+                self.away = slack.away;
                 self.lendable = slack.cap + slack.avoided.iter().map(|avoided| avoided.blocks).sum::<usize>();
                 self.steps.iteration.scheduler.handle(Event::Lendable(*slack));
             }

@@ -14,6 +14,7 @@ use distkv_kv::gathering::MAX_GATHERED_ROWS;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 
+use super::config::Config;
 use super::cost::CostModel;
 use super::instance::{Payload, SimAction, slot_of_instance};
 use super::launches::Query;
@@ -24,6 +25,8 @@ use super::toy::Memory;
 /// The simulator's state for one debtor's lane.
 struct CreditorEnd {
     debtor: Slot,
+    /// Set if the debtor runs another model.
+    cost: Option<CostModel>,
     hello: Vec<u8>,
     /// Checks that each remote write targets a block lent to this debtor.
     guard: LoanGuard,
@@ -56,6 +59,8 @@ pub struct Lender {
     pub mismatched: Vec<Slot>,
     /// The cost models of the debtors that run other models.
     pub other_models: BTreeMap<Slot, CostModel>,
+    /// The same for a node that keeps models of several shapes resident.
+    pub other_shapes: Vec<CostModel>,
     lanes: Creditor<u64, CreditorEnd>,
     /// Debtors' connections, including those with a pending handshake.
     conns: BTreeSet<u64>,
@@ -76,6 +81,7 @@ impl Lender {
             is_on_cpus: false,
             mismatched: Vec::new(),
             other_models: BTreeMap::new(),
+            other_shapes: Vec::new(),
             lanes,
             conns,
             actions: Vec::new(),
@@ -86,6 +92,18 @@ impl Lender {
 
     pub fn of_host_tier(slot: Slot, lent_pool: Arc<LentPool>, cost: &CostModel) -> Self {
         Self { is_host_tier: true, ..Self::new(slot, lent_pool, cost) }
+    }
+
+    /// Notes how the possible debtors differ from this instance.
+    pub fn meet_others(&mut self, cluster: &Config, is_in_group: bool) {
+        let (model, slots) = (cluster.model_of(self.slot), || 0..cluster.slots());
+        self.mismatched = slots().filter(|other| !cluster.stages_of(*other).is_multiple_of(self.cost.stages)).collect();
+        // The simulated devices are all alike, so another model's attention takes as long here as on one of its own.
+        let device = |model| if model == 0 { cluster.hardware().0 } else { &cluster.setup_for(model).cost };
+        let others = slots().filter(|other| cluster.model_of(*other) != model);
+        self.other_models = others.map(|other| (other, device(cluster.model_of(other)).of_stage())).collect();
+        let residents = cluster.paths.groups.iter().filter(|_| is_in_group).flat_map(|groups| &groups.models);
+        self.other_shapes = residents.map(|model| model.setup.cost.of_stage()).collect();
     }
 
     pub fn accepted(&mut self, conn: u64) {
@@ -155,8 +173,11 @@ impl Lender {
             return Err(NoLane::Refused(Refusal::Stages(valid.hello.pool_layers())));
         }
         let pool = &valid.pool;
+        let debtor = slot_of_instance(valid.hello.debtor);
+        let of_shape = || self.other_shapes.iter().find(|cost| cost.shape() == *pool.shape());
         let link = CreditorEnd {
-            debtor: slot_of_instance(valid.hello.debtor),
+            debtor,
+            cost: self.other_models.get(&debtor).or_else(of_shape).cloned(),
             hello,
             guard: self.lanes.guard(pool),
             query: None,
@@ -178,8 +199,8 @@ impl Lender {
         };
         match lane.admit(&header) {
             Ok(query) => {
-                let cost = self.other_models.get(&query.link.debtor).unwrap_or(&self.cost);
                 query.link.query = Some((header, slot));
+                let cost = query.link.cost.as_ref().unwrap_or(&self.cost);
                 let (mut attention_ns, mut keys, mut pairs, mut blocks) = (0.0, 0, 0, 0);
                 for (position, rows, runs) in entries(query.plan) {
                     let tokens = cost.selected(runs.iter().map(|run| u64::from(run.tokens)).sum(), position + rows);
@@ -234,7 +255,7 @@ impl Lender {
         });
         match attended.and_then(|partials| lane.confirm(&header).map(|()| partials)) {
             Ok(partials) => {
-                let cost = self.other_models.get(&lane.link.debtor).unwrap_or(&self.cost);
+                let cost = lane.link.cost.as_ref().unwrap_or(&self.cost);
                 let bytes = SlotHeader::BYTES as u64 + u64::from(header.rows) * cost.query_bytes;
                 let (notify, header) = (SlotNotify::Partial(slot).encode(), header.encode());
                 self.send(conn, bytes, Packet::Slot { notify, header, partials });

@@ -3,7 +3,8 @@
 //!
 //! - [`config`], [`world`]: what to simulate, and the event loop
 //! - [`instance`]: one simulated instance, with [`control`] as the adapter to its controller
-//! - [`path`]: a node's dispatcher and runners, and the loads of a node that swaps
+//! - [`path`]: a node's dispatcher and runners, and its lifecycle
+//! - `updates`: a node's part in the updates of its model
 //! - [`debtor`], [`lender`], [`packet`]: drivers for both ends of a lane, and the traffic between them
 //! - [`transfers`], [`disk`]: the driver of transfers between tiers and instances, and the disk
 //! - [`network`], [`fault`], [`cost`], [`launches`]: the network, fault and timing models
@@ -14,9 +15,10 @@
 //! - [`baseline`], [`router`], [`ceiling`]: what the cluster is compared with
 //! - [`drawn`]: random clusters, none of which may be slower with lending than without
 //! - `mixed`, [`quiet_models`]: clusters with several models, and what a busy model gains from quiet ones
+//! - `drawn_paths`: the request paths, swaps, sleep and updates that a seed draws
+//! - [`many_models`]: more models than nodes
 //! - [`report`], [`capacity`]: the results, and the search for the highest sustainable load
 //! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
-//! - [`swaps`]: a separate simulation of more models than nodes
 
 pub mod baseline;
 pub mod capacity;
@@ -29,14 +31,19 @@ pub mod cost;
 pub mod debtor;
 pub mod disk;
 pub mod drawn;
+mod drawn_paths;
 pub mod fault;
 pub mod features;
 pub mod gossip;
+#[cfg(test)]
+mod group_tests;
+pub mod groups;
 pub mod instance;
 pub mod launches;
 pub mod lender;
 mod liveness;
 mod local_groups;
+pub mod many_models;
 mod mixed;
 pub mod network;
 pub mod oracle;
@@ -45,9 +52,9 @@ pub mod path;
 pub mod quiet_models;
 pub mod report;
 pub mod router;
-pub mod swaps;
 pub mod toy;
 pub mod transfers;
+mod updates;
 pub mod workload;
 pub mod world;
 
@@ -55,6 +62,8 @@ pub mod world;
 mod cooperative_tests;
 #[cfg(test)]
 mod lending_tests;
+#[cfg(test)]
+mod many_models_tests;
 #[cfg(all(test, debug_assertions))]
 mod path_tests;
 #[cfg(test)]

@@ -4,18 +4,26 @@ use std::time::Duration;
 
 use distkv_kv::table::BrokenInvariant;
 
+use crate::config::Paths;
+
 /// The longest time for which no instance may work while a request waits.
 pub const MAX_IDLE: Duration = Duration::from_secs(1);
 /// Without a new token anywhere, the open requests may be computed this many times over.
 const MAX_RECOMPUTATIONS: u64 = 8;
-/// The longest wait for a load. It allows for the turns of all other models, and for their requests to end.
+/// The longest wait for a load is at least this. It allows for the requests of other models to end.
 const MAX_LOAD_WAIT: Duration = Duration::from_secs(300);
+/// It also allows for a turn of each model, which takes as long as this many swaps, and for this much more.
+const SWAPS_PER_TURN: u32 = 5;
+const AFTER_TURNS: Duration = Duration::from_secs(60);
 /// After a fault, the time for a death to be declared and for the deadlines of transfers to pass, besides a lease.
 const RECOVERY: Duration = Duration::from_secs(6);
 
 pub struct Liveness {
     lease: Duration,
+    max_load_wait: Duration,
     disturbed_until: Duration,
+    /// The same for the faults that take memory from the cluster, or hide it.
+    damaged_until: Duration,
     /// Since when requests have waited while no instance worked.
     idle_since: Option<Duration>,
     /// Rows computed since any request last made progress.
@@ -23,12 +31,26 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    pub fn new(lease: Duration) -> Self {
-        Self { lease, disturbed_until: Duration::ZERO, idle_since: None, repeated_rows: 0 }
+    pub fn new(lease: Duration, paths: &Paths) -> Self {
+        let turns = paths.names as u32 * SWAPS_PER_TURN * (paths.unload + paths.load);
+        Self {
+            lease,
+            max_load_wait: MAX_LOAD_WAIT.max(turns + AFTER_TURNS),
+            disturbed_until: Duration::ZERO,
+            damaged_until: Duration::ZERO,
+            idle_since: None,
+            repeated_rows: 0,
+        }
     }
 
     /// A fault lasts until `end`.
     pub fn disturb(&mut self, end: Duration) {
+        self.delay(end);
+        self.damaged_until = self.damaged_until.max(end + self.lease + RECOVERY);
+    }
+
+    /// The same for a fault during which memory is only away.
+    pub fn delay(&mut self, end: Duration) {
         self.disturbed_until = self.disturbed_until.max(end + self.lease + RECOVERY);
     }
 
@@ -41,6 +63,11 @@ impl Liveness {
 
     pub fn is_calm(&self, now: Duration) -> bool {
         now >= self.disturbed_until
+    }
+
+    /// True if every node knows of all the cluster's memory.
+    pub fn is_intact(&self, now: Duration) -> bool {
+        now >= self.damaged_until
     }
 
     pub fn computed(&mut self, rows: u64) {
@@ -65,7 +92,7 @@ impl Liveness {
     }
 
     pub fn check_load_wait(&self, now: Duration, longest: Option<Duration>) -> Result<(), BrokenInvariant> {
-        match longest.filter(|wait| *wait > MAX_LOAD_WAIT && now > self.disturbed_until + MAX_LOAD_WAIT) {
+        match longest.filter(|wait| *wait > self.max_load_wait && now > self.disturbed_until + self.max_load_wait) {
             Some(wait) => Err(BrokenInvariant(format!("a request has waited {wait:?} for a load"))),
             None => Ok(()),
         }

@@ -8,7 +8,7 @@ use distkv_workload::{Job, Synthetic};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::config::{Config, MemoryNode, Neighbor, Setup};
+use super::config::{Config, MemoryNode, Neighbor, Setup, TENANTS_PER_NAME};
 use super::cost::CostModel;
 use super::fault::{self, Fault};
 use super::workload;
@@ -22,8 +22,17 @@ impl Config {
 
     /// Adds the requests of another model. Its tenants are its own, so that its KV differs from that of all others.
     pub fn add_jobs(&mut self, model: usize, jobs: Vec<Job>) {
+        self.merge_jobs(jobs.into_iter().map(|job| Job { model, tenant: job.tenant + 16 * model as u64, ..job }));
+    }
+
+    /// Adds requests for another [name](crate::config::Paths::names).
+    pub fn add_named_jobs(&mut self, name: usize, jobs: Vec<Job>) {
+        self.merge_jobs(jobs.into_iter().map(|job| Job { tenant: job.tenant + TENANTS_PER_NAME * name as u64, ..job }));
+    }
+
+    fn merge_jobs(&mut self, jobs: impl Iterator<Item = Job>) {
         let warm_up_ends = self.jobs.get(self.warm_up).map(|job| job.at).filter(|_| self.warm_up > 0);
-        self.jobs.extend(jobs.into_iter().map(|job| Job { model, tenant: job.tenant + 16 * model as u64, ..job }));
+        self.jobs.extend(jobs);
         self.jobs.sort_by_key(|job| job.at);
         self.warm_up = warm_up_ends.map_or(0, |end| self.jobs.partition_point(|job| job.at < end));
     }

@@ -20,6 +20,8 @@ pub enum Port {
     Transfer,
     /// A link from an ingress to a runner.
     Requests,
+    /// A call about updates.
+    Updates,
 }
 
 /// Latency, bandwidth and loss parameters.
@@ -199,7 +201,7 @@ impl<M> Network<M> {
                 start =
                     self.occupy_bulk(since, from, to, Duration::from_secs_f64(bytes as f64 / self.config.bytes_s[0]));
             }
-            Port::Transfer | Port::Requests => {}
+            Port::Transfer | Port::Requests | Port::Updates => {}
         }
         let at = start + self.delay(rng, port, from, to);
         self.post(at, peer, Arrival::Message { conn: peer, message });
@@ -242,8 +244,22 @@ impl<M> Network<M> {
 
     /// Closes all connections of a crashed process, as the OS would.
     pub fn crash(&mut self, now: Duration, rng: &mut ChaCha8Rng, slot: Slot) {
-        let conns: Vec<_> = self.ends.iter().filter(|(_, e)| e.slot == slot && e.open).map(|(conn, _)| *conn).collect();
-        conns.into_iter().for_each(|conn| self.close(now, rng, conn));
+        self.close_ports(now, rng, slot, |_| true);
+    }
+
+    /// Closes a node's connections of the kinds that `match`.
+    pub fn close_ports(&mut self, now: Duration, rng: &mut ChaCha8Rng, slot: Slot, matches: fn(Port) -> bool) {
+        let ends = self.ends.iter().filter(|(_, end)| end.slot == slot && end.open && matches(end.port));
+        Vec::from_iter(ends.map(|(conn, _)| *conn)).into_iter().for_each(|conn| self.close(now, rng, conn));
+    }
+
+    /// The node that has sent `arrival`, if that is a datagram or a message.
+    pub fn sender(&self, arrival: &Arrival<M>) -> Option<Slot> {
+        match arrival {
+            Arrival::Datagram { from, .. } => Some(*from),
+            Arrival::Message { conn, .. } => Some(self.ends.get(&self.ends.get(conn)?.peer)?.slot),
+            _ => None,
+        }
     }
 
     /// Partitions two nodes. Connections between them stop delivering at once and report the close after a random
@@ -294,7 +310,7 @@ impl<M> Network<M> {
         match port {
             Port::Lane | Port::HostLane => self.config.lane_delay[usize::from(self.same_host(from, to))],
             Port::Transfer => self.config.delay,
-            Port::Control | Port::Requests => {
+            Port::Control | Port::Requests | Port::Updates => {
                 let jitter = self.config.jitter.as_nanos() as u64;
                 self.config.delay + Duration::from_nanos(rng.random_range(0..=jitter))
             }

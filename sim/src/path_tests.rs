@@ -54,7 +54,9 @@ fn no_request_waits_for_a_load_that_hangs_while_another_node_can_serve_it() {
         // No node begins with the fourth name.
         let paths = Paths { names: 4, swapping: 3, load: Duration::from_secs(2), ..Paths::default() };
         let faults = vec![Timed { at_ms: 5000, fault: Fault::HangLoads { node, ms: HANG.as_millis() as u64 } }];
-        let report = run(Config { paths, faults, ..gpus(3, "a100", 128, (0..40).map(job).collect()) });
+        let mut config = Config { paths, faults, ..gpus(3, "a100", 128, (0..40).map(job).collect()) };
+        config.name_jobs(|index| index % 4);
+        let report = run(config);
         assert!(report.whole_ms.max < HANG.as_millis() as f64 / 5.0, "{node}: {report:?}");
     }
 }

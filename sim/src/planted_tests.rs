@@ -1,7 +1,11 @@
 //! The simulator's checker detects each planted bug.
 
-use distkv_schedule::planted::{Bug, with_bug};
+use std::time::Duration;
 
+use distkv_schedule::planted::{Bug, with_bug};
+use distkv_workload::Job;
+
+use crate::config::Paths;
 use crate::fault::{Fault, Timed};
 use crate::world::{Config, Outcome, World};
 
@@ -22,6 +26,15 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
         Bug::LatePartial => often(1700, |node| Fault::Pause { node, ms: 1100 }),
         // A copy over the bus takes longer than a step, and than the round trip of the next chunk.
         Bug::EarlySlotReuse | Bug::UnvalidatedSource => config.setup.cost.bus_bytes_s /= 100.0,
+        // A request for a model whose files hang is ahead of one for a third model, at the only node.
+        Bug::SerialOpening => {
+            let job = |seconds| Job { at: Duration::from_secs(seconds), prompt: 4, output: 4, ..Job::default() };
+            let paths = Paths { names: 3, swapping: 1, load: Duration::from_millis(300), ..Paths::default() };
+            let faults = vec![Timed { at_ms: 0, fault: Fault::HangFiles { node: 0, name: 1, ms: 30_000 } }];
+            let (setup, jobs) = (Config::training(0).setup, vec![job(1), job(5), job(6)]);
+            config = Config { paths, faults, ..Config::new(seed, 1, setup, jobs) };
+            config.name_jobs(|index| index);
+        }
         _ => {}
     }
     let run = || World::new(config).run();
@@ -128,4 +141,14 @@ fn detects_other_weights_that_continue_a_request() {
 #[test]
 fn detects_a_request_that_resumes_without_its_last_token() {
     assert_detected(Bug::ShortResume, 50);
+}
+
+#[test]
+fn detects_a_request_that_ends_early_while_its_lender_is_away() {
+    assert_detected(Bug::AwayIsLacking, 50);
+}
+
+#[test]
+fn detects_a_file_that_holds_up_other_models() {
+    assert_detected(Bug::SerialOpening, 1);
 }

@@ -1,19 +1,21 @@
-//! A host of eight H100s, with one busy 32B model and some quiet 8B models: lending between the models, and three other
-//! ways to divide the GPUs.
+//! A host of eight H100s, with one busy 32B model and some quiet 8B models: lending between the models, keeping them
+//! resident together, and three other ways to divide the GPUs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_schedule::interface::{SchedulerConfig, SharePrompts};
+use distkv_cluster::control::residency_row::{Kind, Room};
+use distkv_schedule::interface::{DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts};
 use distkv_workload::{Job, Synthetic, length, mix};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::capacity::{self, Objectives};
-use super::config::{Config, Setup};
+use super::config::{Config, Ingress, Paths, Setup};
 use super::cost::CostModel;
+use super::groups::{Groups, Resident};
+use super::many_models::{self, HOUR, Scenario};
 use super::report::{Report, Violation};
-use super::swaps;
 use super::world::World;
 
 pub const GPUS: usize = 8;
@@ -23,8 +25,10 @@ const TENSOR_SIZES: [usize; 3] = [4, 2, 1];
 const BLOCK_TOKENS: u32 = 256;
 /// Requests arrive for this many seconds, and those of the first quarter are left out of the latencies.
 const SECONDS: f64 = 480.0;
-/// `--move-tokens`. The default is too slow for a batch of hundreds of requests, half of whose KV is borrowed.
-const MOVE_TOKENS: u32 = 2048;
+/// The KV memory that a resident model keeps to itself, as on a real node.
+const FLOOR_TOKENS: u32 = 8192;
+/// What each quiet model needs for activations, logits and CUDA graphs if it shares a GPU.
+const WORKING_BYTES: u64 = 1 << 30;
 const PROMPT: (u32, u32) = (500, 3000);
 /// A quiet model gets bursts of up to this many requests within two seconds, on average this many seconds apart.
 const BURSTS: (u32, f64) = (16, 30.0);
@@ -41,9 +45,31 @@ pub enum Policy {
     Fixed,
     /// The quiet models take turns on as few GPUs as their latency limits allow. A load takes this long.
     Swapping(Duration),
-    /// The quiet models are resident together on as few GPUs as their memory and their latency limits allow.
+    /// The quiet models are resident together on as few GPUs as their memory and their latency limits allow. This is a simple
+    /// model of an ideal engine, which does not lend.
     Packed,
+    /// The GPUs are divided as for `Packed`, but those of the quiet models are nodes with `--max-resident 6` that lend.
+    Resident,
+    /// Every GPU is a node with `--max-resident 6` that knows all models. The load of a quiet one takes this long.
+    Arranged(Duration),
 }
+
+/// Some of the host's GPUs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Part {
+    /// The instances that keep the busy model, and their tensor size.
+    instances: usize,
+    tensor: usize,
+    /// The other nodes.
+    lenders: usize,
+    /// Set if those keep several models resident: the number of quiet ones, and the time of a load. Otherwise each has one.
+    resident: Option<(usize, Duration)>,
+}
+
+/// `--max-resident`.
+const MAX_RESIDENT: u8 = 6;
+/// For nodes that load their models only at the start.
+const FIRST_LOAD: Duration = Duration::from_secs(1);
 
 /// The result of a policy.
 #[derive(Clone, Debug, Default)]
@@ -60,19 +86,19 @@ pub struct Host {
     seed: u64,
     /// The range of the busy model's output lengths.
     output: (u32, u32),
-    /// The capacity of each number of instances, tensor size and number of lenders that has been simulated.
-    known: BTreeMap<(usize, usize, usize), (f64, Report)>,
+    /// The capacity of each part that has been simulated.
+    known: BTreeMap<Part, (f64, Report)>,
     /// The same for earlier seeds. A search that starts there needs fewer runs.
-    earlier: BTreeMap<(usize, usize, usize), f64>,
+    earlier: BTreeMap<Part, f64>,
 }
 
 fn cost(name: &str) -> CostModel {
     CostModel::preset(name).expect("the name is that of a preset").with_block_tokens(BLOCK_TOKENS)
 }
 
-/// The defaults of a node with this many ranks, except for [`MOVE_TOKENS`], and that no prompt is shared.
+/// The defaults of a node with this many ranks, except that no prompt is shared.
 fn setup(cost: CostModel, ranks: usize, lend: f64) -> Setup {
-    let move_blocks = (MOVE_TOKENS / BLOCK_TOKENS) as usize;
+    let move_blocks = (DEFAULT_MOVE_TOKENS / BLOCK_TOKENS) as usize;
     let defaults = SchedulerConfig { move_blocks, share_prompts: SharePrompts::Off, ..SchedulerConfig::GPU };
     Setup {
         cost,
@@ -84,6 +110,11 @@ fn setup(cost: CostModel, ranks: usize, lend: f64) -> Setup {
         local_groups: Default::default(),
         features: Default::default(),
     }
+}
+
+/// Further seats have slots beyond those of the eight GPUs.
+fn on_one_host(cost: CostModel) -> CostModel {
+    CostModel { host_instances: u8::MAX.into(), ..cost }
 }
 
 fn run(config: Config) -> Report {
@@ -102,6 +133,18 @@ impl Host {
 
     /// The busy model's capacity with its best layout.
     pub fn capacity(&mut self, quiet: usize, policy: Policy) -> Result<Outcome, Violation> {
+        match policy {
+            Policy::Resident => return self.capacity_of_resident(quiet),
+            Policy::Arranged(load) => {
+                let part = Part { instances: 0, tensor: 1, lenders: GPUS, resident: Some((quiet, load)) };
+                return self.search(part, 0.0).map(|(requests_s, report)| Outcome {
+                    layout: Vec::new(),
+                    requests_s,
+                    report,
+                });
+            }
+            _ => {}
+        }
         let (gpus, lenders) =
             (GPUS - self.quiet_gpus(quiet, policy), if policy == Policy::Lending { quiet } else { 0 });
         let mut best = Outcome::default();
@@ -113,7 +156,7 @@ impl Host {
             for (index, &(instances, tensor)) in layout.iter().enumerate().rev() {
                 let lenders = (lenders + index) / layout.len();
                 let to_beat = if index == 0 { best.requests_s - outcome.requests_s } else { 0.0 };
-                let (requests_s, report) = self.search((instances, tensor, lenders), to_beat)?;
+                let (requests_s, report) = self.search(Part { instances, tensor, lenders, resident: None }, to_beat)?;
                 (outcome.requests_s, outcome.report) = (outcome.requests_s + requests_s, report);
             }
             if outcome.requests_s > best.requests_s {
@@ -123,6 +166,22 @@ impl Host {
         Ok(best)
     }
 
+    /// The nodes of the quiet models lend to the first instances of the packed layout.
+    fn capacity_of_resident(&mut self, quiet: usize) -> Result<Outcome, Violation> {
+        let mut outcome = Outcome { layout: self.capacity(quiet, Policy::Packed)?.layout, ..Outcome::default() };
+        for (index, &(instances, tensor)) in outcome.layout.clone().iter().enumerate().rev() {
+            let part = Part { instances, tensor, ..Part::default() };
+            let part = if index == 0 { self.with_resident(part, quiet) } else { part };
+            let (requests_s, report) = self.search(part, 0.0)?;
+            (outcome.requests_s, outcome.report) = (outcome.requests_s + requests_s, report);
+        }
+        Ok(outcome)
+    }
+
+    fn with_resident(&self, part: Part, quiet: usize) -> Part {
+        Part { lenders: self.quiet_gpus(quiet, Policy::Packed), resident: Some((quiet, FIRST_LOAD)), ..part }
+    }
+
     /// A light load with a few prompts that are longer than the pool of one GPU. All other GPUs have a quiet model.
     pub fn rare_contexts(&self, policy: Policy) -> (usize, Report) {
         let (quiet, (rate, long_share, long)) = (GPUS - 1, RARE);
@@ -130,11 +189,13 @@ impl Host {
         let tensor = TENSOR_SIZES.into_iter().find(|tensor| *tensor <= gpus).unwrap_or(1);
         let synthetic = Synthetic { requests: 150, rate, prompt: PROMPT, output: self.output, long_share, long };
         let lenders = if policy == Policy::Lending { quiet } else { 0 };
-        (gpus, run(self.config((gpus / tensor, tensor, lenders), synthetic.jobs(self.seed), 0)))
+        let part = Part { instances: gpus / tensor, tensor, lenders, resident: None };
+        let part = if policy == Policy::Resident { self.with_resident(part, quiet) } else { part };
+        (gpus, run(self.config(part, synthetic.jobs(self.seed), 0)))
     }
 
     /// The capacity of some instances, or 0 if it is not above `to_beat`.
-    fn search(&mut self, group: (usize, usize, usize), to_beat: f64) -> Result<(f64, Report), Violation> {
+    fn search(&mut self, group: Part, to_beat: f64) -> Result<(f64, Report), Violation> {
         if let Some(known) = self.known.get(&group) {
             return Ok(known.clone());
         }
@@ -152,10 +213,18 @@ impl Host {
             }
         }
         // A guess: the requests' own work takes most of the devices' time, and lenders raise that part.
-        let (instances, tensor, lenders) = group;
+        let Part { instances, tensor, lenders, resident } = group;
+        let (instances, lenders) = match resident {
+            Some((quiet, _)) if instances == 0 => ((GPUS - quiet.div_ceil(3)).div_ceil(2), 0),
+            Some(_) => (instances, 0),
+            None => (instances, lenders),
+        };
         let (gpus, work_ns) =
             ((instances * tensor) as f64, cost("h100-32b").work_ns(PROMPT.1 / 2, (PROMPT.1 + self.output.1) / 2));
-        let alone = self.known.get(&(instances, tensor, 0)).map_or(0.7e9 * gpus / work_ns, |known| known.0);
+        let alone = self
+            .known
+            .get(&Part { instances, tensor, ..Part::default() })
+            .map_or(0.7e9 * gpus / work_ns, |known| known.0);
         let guess =
             self.earlier.get(&group).copied().unwrap_or(alone * (1.0 + 0.5 * lenders as f64 / (gpus * gpus).max(5.0)));
         let first = to_beat.max(guess);
@@ -164,17 +233,44 @@ impl Host {
         Ok(self.known.entry(group).or_insert((found.speed, found.report)).clone())
     }
 
-    fn config(&self, (instances, tensor, lenders): (usize, usize, usize), jobs: Vec<Job>, warm_up: usize) -> Config {
-        let (device, lend) = (cost("h100-32b"), if lenders > 0 { 0.5 } else { 0.0 });
+    fn config(&self, part: Part, jobs: Vec<Job>, warm_up: usize) -> Config {
+        let Part { instances, tensor, lenders, resident } = part;
+        let (device, lend) = (cost("h100-32b"), if lenders > 0 { DEFAULT_LEND } else { 0.0 });
         let seconds = jobs.last().map_or(0.0, |job| job.at.as_secs_f64());
         let busy = setup(device.tensor_parallel(tensor as u32), tensor, lend);
         let devices = Some((device, instances * tensor));
         let mut config =
             Config { warm_up, devices, tensor: tensor as u32, ..Config::new(self.seed, instances, busy, jobs) };
+        if let Some((quiet, load)) = resident {
+            return self.add_resident(config, (lenders, quiet), load);
+        }
         for model in 1..=lenders {
             config.add_neighbor(model, setup(cost("h100-8b"), 1, lend));
             config.add_jobs(model, self.quiet_jobs(model, seconds));
         }
+        config
+    }
+
+    /// Adds `nodes` that know the `quiet` models, and the busy one too if `config` has no instance of it.
+    fn add_resident(&self, mut config: Config, (nodes, quiet): (usize, usize), load: Duration) -> Config {
+        let (busy, other) = (cost("h100-32b"), cost("h100-8b"));
+        let bytes = other.weight_bytes + u64::from(other.blocks) * other.block_bytes();
+        let resident = |cost: &CostModel| {
+            let weight_bytes = bytes - u64::from(cost.blocks) * cost.block_bytes();
+            let weight_bytes = weight_bytes + if cost == &other { WORKING_BYTES } else { 0 };
+            let load = load.mul_f64(cost.weight_bytes as f64 / other.weight_bytes as f64);
+            let cost = CostModel { blocks: FLOOR_TOKENS / BLOCK_TOKENS, weight_bytes, ..on_one_host(cost.clone()) };
+            Resident { setup: setup(cost, 1, DEFAULT_LEND), kind: Kind::Elastic, load }
+        };
+        let models = [resident(&busy)].into_iter().chain((0..quiet).map(|_| resident(&other))).collect();
+        let groups =
+            Groups { room: Room { max_resident: MAX_RESIDENT, bytes }, models, first_listed: config.instances.min(1) };
+        let (names, groups) = (1 + quiet, Some(groups));
+        config.paths = Paths { ingress: Ingress::Any, names, swapping: nodes, load, groups, ..Paths::default() };
+        (config.instances, config.setup.cost) = (config.instances + nodes, on_one_host(config.setup.cost));
+        config.devices = config.devices.map(|(device, count)| (device, if count > 0 { count } else { nodes }));
+        let seconds = config.jobs.last().map_or(0.0, |job| job.at.as_secs_f64());
+        (1..=quiet).for_each(|name| config.add_named_jobs(name, self.quiet_jobs(name, seconds)));
         config
     }
 
@@ -198,24 +294,20 @@ impl Host {
     /// The fewest GPUs on which `quiet` models meet their objectives.
     pub fn quiet_gpus(&self, quiet: usize, policy: Policy) -> usize {
         let is_enough = |gpus: &usize| match policy {
-            Policy::Lending | Policy::Fixed => false,
+            Policy::Lending | Policy::Fixed | Policy::Arranged(_) => false,
             Policy::Swapping(load) => self.can_swap(quiet, *gpus, load),
-            Policy::Packed => self.can_share_a_gpu(quiet.div_ceil(*gpus)),
+            Policy::Packed | Policy::Resident => self.can_share_a_gpu(quiet.div_ceil(*gpus)),
         };
         (1..quiet).find(is_enough).unwrap_or(quiet)
     }
 
     fn can_swap(&self, models: usize, nodes: usize, load: Duration) -> bool {
-        let of_model = |model| {
-            let request =
-                move |Job { at, prompt, output, .. }| swaps::Request { at: at.as_secs_f64(), model, prompt, output };
-            self.quiet_jobs(model + 1, swaps::HOUR - 2.0).into_iter().map(request)
-        };
-        let mut requests = Vec::from_iter((0..models).flat_map(of_model));
-        requests.sort_by(|a, b| a.at.total_cmp(&b.at));
-        [swaps::Policy::Priced, swaps::Policy::Gateway].into_iter().any(|policy| {
-            let setup = swaps::Setup { models, nodes, skew: 0.0, load, cost: cost("h100-8b"), seed: self.seed, policy };
-            swaps::replay(&setup, requests.clone()).meets(Objectives::INTERACTIVE)
+        let of_model = |model| self.quiet_jobs(model + 1, HOUR - 2.0).into_iter().map(move |job| (model, job));
+        [many_models::Policy::Priced, many_models::Policy::Gateway].into_iter().any(|policy| {
+            let (cost, seed, objectives) = (cost("h100-8b"), self.seed, Objectives::INTERACTIVE);
+            let scenario = Scenario { models, nodes, skew: 0.0, load, cost, seed, policy, seconds: HOUR };
+            let config = scenario.with_requests((0..models).flat_map(of_model).collect());
+            objectives.are_met(&run(Config { objectives: Some(objectives), ..config }))
         })
     }
 

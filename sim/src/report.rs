@@ -138,6 +138,11 @@ pub struct Report {
     pub held: u64,
     /// Requests that lost their runner.
     pub resumed: u64,
+    /// Loads that have replaced a model, or have ended a sleep.
+    pub swaps: u64,
+    /// A trainer's calls that have succeeded, and those that have failed.
+    pub updates: u64,
+    pub failed_updates: u64,
     /// Bytes sent between debtors and creditors: KV, step plans, attention queries and partial results.
     pub lane_bytes: u64,
     /// Control-plane messages, including datagrams.

@@ -112,6 +112,12 @@ fn a_request_that_its_ingress_cannot_continue_tries_other_nodes_again() {
     assert_eq!(World::new(Config::small(625)).run().report.violation, None);
 }
 
+/// In this run, a prompt fits without a sleeping lender's memory, but not together with the windows of its image.
+#[test]
+fn a_prompt_with_an_image_is_not_too_long_while_memory_is_away() {
+    assert_eq!(World::new(Config::small(1404)).run().report.violation, None);
+}
+
 #[test]
 fn a_disk_survives_a_crash_but_not_clearing() {
     let after = |fault| {

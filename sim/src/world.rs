@@ -3,31 +3,37 @@
 
 mod dispatch;
 mod faults;
+mod gateway;
 mod nodes;
+mod record;
 mod requests;
+mod trainer;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
-use std::hash::{Hash, Hasher};
+use std::hash::Hash;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::control::row::Stamp;
 use distkv_cluster::dispatch::{self as dispatcher, RequestId};
-use distkv_cluster::transfer::wire::Message;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_schedule::capacity::Capacity;
 use distkv_schedule::sequence::SeqId;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use self::faults::Impairment;
+use self::gateway::Gateway;
+use self::trainer::Trainer;
 use super::checker;
 use super::clients::{Clients, State};
 use super::config::{Routing, Setup};
 use super::disk::Disk;
 use super::fault::{Fault, Timed};
+use super::groups::Device;
 use super::instance::{Instance, Payload, Wake};
 use super::liveness::Liveness;
 use super::network::{Arrival, Network, NetworkConfig, Slot};
@@ -35,13 +41,15 @@ use super::oracle::Oracle;
 use super::path::Path;
 use super::report::{Report, Violation};
 use super::toy::Digest;
-use super::transfers::Packet;
 use distkv_kv::table::BrokenInvariant;
 
+pub(crate) use self::trainer::RECOVERY;
 pub use super::config::Config;
 
 /// Time allowed for all ledgers to converge after a member was wrongly declared dead.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for the nodes to agree on the updates. A failed load of weights is repeated within a minute.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Number of events between progress callbacks, and the least between periodic invariant checks.
 const CHECK_INTERVAL: u64 = 2000;
 
@@ -60,6 +68,8 @@ enum Event {
     Resume(Slot),
     Heal(Slot, Slot),
     Tick(Slot),
+    Trainer,
+    Gateway,
     /// For the request path.
     Timer(Slot),
     /// A client's buffer fills or drains.
@@ -83,16 +93,20 @@ impl Event {
         match self {
             Self::Job(_) | Self::Retry(_) | Self::Client { .. } => "a request",
             Self::Fault(_) | Self::Restart(_) | Self::Resume(_) | Self::Heal(..) | Self::StageLost { .. } => "a fault",
-            Self::Tick(_) | Self::Timer(_) | Self::Wake(..) => "a timer",
+            Self::Tick(_) | Self::Timer(_) | Self::Wake(..) | Self::Trainer | Self::Gateway => "a timer",
             Self::Net(..) => "a message",
         }
     }
 }
 
 struct Node {
+    /// See [`Start::life`](crate::instance::Start::life).
     life: u64,
     instance: Option<Instance>,
-    /// The instances of a baseline have none.
+    /// The rows of its instance that the checks of liveness have counted.
+    rows: u64,
+    device: Rc<Device>,
+    /// Neither the instances of a baseline nor further seats have one.
     path: Option<Path>,
     /// The process is paused until this time.
     paused: Option<Duration>,
@@ -108,7 +122,7 @@ struct Node {
     /// See [`Config::capacity`].
     capacity: OnceCell<Capacity>,
     /// The version stamps of this node's ledger rows at the last invariant check.
-    seen: BTreeMap<InstanceId, Stamp>,
+    seen: BTreeMap<NodeId, Stamp>,
 }
 
 pub struct World {
@@ -127,6 +141,8 @@ pub struct World {
     sent: Vec<usize>,
     /// The queue of [`Routing::Central`].
     central: VecDeque<usize>,
+    gateway: Gateway,
+    trainer: Trainer,
     oracle: Oracle,
     /// For each model.
     next_ingress: BTreeMap<usize, Slot>,
@@ -156,6 +172,8 @@ impl World {
         let node = |slot| Node {
             life: 0,
             instance: None,
+            rows: 0,
+            device: Rc::default(),
             path: None,
             paused: None,
             impairment: Impairment::default(),
@@ -171,23 +189,30 @@ impl World {
             seen: BTreeMap::new(),
         };
         let start = Duration::from_millis(10) * config.instances as u32 + Duration::from_secs(1);
+        // The workload begins once the first models are loaded, and have joined their update group.
+        let loads =
+            config.paths.groups.as_ref().map_or(config.paths.load, |it| it.models.iter().map(|it| it.load).sum());
+        let has_lifecycles = config.paths.swapping > 0 || config.paths.training.is_some();
+        let start = if has_lifecycles { start + loads + Duration::from_secs(2) } else { start };
         let mut world = Self {
             now: Duration::ZERO,
             rng: ChaCha8Rng::seed_from_u64(config.seed ^ config.schedule << 48),
-            nodes: (0..config.instances).map(node).collect(),
+            nodes: (0..config.slots()).map(node).collect(),
             network: Network::new(network),
             events: BTreeMap::new(),
             queued: 0,
             done: 0,
             audit_interval: CHECK_INTERVAL
                 .max(4 * config.instances as u64 * (u64::from(cost.blocks) + u64::from(host_blocks))),
-            clients: Clients::new(&config.jobs, config.warm_up, start),
+            clients: Clients::new(&config, start),
             sent: Vec::new(),
             central: VecDeque::new(),
+            gateway: Gateway::new(&config),
+            trainer: Trainer::default(),
             oracle: Oracle::default(),
             next_ingress: BTreeMap::new(),
             faults_end: start + config.faults.iter().map(Timed::end).max().unwrap_or_default(),
-            liveness: Liveness::new(config.setup.lease),
+            liveness: Liveness::new(config.setup.lease, &config.paths),
             digest: Digest::default(),
             log: String::new(),
             report: Report {
@@ -200,7 +225,7 @@ impl World {
             config,
         };
         // Instances start one after another, before the first request arrives.
-        for slot in 0..world.nodes.len() {
+        for slot in 0..world.config.instances {
             world.push(Duration::from_millis(10) * slot as u32, Event::Restart(slot));
         }
         for index in 0..world.config.jobs.len() {
@@ -210,6 +235,9 @@ impl World {
         }
         for index in 0..world.config.faults.len() {
             world.push(start + Duration::from_millis(world.config.faults[index].at_ms), Event::Fault(index));
+        }
+        if world.config.paths.training.is_some() {
+            world.push(start, Event::Trainer);
         }
         world
     }
@@ -235,6 +263,16 @@ impl World {
             }
             self.step()?;
             self.check_liveness().map_err(|broken| self.describe_stall(broken.to_string()))?;
+        }
+        let deadline = self.now + AGREEMENT_TIMEOUT;
+        while let Err(broken) = self.check_agreement() {
+            if self.now > deadline {
+                return Err(self.violation("updates", broken.to_string()));
+            }
+            let next = self.now + trainer::INTERVAL;
+            while self.now < next {
+                self.step()?;
+            }
         }
         // Let leases expire and repayments arrive.
         for slot in 0..self.nodes.len() {
@@ -274,9 +312,10 @@ impl World {
     fn check_liveness(&mut self) -> Result<(), BrokenInvariant> {
         let is_stalled = !self.nodes.iter().any(|node| node.is_working) && !self.clients.is_idle();
         let paths = || self.nodes.iter().filter_map(|node| node.path.as_ref());
-        let load_wait = paths().filter_map(|path| path.load_wait(self.now)).max();
+        let load_wait = paths().filter_map(|path| path.lifecycle.longest_wait(self.now)).max();
         self.liveness.check_load_wait(self.now, load_wait)?;
-        let is_stalled = is_stalled && load_wait.is_none() && paths().all(|path| path.dispatcher.held() == 0);
+        let is_stalled =
+            is_stalled && load_wait.is_none() && !paths().any(Path::holds_back) && !self.gateway.is_swapping();
         self.liveness.check_idle(self.now, is_stalled)?;
         if !self.done.is_multiple_of(CHECK_INTERVAL) {
             return Ok(());
@@ -331,14 +370,16 @@ impl World {
             _ => None,
         };
         // Defer the events of a paused process, preserving their order.
-        if let Some(until) = slot.and_then(|slot| self.nodes[slot].paused) {
+        if let Some(until) = slot.and_then(|slot| self.nodes[self.config.place_of(slot).0].paused) {
             self.push(until, event);
             return Ok(());
         }
         if let Event::Net(slot, arrival) = &event
-            && let Some(until) = self.nodes[*slot].impairment.holds(at, arrival)
+            && let Some(until) = self.held_until(*slot, arrival)
         {
-            self.push(until, event);
+            if !matches!(arrival, Arrival::Datagram { .. }) {
+                self.push(until, event);
+            }
             return Ok(());
         }
         self.done += 1;
@@ -362,45 +403,13 @@ impl World {
         Ok(())
     }
 
-    fn describe(&self, event: &Event) -> String {
-        match event {
-            Event::Job(index) => format!("request {index}"),
-            Event::Retry(index) => format!("request {index} again"),
-            Event::Fault(index) => format!("{:?}", self.config.faults[*index].fault),
-            Event::Restart(slot) => format!("start {slot}"),
-            Event::Resume(slot) => format!("resume {slot}"),
-            Event::Heal(a, b) => format!("heal {a} {b}"),
-            Event::StageLost { slot, .. } => format!("{slot} has lost a stage"),
-            Event::Tick(slot) => format!("tick {slot}"),
-            Event::Timer(slot) => format!("timer {slot}"),
-            Event::Client { id, is_full, .. } => format!("the buffer of {id} is full: {is_full}"),
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Link { bytes, .. } }) => {
-                format!("{slot} < {conn}: {} bytes for a request", bytes.len())
-            }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Control(bytes) }) => {
-                format!("{slot} < {conn}: {} bytes", bytes.len())
-            }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Lane(packet) }) => {
-                format!("{slot} < {conn}: {packet}")
-            }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Transfer(packet) }) => match packet {
-                Packet::Message(bytes) => format!("{slot} < {conn}: {:.200}", format!("{:?}", Message::decode(bytes))),
-                Packet::Write(to, blocks) => format!("{slot} < {conn}: {} blocks for slot {to}", blocks.len()),
-                Packet::Hello(_) => format!("{slot} < {conn}: hello"),
-            },
-            Event::Net(slot, Arrival::Datagram { from, bytes }) => {
-                format!("{slot} < datagram from {from}: {} bytes", bytes.len())
-            }
-            Event::Net(slot, other) => format!("{slot} < {other:?}"),
-            Event::Wake(slot, _, what) => format!("wake {slot} {what:?}"),
-        }
-    }
-
     fn audit(&mut self, slot: Slot) -> Result<(), BrokenInvariant> {
         let mut seen = std::mem::take(&mut self.nodes[slot].seen);
         if let Some(it) = &self.nodes[slot].instance {
             checker::instance(it)?;
-            self.nodes[slot].path.iter().try_for_each(Path::check)?;
+            let name = |seat: Slot| self.nodes[seat].instance.as_ref().and_then(|it| it.name);
+            let names = Vec::from_iter(self.config.seats_of(slot).map(name));
+            self.nodes[slot].path.iter().try_for_each(|path| path.check(&names))?;
             // Between periodic invariant checks a ledger row can be removed and learned again, so its version may
             // regress.
             if self.config.every_event {
@@ -421,10 +430,10 @@ impl World {
             Event::Retry(index) => self.route(index),
             Event::Fault(index) => {
                 self.report.faults += 1;
-                let timed = &self.config.faults[index];
-                self.liveness.disturb(self.now + timed.end() - Duration::from_millis(timed.at_ms));
-                self.fault(self.config.faults[index].fault)
+                self.begin_fault(self.config.faults[index].clone())
             }
+            Event::Trainer => self.look_at_cluster(),
+            Event::Gateway => self.tick_gateway(),
             Event::StageLost { slot, life, back_ms } if self.nodes[slot].life == life => {
                 self.fault(Fault::Crash { node: slot, back_ms })
             }
@@ -470,50 +479,5 @@ impl World {
             }
             Event::Wake(..) => Ok(()),
         }
-    }
-
-    // ---- statistics ---------------------------------------------------------------
-
-    fn count(&mut self, it: &Instance) {
-        let control = it.worker.control.controller().stats();
-        let (complete, refused, rejected) = it.exchanges();
-        let report = &mut self.report;
-        report.steps += it.worker.steps;
-        report.largest_batch.observe(it.worker.largest_batch);
-        report.discarded += it.worker.stages.discarded;
-        report.loans += control.granted;
-        report.refused += control.refused;
-        report.lapsed += control.lapsed;
-        report.lost += control.lost;
-        report.moves += it.moves();
-        report.exchanges += complete;
-        report.failed_closed += refused + rejected;
-        let counters = it.steps.iteration.scheduler.stats().counters;
-        report.preemptions += counters.preemptions;
-        report.recoveries += counters.recoveries;
-        report.recomputed += counters.recomputed_tokens;
-        report.helped += counters.helped_tokens;
-        report.offloaded += it.worker.driver.offloaded();
-        report.add_hits(&counters.cache);
-    }
-
-    fn finish(mut self) -> Outcome {
-        for slot in 0..self.nodes.len() {
-            if let Some(it) = self.nodes[slot].instance.take() {
-                self.count(&it);
-            }
-        }
-        let report = &mut self.report;
-        self.clients.summarize(report);
-        report.steady = self.clients.steady_state(&self.config);
-        // The network carries one stage's traffic.
-        let stages = u64::from(self.config.setup.cost.stages);
-        report.cache_bytes = self.network.traffic.cache_bytes * stages;
-        report.lane_bytes = self.network.traffic.lane_bytes * stages;
-        report.control_messages = self.network.traffic.control_messages;
-        report.control_bytes = self.network.traffic.control_bytes;
-        report.events = self.done;
-        report.log_hash = format!("{:016x}", self.digest.finish());
-        Outcome { report: self.report, log: self.log }
     }
 }

@@ -93,7 +93,7 @@ pub fn run(args: Args) -> anyhow::Result<ExitCode> {
             rank => with_plan(&args, |plan| remote::run(&args.remote_options(url, rank.is_some()), plan)),
         };
     }
-    let mut role = serve::Role::form(&args.node)?;
+    let mut role = distkv_lifecycle::Role::form(&args.node)?;
     if role.is_follower() {
         return role.follow([args.node].into());
     }

@@ -49,6 +49,7 @@ impl ChatBackend for LocalModel {
         let remaining = self.max_len.saturating_sub(prompt.len()).max(1);
         let request = Request {
             adapter: None,
+            inputs: Vec::new(),
             images: Vec::new(),
             prompt,
             sampling: self.sampling.clone(),

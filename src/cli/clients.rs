@@ -69,6 +69,10 @@ impl ClientOptions {
         Ok(state)
     }
 
+    pub fn has_template(&self) -> bool {
+        self.chat_template.is_some()
+    }
+
     /// The chat template to use, and its variables.
     pub fn template(&self, files: &ModelFiles) -> anyhow::Result<(Option<ChatTemplate>, Map<String, Value>)> {
         let variables = self.chat_template_kwargs.clone().unwrap_or_default();

@@ -13,7 +13,7 @@ use distkv_command::args::tower::TowerOptions;
 use distkv_engine::attention::stats::Stage;
 use distkv_engine::engine::{FinishReason, Output, Request};
 use distkv_engine::node::device::DeviceName;
-use distkv_engine::node::{Node, NodeConfig};
+use distkv_engine::node::{Instance, NodeConfig};
 use distkv_model::chat::Chat;
 use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
@@ -93,6 +93,8 @@ fn logit_bias(text: &str) -> Result<(u32, f32), &'static str> {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     let files = if args.image.is_empty() { args.model.open() } else { args.tower.open(&args.model) }?;
+    files.check_generates()?;
+    distkv_command::args::speculation::warn_of_missing_head(&files);
     let tokenizer = files.tokenizer.as_ref().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
     let (prompt, images) = prompt(&args, &files, tokenizer)?;
     let sampling = SamplingParams {
@@ -109,6 +111,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let prompt_len = prompt.len();
     let request = Request {
         adapter: None,
+        inputs: Vec::new(),
         prompt,
         images,
         sampling,
@@ -202,9 +205,9 @@ fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Res
 /// An in-process cluster.
 struct Cluster {
     /// The node that runs the model.
-    node: Node,
+    node: Instance,
     load_time: Duration,
-    lenders: Vec<Node>,
+    lenders: Vec<Instance>,
 }
 
 impl Cluster {
@@ -219,12 +222,12 @@ impl Cluster {
             if args.nodes == 1 {
                 parts.gpu.request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
             }
-            anyhow::Ok(Node::engine(config, parts)?)
+            anyhow::Ok(Instance::engine(config, parts)?)
         };
         let mut lenders = Vec::new();
         for _ in 1..args.nodes {
             lenders.push(match args.engine.device {
-                DeviceName::Cpu => Node::lender(&config, kv_bytes)?,
+                DeviceName::Cpu => Instance::lender(&config, kv_bytes)?,
                 // Only a node that runs the model can lend GPU memory, because it must compute attention on that GPU.
                 DeviceName::Cuda(_) => engine(&config)?,
             });
@@ -240,7 +243,7 @@ impl Cluster {
 
     fn stop(self) {
         self.node.stop();
-        self.lenders.into_iter().for_each(Node::stop);
+        self.lenders.into_iter().for_each(Instance::stop);
     }
 }
 
@@ -255,7 +258,7 @@ struct Completion {
 }
 
 /// Runs the request and prints the text as it streams.
-fn complete(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -> anyhow::Result<Completion> {
+fn complete(args: &Args, node: &Instance, tokenizer: &Tokenizer, request: Request) -> anyhow::Result<Completion> {
     let handle = node.handle().ok_or_else(|| anyhow!("the node runs no model"))?;
     let started = Instant::now();
     let mut stream = handle.submit(request).map_err(|e| anyhow!(e))?;
@@ -336,7 +339,7 @@ fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {
 }
 
 /// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.
-fn await_members(node: &Node, count: usize) -> anyhow::Result<()> {
+fn await_members(node: &Instance, count: usize) -> anyhow::Result<()> {
     let (view, deadline) = (node.view(), Instant::now() + NODE_TIMEOUT);
     while view.members() < count || !view.covers_lendable_memory(node.stats().blocks.reach) {
         if Instant::now() > deadline {

@@ -51,12 +51,39 @@ pub struct Args {
     /// The distkv subcommand and arguments that each rank runs.
     #[arg(last = true, required = true)]
     command: Vec<String>,
+    #[arg(skip)]
+    part: Option<PartOfJob>,
+}
+
+/// The ranks of a job that one host runs.
+#[derive(Clone)]
+pub(super) struct PartOfJob {
+    pub first: u32,
+    pub count: u32,
+    /// Of the whole job.
+    pub size: u32,
+    pub job: String,
+    /// Where rank 0 is, if there are several hosts.
+    pub master: Option<String>,
 }
 
 impl Args {
     /// A job of `ranks` ranks on this host.
     pub(super) fn local(ranks: u32, command: Vec<String>) -> Self {
-        Self { ranks: Some(ranks), hostfile: None, agent: String::new(), export: Vec::new(), output: None, command }
+        Self {
+            ranks: Some(ranks),
+            hostfile: None,
+            agent: String::new(),
+            export: Vec::new(),
+            output: None,
+            command,
+            part: None,
+        }
+    }
+
+    /// This host's `part` of a job whose other ranks are started elsewhere.
+    pub(super) fn part_of_job(part: PartOfJob, export: Vec<String>, command: Vec<String>) -> Self {
+        Self { export, part: Some(part.clone()), ..Self::local(part.count, command) }
     }
 }
 
@@ -178,13 +205,14 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
     let (mut agents, mut first) = (Vec::new(), 0);
     for (at, host) in hosts.iter().enumerate() {
         let mut words = vec![program.clone(), "launch-host".into()];
-        for (name, value) in [("--first", first), ("--count", host.slots), ("--size", size)] {
+        let master = (hosts.len() > 1).then(|| hosts[0].name.clone());
+        let part =
+            args.part.clone().unwrap_or(PartOfJob { first, count: host.slots, size, job: format!("{job:x}"), master });
+        for (name, value) in [("--first", part.first), ("--count", part.count), ("--size", part.size)] {
             words.extend([name.to_string(), value.to_string()]);
         }
-        words.extend(["--job".into(), format!("{job:x}")]);
-        if hosts.len() > 1 {
-            words.extend(["--master".into(), hosts[0].name.clone()]);
-        }
+        words.extend(["--job".into(), part.job]);
+        words.extend(part.master.into_iter().flat_map(|master| ["--master".into(), master]));
         exports.iter().for_each(|export| words.extend(["-x".into(), export.clone()]));
         words.push("--".into());
         words.extend(args.command.iter().cloned());

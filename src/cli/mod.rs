@@ -102,8 +102,9 @@ pub fn main(line: CommandLine) -> ExitCode {
         Err(error) => return fail(&anyhow::anyhow!("--log {}: {error}", cli.log)),
     };
     log::init(filter, cli.log_format);
+    distkv_engine::node::host::raise_locked_memory_limit();
     if let Command::Serve(args) = &cli.command
-        && let Some(result) = serve::launch_instances(args).transpose()
+        && let Some(result) = serve::launch_ranks(args).transpose()
     {
         return result.unwrap_or_else(|error| fail(&error));
     }

@@ -1,5 +1,6 @@
 //! `distkv model`: downloads and inspects models, and creates models with random weights.
 
+mod encoder;
 mod plan;
 
 use std::collections::BTreeMap;
@@ -10,10 +11,12 @@ use clap::builder::PossibleValue;
 use clap::{Subcommand, ValueEnum};
 use distkv_command::args::model::{self as model_arg, Edition};
 use distkv_compute::device::tensor::DType;
+use distkv_engine::node::memory_plan;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::hub;
 use distkv_model::load::ModelFiles;
 use distkv_model::rope::RopeScaling;
+use distkv_model::share::Share;
 use distkv_model::synth::{self, Scaling};
 use distkv_model::weights::{LayerParam, Param};
 use distkv_model::{hf, vision};
@@ -108,16 +111,22 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         }
         Command::Inspect { path, edition, json, plan } => {
             let model = model_arg::preview(&path, &edition)?;
+            distkv_command::args::speculation::warn_of_missing_head(&model);
             let (mut report, plan) = (inspect(&model), plan.plan(&model)?);
-            plan.iter().for_each(|plan| report["memory_plan"] = json!(plan));
+            if model.encoder.is_none() {
+                let on_gpu = memory_plan::weight_bytes(&Share::whole(&model.config), &*model.expected_weights()?, 0);
+                report["gpu_weight_bytes"] = json!(on_gpu);
+            }
+            if let (Value::Object(report), Value::Object(plan)) = (&mut report, json!(plan)) {
+                report.extend(plan);
+            }
             if json {
                 println!("{report}");
+            } else if model.encoder.is_some() {
+                encoder::print_report(&report);
             } else {
                 print_report(&report);
-                plan.iter().for_each(|plan| println!("{:<10} {plan}", "memory"));
-                if plan.is_some_and(|plan| plan.pool_tokens == 0) {
-                    println!("{:<10} the model does not fit; raise --tensor-parallel-size", "");
-                }
+                plan.iter().for_each(|plan| plan.print(line));
             }
             Ok(())
         }
@@ -175,6 +184,9 @@ fn copy_tokenizer(from: &Path, to: &Path) -> anyhow::Result<()> {
 
 /// The report of `inspect` as a JSON object.
 pub fn inspect(model: &ModelFiles) -> Value {
+    if let Some(found) = &model.encoder {
+        return encoder::inspect(model, found);
+    }
     let config = &model.config;
     let mut types: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut parameters = 0u64;
@@ -211,7 +223,9 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "parameters": parameters,
         "weight_bytes": model.weights.total_bytes(),
         "weights": types,
-        "layers": config.layers,
+        "layers": config.model_layers(),
+        "prediction_head": config.extras.has_head,
+        "unused_head_bytes": model.weights.unused_head_bytes(),
         "hidden": config.hidden,
         "heads": config.attention.heads,
         "kv_heads": config.attention.kv_heads,
@@ -248,14 +262,19 @@ pub fn inspect(model: &ModelFiles) -> Value {
     })
 }
 
+fn line(name: &str, text: String) {
+    println!("{name:<10} {text}");
+}
+
 fn print_report(report: &Value) {
     let number = |name: &str| report[name].as_u64().unwrap_or(0);
     let yes = |name: &str| report[name].as_bool() == Some(true);
-    let line = |name: &str, text: String| println!("{name:<10} {text}");
     line("name", report["name"].as_str().unwrap_or_default().to_owned());
     line("family", report["family"].as_str().unwrap_or_default().to_owned());
     let weights = match number("weight_bytes") {
-        0 => "computed from the config (no weight files)".to_owned(),
+        0 => {
+            format!("about {} on a GPU, computed from the config (no weight files)", bytes(number("gpu_weight_bytes")))
+        }
         size => bytes(size),
     };
     line("weights", format!("{} parameters, {weights}", count(number("parameters"))));
@@ -264,6 +283,14 @@ fn print_report(report: &Value) {
         line("", format!("{name}: {} tensors, {size}", entry["tensors"]));
     }
     line("shape", format!("{} layers, hidden {}, ffn {}", report["layers"], report["hidden"], report["ffn"]));
+    if report["prediction_head"] == true {
+        line("head", "a prediction head, which the sizes include".into());
+    } else if number("unused_head_bytes") > 0 {
+        line(
+            "head",
+            format!("a prediction head of {}, which --prediction-head adds", bytes(number("unused_head_bytes"))),
+        );
+    }
     if number("experts") > 0 {
         let text =
             format!("{} of {} per token, ffn {}", report["experts_chosen"], report["experts"], report["expert_ffn"]);

@@ -9,7 +9,7 @@ use clap::ArgGroup;
 use distkv_command::args::model::{ModelArg, default_sampling};
 use distkv_command::args::options::{EngineOptions, FabricOptions};
 use distkv_engine::node::device::DeviceName;
-use distkv_engine::node::{Node, host};
+use distkv_engine::node::{Instance, host};
 use distkv_model::sampler::SamplingParams;
 use distkv_support::log::status_line;
 use distkv_support::text_file;
@@ -87,8 +87,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     result
 }
 
-fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
+fn load(args: &Args) -> anyhow::Result<(Instance, LocalModel)> {
     let files = args.model.open()?;
+    files.check_generates()?;
     let chat = files.chat()?.clone();
     let tokenizer = files.tokenizer.clone().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
     let model_defaults = default_sampling(&files.generation);
@@ -111,7 +112,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     let config = private_cluster(&FabricOptions::default())?;
     let mut parts = args.engine.model_parts(&files, kv_bytes, args.engine.threads())?;
     parts.gpu.request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
-    let node = Node::engine(&config, parts)?;
+    let node = Instance::engine(&config, parts)?;
     let engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
     let eos = files.config.eos.clone();
     Ok((node, LocalModel { engine, tokenizer, chat, max_len, max_tokens: args.max_tokens, sampling, eos }))

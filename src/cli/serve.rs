@@ -3,52 +3,36 @@
 mod assemble;
 mod catalog;
 mod description;
-mod files;
-mod follower;
-mod instance;
+mod group;
+mod hosts;
 mod lifecycle;
-mod loaders;
-mod regroup;
-mod relist;
-mod role;
-mod state;
-mod swapping;
+mod parallel;
+mod pooling;
 mod updates;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{Context, anyhow, ensure};
 use clap::ArgGroup;
 use distkv_command::args::model::ModelArg;
 use distkv_command::args::options::{EngineOptions, FabricOptions};
 use distkv_command::args::tower::TowerOptions;
 use distkv_command::join::JoinOptions;
-use distkv_command::rank;
 use distkv_engine::node::ApiKeys;
-use distkv_engine::node::rank::Rank;
 use distkv_support::Bytes;
-use distkv_support::log::status_line;
 
 use self::catalog::ResidencyOptions;
-use self::instance::ParallelOptions;
+use self::hosts::HostOptions;
+use self::parallel::ParallelOptions;
+use self::pooling::PoolingOptions;
 use self::updates::UpdateOptions;
 use super::clients::ClientOptions;
 use super::http::HttpOptions;
-use super::launch;
 use super::vllm::{Source, VllmOptions};
 use crate::cli::media::MediaOptions;
 
-pub(super) use lifecycle::{Interrupt, Purpose, Serving};
-pub(super) use role::Role;
-
-/// The most requests that are tokenized or have their images fetched at once. Each thread has a stack.
-const BLOCKING_THREADS: usize = 128;
-
-/// An instance needs a KV pool to start, even if it will run no request.
-const FEWEST_KV_TOKENS: usize = 1024;
+pub use self::hosts::launch_ranks;
 
 /// Arguments of `distkv serve`.
 #[derive(Clone, clap::Args)]
@@ -94,7 +78,8 @@ pub struct Args {
     /// KV cache size in tokens, instead of --kv-memory.
     #[arg(long, env = "DISTKV_KV_TOKENS", conflicts_with = "kv_memory", help_heading = "Memory")]
     kv_tokens: Option<usize>,
-    /// Fraction of the KV cache that other nodes may borrow [default: 0.5; 1 with --no-model].
+    /// Fraction of the KV cache that other nodes may borrow [default: 0.5; 1 with --no-model; with --max-resident, all but
+    /// a floor].
     #[arg(long, env = "DISTKV_LEND", value_parser = fraction, help_heading = "Memory")]
     lend: Option<f64>,
     /// Neither lend to instances of other models nor borrow from them.
@@ -125,9 +110,13 @@ pub struct Args {
     #[command(flatten)]
     pub(super) parallel: ParallelOptions,
     #[command(flatten)]
+    hosts: HostOptions,
+    #[command(flatten)]
     pub(super) engine: EngineOptions,
     #[command(flatten)]
     updates: UpdateOptions,
+    #[command(flatten)]
+    pooling: PoolingOptions,
     #[command(flatten)]
     fabric: FabricOptions,
     #[command(flatten)]
@@ -137,6 +126,9 @@ pub struct Args {
     /// The node knows further models.
     #[arg(skip)]
     is_one_of_several: bool,
+    /// Set for an instance that shares its device.
+    #[arg(skip)]
+    allotment: Option<distkv_lifecycle::Allotment>,
     #[arg(skip)]
     pub(super) source: Source,
 }
@@ -149,17 +141,6 @@ impl Args {
 
     pub(super) fn with_source(self, source: Source) -> Self {
         Self { source, ..self }
-    }
-
-    /// For an instance that only takes updates while a trainer holds the memory for KV.
-    fn with_only_weights(&self) -> Self {
-        let kv_tokens = Some(self.kv_tokens.map_or(FEWEST_KV_TOKENS, |tokens| tokens.min(FEWEST_KV_TOKENS)));
-        Self { kv_tokens, host_kv_memory: Some(Bytes(0)), lend: Some(0.0), ..self.clone() }
-    }
-
-    /// Adds the model's entry to an error.
-    fn blame(&self, error: anyhow::Error) -> anyhow::Error {
-        self.source.origin.iter().fold(error, |error, origin| error.context(origin.clone()))
     }
 
     fn api_keys(&self) -> ApiKeys {
@@ -195,53 +176,10 @@ fn fraction(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|v| (0.0..=1.0).contains(v)).ok_or_else(|| format!("`{text}` is not a number from 0 to 1"))
 }
 
-/// Runs the ranks of `--data-parallel-size` on this host, each with this process's arguments. Returns `None` if this
-/// process is to serve, because there is one instance or a launcher has started the ranks.
-pub fn launch_instances(args: &Args) -> anyhow::Result<Option<ExitCode>> {
-    let instances = u32::from(args.vllm.data_parallel_size);
-    if instances == 1 {
-        return Ok(None);
-    }
-    let ranks = instances * args.parallel.layout().ranks() as u32;
-    if let Some(Rank { size: size @ 2.., .. }) = rank()? {
-        ensure!(size == ranks, "--data-parallel-size {instances} needs {ranks} ranks, but the job has {size}");
-        return Ok(None);
-    }
-    let command = std::env::args_os().skip(1).map(|word| word.into_string()).collect::<Result<_, _>>();
-    let command = command.map_err(|_| anyhow!("--data-parallel-size needs arguments in UTF-8"))?;
-    launch::run(&launch::Args::local(ranks, command)).map(Some)
-}
-
 /// Serves until SIGTERM or SIGINT. Fails if the device or a rank of the instance is lost. `models` has the arguments
 /// for each model, or one entry for a node without any.
 pub fn run(mut models: Vec<Args>) -> anyhow::Result<ExitCode> {
     let are_several = models.len() > 1;
     models.iter_mut().for_each(|args| args.is_one_of_several = are_several);
-    let models = Arc::<[Args]>::from(models);
-    let (args, mut role) = (&models[0], Role::form(&models[0])?);
-    if role.is_follower() {
-        return role.follow(models);
-    }
-    let runtime =
-        runtime(2).max_blocking_threads(BLOCKING_THREADS).build().context("cannot start the server's threads")?;
-    let hangups = runtime.block_on(async { relist::watch(args) })?;
-    if args.can_unload() {
-        let served = swapping::run(&models, &runtime, &mut role, hangups);
-        runtime.shutdown_background();
-        return served;
-    }
-    hangups.into_iter().for_each(|hangups| drop(runtime.spawn(relist::decline(hangups))));
-    let mut serving = Serving::start(args, &runtime, &mut role, Purpose::Server)?;
-    let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;
-    status_line(format_args!("draining"));
-    let stopped = serving.stop(&runtime, async {});
-    // A request that was cut off may have left a thread in a file system that hangs.
-    runtime.shutdown_background();
-    stopped.map(|()| ExitCode::SUCCESS)
-}
-
-pub(super) fn runtime(threads: usize) -> tokio::runtime::Builder {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(threads).thread_name("server").enable_all();
-    builder
+    distkv_lifecycle::serve(Arc::<[Args]>::from(models))
 }

@@ -152,7 +152,8 @@ pub struct Args {
     /// Fraction of its SMs that a creditor leaves to its debtors' queries [default: the cost model's, or 0].
     #[arg(long, value_name = "FRACTION")]
     reserved_sms: Option<f64>,
-    /// Cost model: a100 (7B), a100-13b, a100-70b, h200 (8B), h100-8b, h100-32b, or a JSON file.
+    /// Cost model: a100 (7B), a100-13b, a100-70b, h200 (8B), h100-8b, h100-32b, h200-235b (eight GPUs per
+    /// instance), h200-235b-dcp2 (the same, with KV divided by tokens), or a JSON file.
     #[arg(long, value_name = "NAME|FILE", default_value = "a100")]
     cost: String,
     /// Size of each instance's host tier, in tokens.
@@ -403,7 +404,7 @@ fn cost(name: &str) -> anyhow::Result<CostModel> {
         return Ok(cost);
     }
     let text = text_file::read(Path::new(name)).with_context(|| {
-        format!("--cost {name} is not a100, a100-13b, a100-70b, h200, h100-8b, h100-32b or a readable file")
+        format!("--cost {name} is not a100, a100-13b, a100-70b, h200, h100-8b, h100-32b, h200-235b, h200-235b-dcp2 or a readable file")
     })?;
     let cost: CostModel = serde_json::from_str(&text).with_context(|| format!("--cost {name}"))?;
     cost.check().map_err(|error| anyhow!("--cost {name}: {error}"))?;

@@ -29,7 +29,7 @@ static IN_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The names that filters and JSON logs use for modules, each with the module's path in its crate. The names do not
 /// depend on how the program is divided into crates.
-const TARGETS: [(&str, &str); 20] = [
+const TARGETS: [(&str, &str); 21] = [
     ("distkv::args::hub", "distkv_model::hub"),
     ("distkv::args::web", "distkv_support::web"),
     ("distkv::args", "distkv_command::args"),
@@ -38,6 +38,7 @@ const TARGETS: [(&str, &str); 20] = [
     ("distkv::cache", "distkv_engine::transfer"),
     ("distkv::cli::join", "distkv_command::join"),
     ("distkv::cli::pmi", "distkv_command::pmi"),
+    ("distkv::cli::serve::node", "distkv_lifecycle"),
     ("distkv::cli::signals", "distkv_command::signals"),
     ("distkv::engine::step_loop", "distkv_cluster::step_loop"),
     ("distkv::engine", "distkv_engine::engine"),
@@ -184,7 +185,13 @@ mod tests {
 
     #[test]
     fn a_directive_covers_submodules_in_other_crates() {
-        let covered = ["distkv_command::join", "distkv_command::pmi", "distkv_command::signals", "distkv::cli"];
+        let covered = [
+            "distkv_command::join",
+            "distkv_command::pmi",
+            "distkv_lifecycle",
+            "distkv_command::signals",
+            "distkv::cli",
+        ];
         assert_eq!(with_paths("distkv::cli=info"), covered.map(|path| format!("{path}=info")));
         assert_eq!(with_paths("distkv::args::hub"), ["distkv_model::hub"]);
         assert_eq!(with_paths("distkv=info"), ["distkv=info"]);

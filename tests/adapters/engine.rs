@@ -111,7 +111,7 @@ fn adapters_match_with_borrowed_kv() {
         for split_steps in [SplitSteps::Never, SplitSteps::Always] {
             let cluster = start(Setup { split_steps, ..setup(&[64, 256, 256]) }, SLOTS, &model.name, files);
             assert_all_match(&cluster, model);
-            let rows = |lender: &distkv_engine::node::Node| {
+            let rows = |lender: &distkv_engine::node::Instance| {
                 lender.creditor_stats().rows.load(std::sync::atomic::Ordering::Relaxed)
             };
             assert!(cluster.lenders.iter().map(rows).sum::<u64>() > 0, "{}", model.name);

@@ -75,6 +75,13 @@ fn tensor_and_pipeline_parallelism_match_peft() {
 }
 
 #[test]
+fn ranks_that_divide_tokens_match_peft() {
+    for case in ["phi4", "qwen3-next"].map(Case::new) {
+        case.check_all(&case.node(None, &[crate::parallel::DIVIDED, &["--max-loras", "3"]].concat()));
+    }
+}
+
+#[test]
 fn speculation_matches_peft() {
     let case = Case::new(LLAMA);
     let node = case.node(None, &["--always-speculate", "--draft-model", case.1.path().to_str().unwrap()]);

@@ -29,20 +29,33 @@ FEATURES = {
 }
 
 
-def watch(engines: list[Node], load: Load, idle_limit: float, done: threading.Event, journal: Journal) -> float:
+def watch(engines: list[Node], loads: list[Load], idle_limit: float, done: threading.Event, journal: Journal) -> float:
     """In a run without faults: fails if a request waits while no node computes. Returns the longest such time."""
     steps, since, longest, was_reported = None, 0.0, 0.0, False
     while not done.wait(0.1):
-        now, oldest = time.monotonic(), min(list(load.open.values()), default=float("inf"))
+        now = time.monotonic()
+        oldest = min((sent for load in loads for sent in list(load.open.values())), default=float("inf"))
         views = [node.view() for node in engines]
         if [view.get("steps") for view in views] != steps:
             steps, since, was_reported = [view.get("steps") for view in views], time.monotonic(), False
         idle = now - max(since, oldest)
         longest = max(longest, idle)
-        if idle > idle_limit and not was_reported:
+        if idle > idle_limit and not was_reported and idle > idle_limit + longest_turn(engines):
             was_reported = True
             journal.fail(f"no node has computed for {idle:.1f} s; waits: {[view.get('waits') for view in views]}")
     return longest
+
+
+def longest_turn(nodes: list[Node]) -> float:
+    """A request may wait for a swap, and before that for four times as long as the previous one took."""
+    logs = "".join(node.log.read_text(errors="replace") for node in nodes if "--config" in node.command)
+    times = (re.findall(rf"^distkv: {verb} `.*` in ([\d.]+) s", logs, re.MULTILINE) for verb in ("loaded", "unloaded"))
+    return 5 * sum(max(map(float, it), default=0) for it in times)
+
+
+def check_always_resident(node: Node, name: str, journal: Journal) -> None:
+    if not until(lambda: any(it["name"] == name and it["instances"] for it in node.view().get("models", []))):
+        journal.fail("no node has the always-resident model")
 
 
 def unsettled(nodes: list[Node]) -> str | None:
@@ -52,8 +65,9 @@ def unsettled(nodes: list[Node]) -> str | None:
             raise Broken(f"{node.name} exited by itself with code {node.exit_code()}")
         view = node.view()
         rows = [row for row in view.get("instances", []) if row["state"] in ("serving", "empty")]
-        if len(rows) != len(nodes):
-            return f"{node.name} sees {len(rows)} of {len(nodes)} instances"
+        seen = len({row["node"] for row in rows})
+        if seen != len(nodes) or len(rows) < len(view.get("instances", [])):
+            return f"{node.name} sees {seen} of {len(nodes)} nodes, in {[row['state'] for row in view.get('instances', [])]}"
         for row in rows:
             counts = {name: row[name] for name in ("blocks_lent", "blocks_borrowed", "running", "waiting")}
             if row["blocks_free"] != row["blocks_total"] or any(counts.values()):
@@ -110,3 +124,4 @@ def count_features(nodes: list[Node], journal: Journal) -> None:
         for name, metric in FEATURES.items():
             journal.count(name, int(metrics.get(metric, 0)))
         journal.count("loans", node.view()["control"]["granted"])
+        journal.count("unloads", node.log.read_text(errors="replace").count("distkv: unloaded"))

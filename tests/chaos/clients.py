@@ -2,6 +2,7 @@
 
 import base64
 import collections
+import functools
 import http.client
 import json
 import math
@@ -12,13 +13,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from chats import ROUTE, Chats
-from faults import RECOVERY_S
-from plan import Divisors, Json
-from processes import Journal, Node
+from faults import FAILED_LOAD_S, RECOVERY_S
+from plan import MAIN, Divisors, Json, Plan
+from processes import Journal, Node, until
 from updates import NAMES, Updater, checkpoint_of
 
 LONGEST_CONVERSATION = 1400
 LONGEST_AVOIDANCE_S = 320
+# The other nodes have heard of a wake by then.
+WAKE_S = 3
+# Its output is larger than the buffers of its node and of its connection.
+SLOW_REQUEST = {"n": 32, "max_tokens": 500, "logprobs": 20, "stream": True, "echo": False}
 
 Scored = list[tuple[int, float]]
 
@@ -54,11 +59,11 @@ class Load:
         vocab: int,
         divisors: Divisors,
         journal: Journal,
-        chats: Chats | None,
-        updater: Updater | None,
     ) -> None:
         """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
-        self.divisors, self.chats, self.updater = divisors, chats, updater
+        self.divisors = divisors
+        self.chats: Chats | None = None
+        self.updater: Updater | None = None
         self.engines, self.nodes, self.vocab, self.journal = engines, nodes, vocab, journal
         self.pool, self.reach = limits
         rng = random.Random(vocab)
@@ -69,6 +74,12 @@ class Load:
         self.fronts: list[Node] = []
         # For each client with an open request, when it was sent.
         self.open: dict[int, float] = {}
+        # No request may be cut off before this many tokens, unless a node has been hurt. Swaps and sleep are no excuse.
+        self.assured = self.reach
+        # If nodes swap: the seed's plan, the name of the model, and until when one of its files was missing.
+        self.swaps: Plan | None = None
+        self.name: str | None = None
+        self.broken_until = float("-inf")
 
     def text(self, rng: random.Random, length: int) -> list[int]:
         """Random tokens. Half of the texts repeat a phrase, so that speculation has something to propose."""
@@ -107,8 +118,9 @@ class Load:
         if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest - self.chats.reserve)):
             # The oracle checks these by repeating them.
             body |= {"messages": chat[0], "prompt": chat[1], "temperature": 0, "echo": False, "logprobs": True}
+        body["model"] = self.name
         if self.updater:
-            body |= {"model": rng.choice([None, *NAMES]), "return_weight_versions": True}
+            body |= {"model": rng.choice([self.name, *NAMES]), "return_weight_versions": True}
         return body
 
     def run_client(self, number: int, rng: random.Random, end: float) -> None:
@@ -130,6 +142,20 @@ class Load:
             elif error not in (None, "canceled"):
                 time.sleep(0.3)
 
+    def run_slow_client(self, rng: random.Random, end: float) -> None:
+        while time.monotonic() < end:
+            body = self.body(rng)
+            body |= SLOW_REQUEST | {"prompt": body["prompt"][:20]}
+            node, sent = rng.choice(self.engines + self.fronts), time.monotonic()
+            choices, error = complete(node, body, None, {}, functools.partial(self.await_hold, node))
+            # The oracle gets only three of the choices. The shortest shows whether any was cut off.
+            self.record(node, body, sent, [min(choices, key=len), *rng.sample(choices, 2)], {}, error)
+            if error:
+                time.sleep(0.3)
+
+    def await_hold(self, node: Node) -> None:
+        self.journal.count("held", until(lambda: node.metrics().get("requests_held", 0) > 0, 8))
+
     def record(
         self,
         node: Node,
@@ -138,14 +164,21 @@ class Load:
         choices: list[Scored],
         versions: dict[int, list[Json]],
         error: str | None,
+        only: Sequence[str] = (),
     ) -> None:
-        prompt, model = body["prompt"], body.get("model")
+        """`only`: the adapters that the request may have used, if the caller knows better than the updater."""
+        prompt, model = body["prompt"], body["model"]
         # Any engine may have run the request of a node without a model.
         is_front = node in self.fronts
         worst = max([node, *self.engines * is_front], key=lambda it: it.hurt_until)
-        adapters, is_loaded = self.updater.candidates(model, worst, sent) if self.updater and model else ([None], True)
+        adapters: Sequence[str | None]
+        adapters, is_loaded = (
+            self.updater.candidates(model, worst, sent) if self.updater and model in NAMES else ([None], True)
+        )
+        adapters = only or adapters
         options = {name: body[name] for name in ("max_tokens", "n", "temperature", "priority", "stream", "echo")}
         options |= {"model": model, "adapters": adapters, "versions": versions} if self.updater else {}
+        options |= {"model": model} if self.name else {}
         lengths = [len(choice) for choice in choices]
         about = (
             f"{node.name}, sent at {sent - self.journal.began:.2f} s, prompt {len(prompt)}, got {lengths}, {options}"
@@ -161,11 +194,12 @@ class Load:
             self.completions += [Completion(known, choice, greedy_from, about, chat, adapters, checkpoints)] * bool(
                 choice
             )
-            if self.updater and error is None and len(known) + len(choice) != len(prompt) + len(checkpoints):
+            has_versions = self.updater and self.updater.trains
+            if has_versions and error is None and len(known) + len(choice) != len(prompt) + len(checkpoints):
                 self.journal.fail(f"the versions do not cover the output: {about}")
 
         is_calm = all(other.hurt_until < sent - RECOVERY_S for other in self.nodes)
-        certain = (self.reach if is_calm else self.pool) - (self.chats.reserve if self.chats and chat else 0)
+        certain = (self.assured if is_calm else self.pool) - (self.chats.reserve if self.chats and chat else 0)
         if error is None:
             wanted = len(prompt) + body["max_tokens"]
             self.journal.count("exhausted", len(known) + min(lengths) < wanted)
@@ -177,16 +211,33 @@ class Load:
             # A creditor may be avoided for longer than the cluster needs to recover otherwise.
             was_hurt = any(other.hurt_until > sent - LONGEST_AVOIDANCE_S for other in self.nodes)
             must_borrow = len(prompt) + body["max_tokens"] > self.pool - (self.chats.reserve if self.chats else 0)
-            is_unavailable = was_hurt and must_borrow and "memory_unavailable" in error
+            is_unavailable = (was_hurt or self.swaps) and must_borrow and "memory_unavailable" in error
             # A stream is not continued with another adapter than it has begun with.
             hurt = [it.hurt_until > sent - RECOVERY_S for it in self.engines]
             has_no_runner = node.hurt_until > sent - RECOVERY_S or all(hurt) or (any(hurt) and len(adapters) > 1)
             lost_runners = is_front and has_no_runner and re.search("^404|^503|model_unavailable|node_ends|draining", error)
-            is_lost = lost_ingress or lost_runners
+            # Several choices are pinned before they start, so a swap can leave them without their adapter.
+            lost_pin = self.swaps and body["n"] > 1 and len(adapters) > 1 and "no node has the adapter" in error
+            # The nodes that are awake may lack the memory for the prompt.
+            lost_memory = len(prompt) >= certain and node.asleep_until > sent and "sleeping" in error
+            is_due_to_swaps = lost_pin or lost_memory or self.is_due_to_swaps(error, node, sent, len(adapters) > 1)
+            is_lost = lost_ingress or lost_runners or is_due_to_swaps
             if is_too_long or is_lost or is_unavailable or (not is_loaded and "model_not_found" in error):
                 self.journal.count("documented errors")
             else:
                 self.journal.fail(f"{error}: {about}")
+
+    def is_due_to_swaps(self, error: str, node: Node, sent: float, has_new_adapter: bool) -> bool:
+        """Whether the model could not be loaded, or had no node left that could load it."""
+        if not self.swaps:
+            return False
+        if "model_load_failed" in error:
+            return self.broken_until > sent - FAILED_LOAD_S and f"cannot load `{self.name}`" in error
+        runners = self.engines if self.swaps.place == "ledger" else [node]
+        left = sum(it.hurt_until < sent - RECOVERY_S and it.asleep_until < sent - WAKE_S for it in runners)
+        # The always-resident model keeps one node to itself. A stream is not continued with another adapter.
+        has_no_runner = left <= (self.swaps.pinned and self.name != MAIN) or (has_new_adapter and left < len(runners))
+        return has_no_runner and bool(re.search("^503|model_unavailable|node_ends|draining|sleeping", error))
 
 
 def scored(logprobs: Json) -> Scored:

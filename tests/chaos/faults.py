@@ -3,6 +3,7 @@
 import random
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -25,8 +26,12 @@ TIMEOUTS = [
 LONG_PAUSE_S = 12
 # For this long after a fault, the cluster may have less memory than usual, and its nodes may disagree on its members.
 RECOVERY_S = 12
+# A node gives the cause of a failed load for 10 s, and for four times as long as the load took.
+FAILED_LOAD_S = 15
 # The fewest bytes of a send that each of these faults stalls.
 STALLED_BYTES = {"silent": 0, "lossy": 1500}
+# A node exits if a file of one of its models is missing at its start, so files vanish only between starts.
+MODEL_FILES = threading.Lock()
 
 
 def inject(
@@ -35,7 +40,20 @@ def inject(
     """Hurts one of `victims` at a time until `end`. Callers with different victims make faults overlap."""
     while kinds and time.monotonic() + 3 < end:
         time.sleep(rng.uniform(1, 3))
-        strike(rng, rng.choice(kinds), rng.choice(victims), nodes, journal)
+        kind, node = rng.choice(kinds), rng.choice(victims)
+        with node.in_fault:
+            await_load(node, journal)
+            strike(rng, kind, node, nodes, journal)
+
+
+def await_load(node: Node, journal: Journal) -> None:
+    """If the node swaps, waits a moment for it to unload a model, so that a fault strikes while it loads the next."""
+    start, deadline = node.log.stat().st_size, time.monotonic() + 1
+    while "--config" in node.command and time.monotonic() < deadline:
+        if b"distkv: unloaded" in node.log.read_bytes()[start:]:
+            journal.count("faults during loads")
+            return
+        time.sleep(0.002)
 
 
 def strike(rng: random.Random, kind: str, node: Node, nodes: list[Node], journal: Journal) -> None:
@@ -51,7 +69,8 @@ def strike(rng: random.Random, kind: str, node: Node, nodes: list[Node], journal
     if hurt(rng, kind, node):
         await_exit(node, kind == "drain", journal)
         time.sleep(rng.choice([0, 0, 1, 5]))
-        node.start([other for other in nodes if other is not node])
+        with MODEL_FILES:
+            node.start([other for other in nodes if other is not node])
     node.hurt_until = time.monotonic()
     journal.log(f"healed {node.name}")
 
@@ -70,8 +89,8 @@ def hurt(rng: random.Random, kind: str, node: Node) -> bool:
         node.signal(signal.SIGSTOP)
         time.sleep(LONG_PAUSE_S if kind == "long-pause" else rng.uniform(0.3, 2.5))
         node.signal(signal.SIGCONT)
-        # Ranks that were silent for too long give each other up.
-        return kind == "long-pause" and bool(node.ranks) and until(lambda: node.exit_code() is not None, 3)
+        # Ranks that were silent for too long give each other up. A leader that is loading exits 5 s after that.
+        return kind == "long-pause" and bool(node.ranks) and until(lambda: node.exit_code() is not None, 3 + 5)
     pids = node.pids()
     if node.exit_code() is not None:
         raise Broken(f"{node.name} exited by itself with code {node.exit_code()}")
@@ -89,7 +108,7 @@ def slow_down(node: Node, stop_s: float, is_over: Callable[[], bool]) -> None:
 
 
 def prepare_impairments(work: Path) -> dict[str, str]:
-    """Returns the environment that all nodes need for `impaired`."""
+    """Returns the environment that all nodes need for `impaired` and `hanging`."""
     library = work / "impaired.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("impaired.c")], check=True)
     return {"LD_PRELOAD": str(library), "IMPAIRED": str(work)}
@@ -102,6 +121,24 @@ def impaired(node: Node, kind: str) -> Iterator[None]:
     switch.write_text(f"{node.port} {STALLED_BYTES[kind]}")
     try:
         yield
+    finally:
+        switch.unlink()
+
+
+def hang_switch(node: Node) -> Path:
+    """The node's environment must have this as `HANGING`."""
+    return node.log.with_suffix(".hanging")
+
+
+@contextmanager
+def hanging(node: Node, file: Path) -> Iterator[Callable[[], bool]]:
+    """Makes the node hang when it opens the file, as on a hung mount. Yields a test of whether it has tried."""
+    switch = hang_switch(node)
+    mark = Path(f"{switch}.hit")
+    mark.unlink(missing_ok=True)
+    switch.symlink_to(file)
+    try:
+        yield mark.exists
     finally:
         switch.unlink()
 

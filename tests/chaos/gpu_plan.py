@@ -77,8 +77,8 @@ class GpuPlan(Plan):
 
     @staticmethod
     def of(seed: int) -> "GpuPlan":
-        """Starts from the CPU seed of the same number, so that a feature of all devices joins both."""
-        base, rng = Plan.of(seed), random.Random(f"GPU {seed}")
+        """Starts from the CPU seed of the same number, so that a feature of all devices joins both. No node swaps."""
+        base, rng = Plan.without_swaps(seed), random.Random(f"GPU {seed}")
         layouts = rng.choice([[""], [""], [""], [""], ["-tp 2"], ["-pp 2"], ["", "-tp 2", "-pp 2"]])
         if not has_stages(small_config(base.family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]
@@ -105,7 +105,7 @@ class GpuPlan(Plan):
             cpu_instances=int(instances > 1 and rng.random() < 0.3),
             host_tier=rng.choice([0, least_host_tier, 1, 2]),
             sliding_window_kv=rng.choice(["keep", "release"]),
-            speculative_tokens=rng.choice([3 * base.draft_model, 3, 3, 7]),
+            speculative_tokens=rng.choice([3 * (base.draft_model or base.head), 3, 3, 7]),
             overlap_kv_transfers=rng.random() < 0.5,
             reserved_sms=rng.choice([0, 0, 2]),
         )
@@ -151,7 +151,7 @@ class GpuPlan(Plan):
         return super().capacity_alone(of_first - self.host_tier_tokens() * bool(self.cpu_instances))
 
     def config(self) -> Json:
-        return small_config(self.family)
+        return self.with_choices(small_config(self.family))
 
     def write_models(self, binary: str, work: Path) -> tuple[Path, Path, int]:
         """Softens attention: with scores as large as random weights give, each layer multiplies the rounding errors."""

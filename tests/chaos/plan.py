@@ -24,14 +24,21 @@ FAMILIES = {
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
 TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
+# The families that have a prediction head.
+HEADS = ["deepseek-v3", "nemotron3", *FAMILIES["hybrid"], *FAMILIES["sparse"]]
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear", "silent", "lossy"]
+SWAP_FAULTS = ["sleep", "break", "hang", "relist"]
 # There are fewer slots than adapters.
 LORA_RANK = "2"
 LORA_OPTIONS = ["--enable-lora", "--max-loras", "2", "--max-lora-rank", LORA_RANK, "--max-expert-lora-rank", LORA_RANK]
+# The name of the main model, which is that of its directory.
+MAIN = "model"
 MAX_CONTEXT = 8192
 DISK_BYTES = 16 << 20
 # Long enough that only a hang reaches it.
 HANG_S = 90
+# The slow client's request takes up to two minutes on two ranks that share their cores with other tests.
+SLOW_REQUEST_S = 180
 
 
 class Divisors(NamedTuple):
@@ -69,6 +76,10 @@ class Plan:
     share_prompts: bool
     split_steps: bool
     draft_model: bool
+    # It replaces the draft model, and excludes cooperative prefill and split steps.
+    head: bool
+    # Each of its drafts takes a step, and a random head has nearly all of them rejected.
+    head_tokens: int
     always_speculate: bool
     clients: int
     faults: list[str]
@@ -77,14 +88,64 @@ class Plan:
     updates: bool
     # The family of one further instance, which has requests of its own; empty if there is none.
     neighbor: str
+    # The families of the further models that nodes swap between; empty if no node swaps.
+    guests: list[str]
+    # The instances of the main model swap it for the guests. Otherwise, one further node knows only the guests.
+    engines_swap: bool
+    # How many models the single-rank nodes that swap keep resident, and whether they also list an encoder.
+    max_resident: int
+    encoder: bool
+    # The main model is always resident.
+    pinned: bool
+    sleeps: bool
+    swap_faults: list[str]
+    # One client sends bursts that queue and move, and reads them so late that they are held.
+    slow_client: bool
+    # The model has one KV head, whose tokens the tensor-parallel ranks divide.
+    divides_tokens: bool
 
     @staticmethod
     def of(seed: int) -> "Plan":
+        """In half of the seeds, nodes swap and sleep, and may keep several models resident. Those seeds have faults and updates more often."""
+        plan, rng = Plan.without_swaps(seed), random.Random(f"swap {seed}")
+        if rng.random() < 0.5:
+            return plan
+        faults = FAULTS if rng.random() < 0.35 else plan.faults
+        updates = rng.random() < 0.5 or plan.updates
+        # Nodes with several models refuse the training API, so weights are replaced only if another node swaps.
+        engines_swap = rng.random() < (0.5 if updates and not plan.images else 0.9)
+        families = [it for names in FAMILIES.values() for it in names if it not in (plan.family, plan.neighbor)]
+        if engines_swap and "-pp 2" in plan.layouts:
+            families = [it for it in families if has_stages(golden_config(it))]
+        groups = random.Random(f"groups {seed}")
+        has_single_rank = "" in plan.layouts or not engines_swap
+        return dataclasses.replace(
+            plan,
+            max_resident=groups.choice([1, 2, 2]) if has_single_rank else 1,
+            encoder=has_single_rank and groups.random() < 0.6,
+            faults=faults,
+            updates=updates,
+            guests=rng.sample(families, 2),
+            engines_swap=engines_swap,
+            # The guests need another node.
+            pinned=rng.random() < 0.4 and engines_swap and len(plan.layouts) > 1 and plan.place == "ledger",
+            sleeps=True,
+            swap_faults=SWAP_FAULTS if rng.random() < 0.5 or faults else [],
+            slow_client=rng.random() < 0.5,
+        )
+
+    @staticmethod
+    def without_swaps(seed: int) -> "Plan":
         rng = random.Random(seed)
         family = rng.choice(list(FAMILIES.values())[seed % len(FAMILIES)])
         layouts = rng.choice([[""], [""], [""], ["", "-pp 2"], ["-pp 2"], ["-tp 2"], ["", "-tp 2", "-pp 2"]])
         if not has_stages(golden_config(family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]
+        is_latent = family in FAMILIES["MLA"] + FAMILIES["sparse"]
+        divides_tokens = not is_latent and random.Random(f"tokens {seed}").random() < 0.25
+        if divides_tokens:
+            layouts = ["-tp 2", "-tp 2", *layouts[:1]]
+        head = family in HEADS and random.Random(f"head {seed}").random() < 0.6
         return Plan(
             family=family,
             layouts=[rng.choice(layouts) for _ in range(rng.choice([1, 2, 2, 2, 3]))],
@@ -100,7 +161,9 @@ class Plan:
             disk=rng.random() < 0.4,
             share_prompts=rng.random() < 0.4,
             split_steps=rng.random() < 0.4,
-            draft_model=rng.random() < 0.3,
+            draft_model=rng.random() < 0.3 and not head,
+            head=head,
+            head_tokens=random.Random(f"head tokens {seed}").choice([1, 2, 3, 7]),
             always_speculate=rng.random() < 0.6,
             clients=rng.choice([2, 4, 8]),
             faults=FAULTS if rng.random() < 0.55 else [],
@@ -109,6 +172,15 @@ class Plan:
             updates=rng.random() < 0.6,
             neighbor=rng.choice([it for names in FAMILIES.values() for it in names if it != family])
             * (rng.random() < 0.4),
+            guests=[],
+            engines_swap=False,
+            max_resident=1,
+            encoder=False,
+            pinned=False,
+            sleeps=False,
+            swap_faults=[],
+            slow_client=False,
+            divides_tokens=divides_tokens,
         )
 
     def of_neighbor(self) -> "Plan":
@@ -122,11 +194,38 @@ class Plan:
             block_tokens=16,
             place="local",
             draft_model=False,
+            head=False,
             clients=1,
             images=False,
             updates=False,
             neighbor="",
+            sleeps=False,
+            divides_tokens=False,
         )
+
+    def of_guest(self, index: int) -> "Plan":
+        """The plan of a guest's instances. They run few sequences, so that requests queue."""
+        family = self.guests[index]
+        layouts = self.layouts if self.engines_swap else [""]
+        plan = dataclasses.replace(self.of_neighbor(), family=family, layouts=layouts, place=self.place, sleeps=True)
+        # The files of a draft model can make a load fail or hang after the previous model has been unloaded.
+        plan = dataclasses.replace(plan, pool_tokens=768, max_sequences=4, draft_model=index > 0)
+        # The slow client's requests go to the first guest. With a draft for each token, they would take too long.
+        return dataclasses.replace(plan, head=family in HEADS and index == 0 and not self.slow_client)
+
+    @property
+    def reply_s(self) -> float:
+        """How long a request may get no reply. A swap also waits for the 16,000 tokens of the slow client's request."""
+        return self.hang_s + SLOW_REQUEST_S * (self.slow_client and self.engines_swap)
+
+    @property
+    def has_faults(self) -> bool:
+        return bool(self.faults or self.swap_faults)
+
+    @property
+    def trains(self) -> bool:
+        """Whether the main model has the training API."""
+        return self.updates and not self.engines_swap
 
     def environment(self) -> dict[str, str]:
         """The further environment variables of all nodes."""
@@ -134,7 +233,9 @@ class Plan:
 
     def expected_warnings(self) -> list[str]:
         """What a cluster without faults may warn of: the layouts that its seed has mixed, and too small a pool."""
-        return ["another shape", "cannot both lend", "the KV pool is enlarged"]
+        # As an instance ends, a peer may be fetching its cached blocks, or a waiting prompt may count on its memory.
+        of_swaps = ["recomputed instead error=the instance was stopped", "request failed prompt is too long"]
+        return ["another shape", "cannot both lend", "the KV pool is enlarged", *of_swaps * bool(self.guests)]
 
     def block_options(self) -> list[str]:
         """The options that decide which layers a block holds. The oracle has them too: its blocks size the pools."""
@@ -153,25 +254,30 @@ class Plan:
         options = f"""{layout} --kv-memory {memory} --block-tokens {self.block_tokens}
             --chunk-tokens {self.chunk_tokens} --max-sequences {self.max_sequences} --lend {self.lend}
             --kv-replicas {self.replicas} --place {self.place}""".split()
+        options += ["--decode-context-parallel-size", "2"] * (self.divides_tokens and "-tp" in layout)
         options += ["--always-speculate"] * self.always_speculate
         options += ["--draft-model", str(draft)] * self.draft_model
-        options += ["--enable-training-api", *LORA_OPTIONS] * self.updates
+        options += ["--prediction-head", "--draft-tokens", str(self.head_tokens)] * self.head
+        options += ["--enable-training-api"] * self.trains + LORA_OPTIONS * self.updates
+        options += ["--enable-sleep-mode"] * self.sleeps
         options += ["--enable-return-routed-experts"] * self.returns_routing
         # Pipeline stages refuse the first, and all instances with several ranks the second.
-        options += ["--share-prompts", str(96 // self.divisors.prompts)] * (self.share_prompts and "-pp" not in layout)
-        options += ["--split-steps", "always"] * (self.split_steps and not layout)
+        shares_prompts = self.share_prompts and "-pp" not in layout and not self.head
+        options += ["--share-prompts", str(96 // self.divisors.prompts)] * shares_prompts
+        options += ["--split-steps", "always"] * (self.split_steps and not layout and not self.head)
         return options + self.block_options()
 
     @property
     def returns_routing(self) -> bool:
-        """Pipeline stages refuse it, and it would keep prompts from being shared."""
+        """Pipeline stages refuse it, and it would keep prompts from being shared. It would apply to guests too."""
         is_mixture = any("experts" in field for field in text_config(self.config()))
-        return is_mixture and self.updates and not self.share_prompts and not any("-pp" in it for it in self.layouts)
+        return is_mixture and self.trains and not self.share_prompts and not any("-pp" in it for it in self.layouts)
 
     @property
     def image_reserve(self) -> int:
         """By how many tokens an image shortens the longest context: each of Gemma's 3 windows must also hold its 36."""
-        return 3 * (-(-36 // self.block_tokens) + 1) * self.block_tokens if self.family == "gemma3" else 0
+        block_tokens = self.block_tokens * (1 + self.divides_tokens)
+        return 3 * (-(-36 // block_tokens) + 1) * block_tokens if self.family == "gemma3" else 0
 
     def capacity_alone(self, of_first: int) -> int:
         """The tokens that every instance can hold alone, given those of the first."""
@@ -179,7 +285,14 @@ class Plan:
         return of_first // (1 if len(set(self.layouts)) == 1 else 3)
 
     def config(self) -> Json:
-        return golden_config(self.family)
+        return self.with_choices(golden_config(self.family))
+
+    def with_choices(self, config: Json) -> Json:
+        if self.divides_tokens:
+            text_config(config)["num_key_value_heads"] = 1
+        if self.head:
+            text_config(config)["num_nextn_predict_layers"] = 1
+        return config
 
     def write_models(self, binary: str, work: Path) -> tuple[Path, Path, int]:
         if not self.images:

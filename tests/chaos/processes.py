@@ -73,7 +73,7 @@ class Node:
         kv_dtype = (plan or Plan).kv_dtype
         self.name, self.command, self.log = name, [*command, "--kv-dtype", kv_dtype], work / f"{name}.log"
         self.environment = plan.environment() if plan else {}
-        self.hang_s: float = (plan or Plan).hang_s
+        self.hang_s: float = plan.reply_s if plan else Plan.hang_s
         # With a loopback address of its own, nothing takes a node's ports while it restarts.
         self.host = "127." + ".".join(str(random.SystemRandom().randint(1, 254)) for _ in range(3))
         self.port, self.fabric_port = 0, 0
@@ -82,6 +82,10 @@ class Node:
         self.log_start = 0
         # While a fault lasts, `hurt_until` is infinite.
         self.hurt_until = float("-inf")
+        # Likewise for sleep, which excuses less: the node keeps its updates, and its memory is only away.
+        self.asleep_until = float("-inf")
+        # Held by the injector that is working on the node.
+        self.in_fault = threading.Lock()
 
     def start(self, seeds: list["Node"]) -> None:
         """Returns once the node has its addresses. A restarted node keeps them."""
@@ -149,7 +153,13 @@ class Node:
     def metrics(self) -> dict[str, float]:
         status, text = self.fetch("/metrics")
         samples = (line.rsplit(" ", 1) for line in text.splitlines() if status == 200 and line[:1].isalpha())
-        return {name: float(value) for name, value in samples}
+        totals: dict[str, float] = collections.defaultdict(float)
+        for name, value in samples:
+            totals[name] += float(value)
+            # A node with several resident models has a series for each.
+            if (plain := re.sub(r'model_name="[^"]*",?', "", name).removesuffix("{}")) != name:
+                totals[plain] += float(value)
+        return dict(totals)
 
     def usage(self) -> dict[str, int]:
         """The resources of the leader's process."""
@@ -164,9 +174,9 @@ class Node:
         }
 
 
-def longest_context(node: Node) -> int:
+def longest_context(node: Node, model: str | None = None) -> int:
     """The limit that the node names when it rejects a prompt, or nearly the model's own if memory holds that much."""
-    status, text = node.fetch("/v1/completions", {"prompt": [3] * (MAX_CONTEXT - 2), "max_tokens": 1})
+    status, text = node.fetch("/v1/completions", {"model": model, "prompt": [3] * (MAX_CONTEXT - 2), "max_tokens": 1})
     if status == 200:
         # Clients ask for completions that go beyond the limit, which a node refuses if the limit is the model's.
         return MAX_CONTEXT - 1024

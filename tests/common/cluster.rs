@@ -13,7 +13,7 @@ use distkv_compute::device::tensor::DType;
 use distkv_engine::engine::{FinishReason, LogitTap, Output, Request, Stream};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;
-use distkv_engine::node::{GpuSettings, MemorySettings, ModelParts, Node, NodeConfig, NodeError, Trust, Tuning};
+use distkv_engine::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig, NodeError, Trust, Tuning};
 use distkv_engine::qualify;
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_engine::updates::UpdateConfig;
@@ -66,8 +66,8 @@ pub type Logits = Arc<Mutex<Vec<(usize, Vec<f32>)>>>;
 pub struct Cluster {
     /// The `--cluster` name with which other processes can join.
     pub name: String,
-    pub node: Node,
-    pub lenders: Vec<Node>,
+    pub node: Instance,
+    pub lenders: Vec<Instance>,
     pub logits: Logits,
     /// Set when the engine has its first logits, before it locks `logits`.
     pub has_logits: Arc<AtomicBool>,
@@ -79,7 +79,7 @@ pub struct Setup {
     pub device: DeviceName,
     pub fabric: FabricChoice,
     pub kv_dtype: KvDtype,
-    /// KV capacity in tokens of node 0, then of each lender. Node 0 also has room for one sequence's local groups.
+    /// KV capacity in tokens of node 0, then of each lender. Instance 0 also has room for one sequence's local groups.
     pub tokens: Vec<usize>,
     pub chunk: usize,
     /// Maximum number of sequences per step.
@@ -89,6 +89,7 @@ pub struct Setup {
     pub threads: usize,
     pub math: Math,
     pub batch_invariant: bool,
+    pub gpu_features: Features,
     pub gpu_lending: LendingOptions,
     pub tuning: Tuning,
     pub replicas: usize,
@@ -96,13 +97,13 @@ pub struct Setup {
     pub move_blocks: usize,
     pub share_prompts: SharePrompts,
     pub split_steps: SplitSteps,
-    /// Node 0's pool takes all free device memory instead of `tokens[0]`.
+    /// Instance 0's pool takes all free device memory instead of `tokens[0]`.
     pub whole_device: bool,
     /// The lenders run the model too, and lend device memory.
     pub device_lends: bool,
     /// KV capacity in tokens of node 0's host tier.
     pub host_tier: usize,
-    /// Node 0's disk cache.
+    /// Instance 0's disk cache.
     pub disk: Option<DiskConfig>,
     pub updates: Option<UpdateConfig>,
 }
@@ -120,6 +121,7 @@ impl Setup {
             threads: 1,
             math: Math::Exact,
             batch_invariant: false,
+            gpu_features: GPU_FEATURES,
             gpu_lending: LendingOptions::default(),
             tuning: Tuning::default(),
             replicas: 1,
@@ -135,14 +137,14 @@ impl Setup {
     }
 
     pub fn start(&self, files: &ModelFiles) -> Cluster {
-        self.start_by(files, Node::engine).unwrap()
+        self.start_by(files, Instance::engine).unwrap()
     }
 
     /// Like [`start`](Self::start), but node 0 is constructed by `engine`.
     pub fn start_by(
         &self,
         files: &ModelFiles,
-        engine: impl FnOnce(&NodeConfig, ModelParts) -> Result<Node, NodeError>,
+        engine: impl FnOnce(&NodeConfig, ModelParts) -> Result<Instance, NodeError>,
     ) -> Result<Cluster, NodeError> {
         let (logits, has_logits) = (Logits::default(), Arc::new(AtomicBool::new(false)));
         let (seen, reached) = (logits.clone(), has_logits.clone());
@@ -151,23 +153,27 @@ impl Setup {
         let bytes = |tokens: usize| shape.blocks_for(tokens) * shape.block_bytes();
         let max_sequences = self.sequences;
         let parts = |kv_bytes, tap| ModelParts {
+            shares_device: false,
             updates: self.updates.clone(),
             config: files.config.clone(),
             weights: files.weights.clone(),
             chunk_source: None,
             kv_dtype: self.kv_dtype,
             block_tokens: 16,
+            token_ranks: 1,
             device: self.device,
             memory: MemorySettings { kv_bytes, ..Default::default() },
             speculation: Default::default(),
             draft: None,
+            encoder: None,
+            score_head: None,
             vision: files.vision.clone(),
             threads: self.threads,
             math: self.math,
             batch_invariant: self.batch_invariant,
             gpu: GpuSettings {
                 lending: self.gpu_lending,
-                ..GpuSettings::new(qualify::Request::unchecked(GPU_FEATURES))
+                ..GpuSettings::new(qualify::Request::unchecked(self.gpu_features))
             },
             schedule: SchedulerConfig {
                 max_rows: self.chunk + max_sequences,
@@ -185,13 +191,14 @@ impl Setup {
             max_model_len: files.config.max_positions,
             max_waiting: 1024,
             tap,
+            draft_tap: None,
             progress: Box::new(|_| {}),
         };
         let lender = |&tokens: &usize| match self.device_lends {
-            true => Node::engine(&config, parts(Some(bytes(tokens)), None)),
-            false => Node::lender(&config, bytes(tokens)),
+            true => Instance::engine(&config, parts(Some(bytes(tokens)), None)),
+            false => Instance::lender(&config, bytes(tokens)),
         };
-        let lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Node>, _>>()?;
+        let lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Instance>, _>>()?;
         let join = lenders.iter().map(|l| l.control_address().to_string()).collect();
         let tap = self.taps.then(|| -> LogitTap {
             Box::new(move |_, position, row| {
@@ -231,7 +238,7 @@ impl Setup {
         NodeConfig {
             shares_cache: true,
             is_transient: false,
-            parent: None,
+            node: None,
             retained: None,
             disk: None,
             trust: Trust { cluster: format!("test-{}", unique_name()), key: None, insecure_fabric: false },
@@ -251,6 +258,7 @@ impl Setup {
             lend: 1.0,
             is_isolated: false,
             creditor_threads: 1,
+            shares_threads: false,
             host_tier: Default::default(),
             pin: false,
             tuning: self.tuning,
@@ -263,7 +271,7 @@ impl Cluster {
         Self::submit_to(&self.node, prompt, max_tokens, prompt_logprobs)
     }
 
-    pub fn submit_to(node: &Node, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> Stream {
+    pub fn submit_to(node: &Instance, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> Stream {
         node.handle().unwrap().submit(Request { prompt_logprobs, ..greedy(prompt, max_tokens) }).unwrap()
     }
 
@@ -276,7 +284,7 @@ impl Cluster {
 
     /// Waits until every block on every node is free again, then checks the tables' invariants.
     pub fn assert_all_returned(&self) {
-        let lending = || self.lenders.iter().filter_map(Node::lent_pool).chain(self.node.host_pool().cloned());
+        let lending = || self.lenders.iter().filter_map(Instance::lent_pool).chain(self.node.host_pool().cloned());
         until("all memory to be returned", || {
             let stats = self.node.stats();
             let lent = lending().all(|p| p.table().counts().used == 0);
@@ -292,7 +300,7 @@ impl Cluster {
 
     pub fn stop(self) {
         self.node.stop();
-        self.lenders.into_iter().for_each(Node::stop);
+        self.lenders.into_iter().for_each(Instance::stop);
     }
 }
 
@@ -354,6 +362,7 @@ fn unique_name() -> String {
 pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
     Request {
         adapter: None,
+        inputs: Vec::new(),
         images: Vec::new(),
         prompt,
         sampling: SamplingParams { temperature: 0.0, ..SamplingParams::default() },

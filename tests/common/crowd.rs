@@ -31,6 +31,7 @@ impl Crowd {
         let max_tokens = self.answer - generated.len();
         let request = Request {
             adapter: None,
+            inputs: Vec::new(),
             images: Vec::new(),
             prompt,
             sampling,

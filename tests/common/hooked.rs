@@ -11,11 +11,11 @@ use distkv_compute::device::mailbox::LanePort;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf, Norm, Pass,
-    PositionEncoding, Result, StateLayer, StepImages, StepInput,
+    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf, Norm, PartOrder,
+    Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
 };
 use distkv_engine::node::device::EngineDevice;
-use distkv_engine::node::{ModelParts, Node, NodeError};
+use distkv_engine::node::{Instance, ModelParts, NodeError};
 use distkv_kv::index::IndexLayer;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvShape};
@@ -34,7 +34,7 @@ thread_local! {
 /// Starts a cluster whose node 0 calls `hook` after the layers of each step. An error fails the step.
 pub fn start(setup: &Setup, files: &ModelFiles, hook: impl FnMut() -> Result<()> + Send + 'static) -> Cluster {
     NEXT_HOOK.set(Some(Box::new(hook)));
-    setup.start_by(files, Node::engine_on::<Hooked>).unwrap()
+    setup.start_by(files, Instance::engine_on::<Hooked>).unwrap()
 }
 
 /// Holds node 0 at the end of each step. Once this is dropped, the node runs freely.
@@ -87,6 +87,10 @@ impl Storage for Hooked {
     type Buffer = Buffer;
     type HeadMatrices = Vec<Matrix>;
 
+    fn row_bytes(x: &Buffer) -> usize {
+        CpuDevice::row_bytes(x)
+    }
+
     fn describe(&self) -> String {
         "hooked cpu".into()
     }
@@ -127,6 +131,7 @@ impl LayerKernels for Hooked {
         fn glu(gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer);
         fn gelu_mul(gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer);
         fn copy_slice(x: &Buffer, rows: usize, first: usize, out: &mut Buffer);
+        fn reorder_parts(x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer);
         fn sigmoid_gate(gate: &Buffer, rows: usize, x: &mut Buffer);
         fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
         fn scale(x: &mut Buffer, rows: usize, factor: f32);
@@ -147,7 +152,7 @@ impl MixerKernels for Hooked {
         fn apply_sinks(rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer);
         fn latent_append(latent: &LatentOf<Self>, rope: usize, layer: KvLayer, pool: &KvPool, q: &mut Buffer,
             kv: &mut Buffer);
-        fn weigh_partial(lse: &Buffer, rows: usize, part: TokenPart, o: &mut Buffer);
+        fn weigh_partial(lse: &Buffer, rows: usize, part: TokenPart, sinks: Option<&Vector>, o: &mut Buffer);
         fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
         fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
         fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);
@@ -199,5 +204,7 @@ impl Exchange for Hooked {
             lse: &mut Buffer);
     }
 }
+
+impl HeadKernels for Hooked {}
 
 impl Sampling for Hooked {}

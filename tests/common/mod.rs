@@ -9,5 +9,6 @@ pub mod hooked;
 pub mod server;
 #[allow(dead_code)] // one field is read by the GPU checks only
 pub mod smollm2;
+pub mod tensors;
 pub mod tiers;
 pub mod vision;

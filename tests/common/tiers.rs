@@ -58,7 +58,7 @@ impl Tier {
             let block = |index| Some(BlockRef { index, generation: pool.table().entry(index)?.generation });
             for name in (0..pool.blocks()).filter_map(|index| pool.cache().name_of(block(index)?)) {
                 let hints = || cluster.node.directory().read().holders(name.segment);
-                until("hints", || hints().iter().any(|hint| hint.instance == lender.instance()));
+                until("hints", || hints().iter().any(|hint| hint.instance == lender.id()));
             }
         }
     }

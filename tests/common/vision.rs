@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
 use distkv_engine::engine::{Request, Stream};
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth::{synth_to, write_tokenizer};
 use distkv_model::vision::{self, ImageFile};
@@ -174,10 +174,10 @@ impl VisionModel {
     }
 }
 
-pub fn submit(node: &Node, request: Request) -> Stream {
+pub fn submit(node: &Instance, request: Request) -> Stream {
     node.handle().unwrap().submit(request).unwrap()
 }
 
-fn has_attended(lender: &Node) -> bool {
+fn has_attended(lender: &Instance) -> bool {
     lender.creditor_stats().rows.load(Ordering::Relaxed) > 0
 }

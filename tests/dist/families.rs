@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 
@@ -114,7 +114,7 @@ fn a_request_that_loses_a_creditor_matches_transformers() {
         let stream = cluster.submit(history, rest.len() + 1, false);
         until("the prefill to end", || cluster.has_logits.load(Ordering::Acquire));
         // Another lender may hold only a loan that is still empty.
-        let has_attended = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
+        let has_attended = |lender: &Instance| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
         let victim = cluster.lenders.iter().position(has_attended).unwrap();
         cluster.lenders.remove(victim).vanish();
         drop(paused);

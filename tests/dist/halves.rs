@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_schedule::interface::SplitSteps;
@@ -50,7 +50,7 @@ fn a_request_survives_the_loss_of_a_creditor() {
     let is_interrupted = || {
         let mut cluster = splitting(FabricChoice::Tcp, &[512, 4096, 4096]).start(&files);
         let stream = cluster.submit(prompt(1, 3000), 200, false);
-        let attends = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
+        let attends = |lender: &Instance| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
         until("a creditor to attend", || cluster.lenders.iter().any(attends));
         let creditor = cluster.lenders.iter().position(attends).unwrap();
         cluster.lenders.remove(creditor).vanish();

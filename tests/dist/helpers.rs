@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
 use distkv_engine::engine::{Output, Request};
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::ModelFiles;
@@ -32,7 +32,7 @@ fn with_two_helpers(fabric: FabricChoice, dtype: KvDtype) -> Setup {
     Setup { share_prompts: SharePrompts::From(1_000), device_lends: true, ..Setup::new(fabric, dtype, &[CONTEXT; 3]) }
 }
 
-fn helped_tokens(node: &Node) -> u64 {
+fn helped_tokens(node: &Instance) -> u64 {
     node.stats().counters.helped_tokens
 }
 
@@ -44,7 +44,7 @@ fn llama_matches_one_node(fabric: FabricChoice) {
 /// Decoding does not wait for the helpers' shares to be pinned. This generates until `OUTPUT` tokens after all helpers
 /// have begun to attend.
 fn generate_with_all_helpers(team: &Cluster) -> Vec<u32> {
-    let attends = |node: &Node| node.creditor_stats().rows.load(Ordering::Relaxed) > 0;
+    let attends = |node: &Instance| node.creditor_stats().rows.load(Ordering::Relaxed) > 0;
     let (mut stream, mut found, mut wanted) =
         (team.submit(prompt(1, PROMPT), CONTEXT - PROMPT, false), Vec::new(), None);
     while wanted != Some(found.len()) {

@@ -42,7 +42,7 @@ fn cached_blocks_are_advertised_until_any_node_clears_the_cluster() {
     let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 1);
     chain.extend(&[1]);
     let name = chain.names()[0];
-    for clearer in [node.cache_clearer(), lender.cache_clearer()] {
+    for clearer in [node.node(), lender.node()] {
         for pool in &pools {
             let mut cache = pool.cache();
             let block = cache.allocate().unwrap();
@@ -50,15 +50,18 @@ fn cached_blocks_are_advertised_until_any_node_clears_the_cluster() {
             cache.release(block);
         }
         let holders = || lender.directory().read().holders(name.segment);
-        let expected = [(node.instance(), CacheTier::Host), (lender.instance(), CacheTier::Main)];
+        let expected = [(node.id(), CacheTier::Host), (lender.id(), CacheTier::Main)];
         until("both hints", || {
             expected.iter().all(|it| holders().iter().any(|hint| (hint.instance, hint.tier) == *it))
         });
-        assert_eq!(clearer(Duration::from_secs(60)), ClearReport { cleared: 2, pending: Vec::new() });
+        assert_eq!(clearer.clear_cache(Duration::from_secs(60)), ClearReport { cleared: 2, pending: Vec::new() });
         assert!(pools.iter().all(|pool| pool.cache().get(&name.hash).is_none()));
         until("the hints to be withdrawn", || holders().is_empty());
     }
-    let (clearer, instance) = (node.cache_clearer(), node.instance());
+    let (clearer, instance) = (node.node().clone(), node.id());
     cluster.stop();
-    assert!(clearer(Duration::from_secs(60)).pending.contains(&instance), "a stopped node confirms nothing");
+    assert!(
+        clearer.clear_cache(Duration::from_secs(60)).pending.contains(&instance),
+        "a stopped node confirms nothing"
+    );
 }

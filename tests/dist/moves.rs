@@ -1,7 +1,7 @@
 //! Planned moves of the KV of running requests are invisible to clients.
 
 use distkv_engine::engine::Stream;
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use serde_json::json;
@@ -11,7 +11,7 @@ use crate::common::cluster::{Cluster, Setup, model, prompt, tokens, until};
 
 const PROMPT: usize = 2_700;
 
-fn has_lent_blocks(lender: &Node) -> bool {
+fn has_lent_blocks(lender: &Instance) -> bool {
     lender.lent_pool().is_some_and(|pool| pool.lent() > 0)
 }
 
@@ -55,7 +55,7 @@ fn drain_creditors(fabric: FabricChoice, drains: usize) {
     let files = model(dir.path(), json!({}));
     let cluster = Setup::new(fabric, KvDtype::F32, &[1_024, 4_096, 4_096, 4_096]).start(&files);
     let stream = cluster.submit(prompt(1, PROMPT), 6_000, false);
-    let mut left: Vec<&Node> = cluster.lenders.iter().collect();
+    let mut left: Vec<&Instance> = cluster.lenders.iter().collect();
     for _ in 0..drains {
         until("a creditor to hold KV", || left.iter().any(|l| held(l) > 0));
         let most = (0..left.len()).max_by_key(|&i| held(left[i])).unwrap();
@@ -88,7 +88,7 @@ fn kv_moves_between_two_creditors_without_passing_through_the_debtor() {
     let before = cluster.node.stats();
     let stream = cluster.submit(prompt(1, PROMPT), 4_000, false);
     // Write-back of the first prompt's blocks holds some of a creditor's too, but without a loan.
-    let lent = |lender: &Node| lender.lent_pool().map_or(0, |pool| pool.lent());
+    let lent = |lender: &Instance| lender.lent_pool().map_or(0, |pool| pool.lent());
     until("the creditors to lend", || cluster.lenders.iter().any(|lender| lent(lender) > 16));
     let leaving = cluster.lenders.iter().max_by_key(|lender| lent(lender)).unwrap();
     leaving.drain();

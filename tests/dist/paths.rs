@@ -11,7 +11,7 @@ use distkv_cluster::lane::iteration::Lanes;
 use distkv_cluster::lane::wire::{Accept, LaneMessage, LoanView, Placement, PlanEntry};
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions};
 use distkv_compute::device::prelude::*;
-use distkv_compute::device::{AttentionShape, AttnSeq, LayerAttention, Rope, RowSlot, StepImages, StepInput};
+use distkv_compute::device::{AttentionShape, AttnSeq, HeadRows, LayerAttention, Rope, RowSlot, StepImages, StepInput};
 use distkv_engine::attention::debtor::{Debtor, DebtorConfig};
 use distkv_engine::attention::paths::PathEntry;
 use distkv_engine::attention::probe::PathCost;
@@ -187,6 +187,7 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     let lanes = LayerHook::<CpuDevice>::begin(&mut debtor, &mut device).unwrap();
     device.begin_step(&rope.clone().into(), &step, &pool, &lanes).unwrap();

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use distkv_engine::engine::{EngineStats, FinishReason, Output, Rejected, Stream};
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::entry::State;
 use distkv_kv::rblock::KvDtype;
@@ -39,7 +39,7 @@ pub fn next(stream: &mut Stream) -> Option<u32> {
 }
 
 /// Number of tokens in the lender's published rBlocks.
-pub fn held(lender: &Node) -> usize {
+pub fn held(lender: &Instance) -> usize {
     let Some(pool) = lender.lent_pool() else { return 0 };
     let live = |&block: &u32| pool.table().entry(block).is_some_and(|e| matches!(e.state, State::Held { .. }));
     (0..pool.blocks()).filter(live).count() * 16
@@ -131,7 +131,7 @@ fn twelve_requests_at_once_outlive_a_creditor() {
         let mut cluster = Setup::new(fabric, KvDtype::F32, &FOUR_NODES).start(&files);
         let streams: Vec<_> = requests.iter().map(|&(i, len)| cluster.submit(prompt(i, len), 64, false)).collect();
         // Holding KV is not enough: a lender also takes in cached blocks that no request needs.
-        let attends = |lender: &Node| lender.creditor_stats().answered.load(Ordering::Relaxed) > 0;
+        let attends = |lender: &Instance| lender.creditor_stats().answered.load(Ordering::Relaxed) > 0;
         until("a creditor to attend", || cluster.lenders.iter().any(attends));
         let victim = cluster.lenders.remove(cluster.lenders.iter().position(attends).unwrap());
         let lost = held(&victim);
@@ -186,7 +186,7 @@ fn with_two_replicas_a_killed_creditor_costs_no_recompute() {
         let mut found: Vec<_> = (0..20).map(|_| next(&mut stream).unwrap()).collect();
         assert_eq!(cluster.node.stats().blocks.unreplicated, 0);
         // Kill the creditor that serves the queries, not the one that holds the replica.
-        let queries_served = |l: &Node| l.creditor_stats().answered.load(Ordering::Relaxed);
+        let queries_served = |l: &Instance| l.creditor_stats().answered.load(Ordering::Relaxed);
         let victim = (0..3).max_by_key(|&i| queries_served(&cluster.lenders[i])).unwrap();
         cluster.lenders.remove(victim).vanish();
         while let Some(token) = next(&mut stream) {
@@ -215,7 +215,7 @@ fn a_prefix_that_is_pinned_at_a_creditor_gets_a_replica() {
     while !is_replicated(cluster.node.stats()) {
         found.push(next(&mut stream).expect("the pins get replicas before the request ends"));
     }
-    let served = |node: &Node| node.creditor_stats().answered.load(Ordering::Relaxed);
+    let served = |node: &Instance| node.creditor_stats().answered.load(Ordering::Relaxed);
     let before: Vec<_> = cluster.lenders.iter().map(served).collect();
     let attending = || cluster.lenders.iter().zip(&before).position(|(node, before)| served(node) > *before);
     until("a creditor to attend", || attending().is_some());

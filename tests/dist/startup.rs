@@ -1,6 +1,6 @@
 //! What a node reports right after it has started.
 
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use serde_json::{Value, json};
@@ -12,13 +12,13 @@ use crate::common::cluster::{Setup, model};
 fn a_node_lists_itself_as_soon_as_it_has_started() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
-    let status = |node: &Node| -> Value { distkv_engine::node::cluster_json(node, None)() };
+    let status = |node: &Instance| -> Value { distkv_engine::node::cluster_json(node.into(), None)() };
     for _ in 0..5 {
         let cluster = Setup::new(FabricChoice::Tcp, KvDtype::F32, &[256]).start_by(&files, |config, parts| {
-            let lender = Node::lender(config, 1 << 20)?;
+            let lender = Instance::lender(config, 1 << 20)?;
             assert_eq!(status(&lender)["instances"][0]["lendable_bytes"], 1 << 20);
             lender.stop();
-            let engine = Node::engine(config, parts)?;
+            let engine = Instance::engine(config, parts)?;
             assert_eq!(status(&engine)["instances"][0]["blocks_total"], 16);
             Ok(engine)
         });

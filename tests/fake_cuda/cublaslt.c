@@ -24,7 +24,7 @@ struct layout {
 // Scale mode (cuBLASLt's enum values) and scale pointer of each FP8 operand.
 struct operation { int modes[2]; const float *scales[2]; };
 enum { TENSOR = 0, OUTER = 3, RUNS = 4, BLOCKS = 5 };
-enum { E4M3 = 28, NOT_SUPPORTED = 15 };
+enum { E4M3 = 28, EXECUTION_FAILED = 13, NOT_SUPPORTED = 15 };
 
 // D = alpha * A^T * B + beta * C, column-major.
 struct gemm {
@@ -181,5 +181,6 @@ int cublasLtMatmul(void *handle, const struct operation *operation, const float 
     const uint64_t key = (d_layout->rows * 1000003 + d_layout->cols) * 1000003 + a_layout->rows;
     if (__atomic_exchange_n(&known[key % (1 << 16)], key, __ATOMIC_RELAXED) != key) software_settle();
     const struct gemm gemm = {*a_layout, *b_layout, *d_layout, *operation, {a, b, c}, d, *alpha, *beta};
-    return software_compute(stream, a_layout->groups ? multiply_groups : multiply, &gemm, sizeof gemm);
+    // The driver's error codes are not values of cublasStatus_t.
+    return software_compute(stream, a_layout->groups ? multiply_groups : multiply, &gemm, sizeof gemm) ? EXECUTION_FAILED : 0;
 }

@@ -21,6 +21,7 @@ mod tiers;
 #[path = "../common/vision.rs"]
 mod vision;
 
+mod ahead;
 mod circle;
 mod copies;
 mod crossing;
@@ -121,6 +122,10 @@ const CHECKS: &[(&str, Check)] = &[
     ("copy_rates", copies::copy_rates),
     ("host_loads", host_loads::host_loads),
     ("two_engines", features::two_engines),
+    ("ahead", ahead::launches),
+    ("ahead_stalls", ahead::stalls),
+    ("ahead_tokens", ahead::tokens),
+    ("ahead_check", features::launch_ahead),
     ("overlap", overlap::overlap),
     ("halves", halves::halves),
     ("busy", features::busy),

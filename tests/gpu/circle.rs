@@ -3,7 +3,7 @@
 use std::ops::RangeFrom;
 use std::sync::Arc;
 
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvDtype;
@@ -31,7 +31,7 @@ fn expects_gpu_direct(fabric: FabricChoice) -> bool {
 }
 
 /// Checks that an engine has open lanes and that they use the expected kind of memory.
-pub fn check_lanes(engine: &Node, fabric: FabricChoice) -> Result<(), String> {
+pub fn check_lanes(engine: &Instance, fabric: FabricChoice) -> Result<(), String> {
     let lanes = engine.exchange().paths.lanes();
     let mut used = lanes
         .iter()
@@ -50,7 +50,7 @@ const FREE_BLOCKS: usize = 3;
 pub struct FullPool(Arc<KvPool>, Vec<BlockRef>);
 
 impl FullPool {
-    pub fn new(engine: &Node) -> Result<Self, String> {
+    pub fn new(engine: &Instance) -> Result<Self, String> {
         let pool = engine.pool().ok_or("the node runs no model")?.clone();
         let mut taken: Vec<_> = std::iter::from_fn(|| pool.cache().allocate()).collect();
         for block in taken.drain(..FREE_BLOCKS.min(taken.len())) {
@@ -71,7 +71,7 @@ impl Drop for FullPool {
 /// Gives each engine a request that has to borrow. If all engines were debtors at the same moment, returns how many
 /// rBlocks each had borrowed then. Each prompt takes a new seed, because a cached one might not need its loan.
 fn round(
-    engines: &[&Node],
+    engines: &[&Instance],
     seeds: &mut RangeFrom<u64>,
     output_tokens: usize,
     reference: &mut Reference,
@@ -107,7 +107,7 @@ pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, 
     // Without migration, borrowed rBlocks stay borrowed.
     (setup.chunk, setup.sequences, setup.move_blocks) = (48, 8, 0);
     let cluster = setup.start(&checkpoint.files);
-    let engines: Vec<&Node> = std::iter::once(&cluster.node).chain(&cluster.lenders).collect();
+    let engines: Vec<&Instance> = std::iter::once(&cluster.node).chain(&cluster.lenders).collect();
     // The first request may finish before the last one borrows; the round is then repeated.
     let (mut borrowed, mut seeds) = (None, 1..);
     let output_tokens = OUTPUT_TOKENS[usize::from(settings.is_short())];

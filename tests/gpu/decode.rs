@@ -5,7 +5,9 @@ use std::sync::Arc;
 use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_compute::device::{AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, RowSlot, StepImages, StepInput};
+use distkv_compute::device::{
+    AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, RowSlot, StepImages, StepInput,
+};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
 use half::bf16;
@@ -135,6 +137,7 @@ fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Ve
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?;
     let mut residual = checked(device.buffer_f32(rows, hidden))?;
@@ -338,6 +341,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &[],
+            head: HeadRows::NONE,
         };
         let mut run = |fused: bool| -> Result<_, String> {
             pool.write(0, &before).map_err(|e| e.to_string())?;

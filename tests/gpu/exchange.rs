@@ -9,8 +9,8 @@ use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{
-    AttentionShape, AttnSeq, DirectEndpoints, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Pass, RowSlot,
-    StepImages, StepInput,
+    AttentionShape, AttnSeq, DirectEndpoints, HeadRows, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention,
+    Pass, RowSlot, StepImages, StepInput,
 };
 use distkv_engine::self_test::busy::Side;
 use distkv_kv::pool::KvPool;
@@ -66,6 +66,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
     let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), peer_mapped: true, is_eager: false }];

@@ -9,7 +9,7 @@ use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Fe
 use distkv_compute::device::experts::{Expert, ExpertGroups, Experts, Gating, Routing};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor, Scales};
-use distkv_compute::device::{Norm, Pass, StepImages, StepInput};
+use distkv_compute::device::{HeadRows, Norm, Pass, StepImages, StepInput};
 use distkv_engine::self_test::weights::{TYPES, random_blocks};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
@@ -201,6 +201,7 @@ impl Case {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &[],
+            head: HeadRows::NONE,
         };
         assert!(matches!(checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?, Pass::Run { .. }));
         // Call the kernels as a model does; see `FeedForward::begins_linear`.

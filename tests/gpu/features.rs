@@ -4,7 +4,7 @@ use distkv_compute::device::cpu::Math;
 use distkv_compute::device::cuda::{Feature, Features};
 use distkv_engine::qualify::{Subject, Verdict};
 use distkv_engine::self_test::{Rig, busy, kernels};
-use distkv_model::share::{Layout, tensor_sizes};
+use distkv_model::share::{Division, Layout, tensor_sizes};
 use distkv_model::synth::Scaling;
 
 use crate::kernels::ordinal;
@@ -24,7 +24,8 @@ fn for_each_rig(
     let checkpoint = model.write(format)?;
     let (config, weights) = (&checkpoint.files.config, &*checkpoint.files.weights);
     layouts(tensor_sizes(config, weights)).into_iter().try_for_each(|tensor| {
-        let subject = Subject::of_model(config, weights, Layout { tensor, pipeline: 1 }).map_err(text)?;
+        let subject =
+            Subject::of_model(config, weights, Layout { tensor, pipeline: 1 }, Division::GPU).map_err(text)?;
         let subject = Subject { kv_dtype: format.kv, math: format.math(), ..subject };
         let rig = Rig::open(ordinal(settings)?, subject).map_err(text)?;
         check(&rig).map_err(|error| format!("{} ({format}, {tensor} ranks): {error}", model.name))
@@ -116,6 +117,10 @@ pub fn two_engines(settings: &Settings) -> Result<String, String> {
     let checked =
         features.map(|feature| Ok(format!("{feature}: {}", check(settings, feature, KINDS, &[Format::BF16])?)));
     Ok(checked.into_iter().collect::<Result<Vec<_>, String>>()?.join("; "))
+}
+
+pub fn launch_ahead(settings: &Settings) -> Result<String, String> {
+    check(settings, Feature::LaunchAhead, KINDS, &[Format::BF16])
 }
 
 /// A debtor's wait and the creditor's loss, with the layers of Llama-3-8B and several numbers of reserved SMs.

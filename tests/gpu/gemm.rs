@@ -5,7 +5,7 @@ use distkv_compute::device::cuda::fp8_trial::Trial;
 use distkv_compute::device::cuda::{Buffer, CudaDevice, CudaOptions, Element, Features, Matrix, Vector};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_compute::device::{AttnSeq, Norm, RowSlot, StepImages, StepInput};
+use distkv_compute::device::{AttnSeq, HeadRows, Norm, RowSlot, StepImages, StepInput};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};
@@ -118,6 +118,7 @@ impl GemmCheck {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &[],
+            head: HeadRows::NONE,
         };
         self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map(drop).map_err(|e| e.to_string())
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use distkv_compute::device::cuda::{CudaDevice, Element};
 use distkv_compute::device::prelude::*;
-use distkv_compute::device::{self, AttnSeq, RowSlot, StepImages, StepInput, StepTime};
+use distkv_compute::device::{self, AttnSeq, HeadRows, RowSlot, StepImages, StepInput, StepTime};
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_model::sampler::{Sampler, SamplingParams};
 
@@ -42,6 +42,7 @@ fn delayed_sampling(device: &mut CudaDevice) -> device::Result<(StepTime, Durati
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
 
     let started = Instant::now();

@@ -5,7 +5,7 @@ use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::qualify::{Subject, Verdict};
 use distkv_engine::self_test::Rig;
 use distkv_kv::rblock::KvDtype;
-use distkv_model::share::Layout;
+use distkv_model::share::{Division, Layout};
 
 use crate::cluster::Setup;
 use crate::kernels::ordinal;
@@ -42,7 +42,7 @@ pub fn pooled(settings: &Settings) -> Result<String, String> {
 
 pub fn qualification(settings: &Settings) -> Result<String, String> {
     let check = |VisionModel { name, files, dir: _dir, .. }| {
-        let subject = Subject::of_model(&files.config, &*files.weights, Layout::SINGLE).map_err(text)?;
+        let subject = Subject::of_model(&files.config, &*files.weights, Layout::SINGLE, Division::GPU).map_err(text)?;
         let subject = Subject { tower: files.vision.map(|vision| vision.config.clone()), ..subject };
         match Rig::open(ordinal(settings)?, subject).map_err(text)?.check(Feature::Images, Features::NONE) {
             Verdict::Passed(detail) => Ok(format!("{name}: {detail}")),

@@ -8,7 +8,7 @@ use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Features};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{
-    AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, Pass, Rope, RowSlot, StepImages, StepInput,
+    AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, Pass, Rope, RowSlot, StepImages, StepInput,
 };
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::self_test::probe::Probed;
@@ -200,6 +200,7 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                 local_groups: &[],
                 images: StepImages::NONE,
                 adapters: &[],
+                head: HeadRows::NONE,
             };
             let begun = device.begin_step(&ROPE(shape.head_dim / 2).into(), &step, &pool, &[]);
             assert!(matches!(begun.map_err(|e| e.to_string())?, Pass::Run { .. }));
@@ -323,6 +324,7 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     let rope = Rope { interleaved: case.seed.is_multiple_of(2), ..ROPE(shape.head_dim / 2) };
     device.begin_step(&rope.clone().into(), &step, pool, &[]).expect("the step is valid");

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv_compute::device::tensor::DType;
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::pool::KvPool;
@@ -93,7 +93,7 @@ fn run_pooled(settings: &Settings, files: &ModelFiles, sizes: &Sizes) -> Result<
         Pending::submit(&cluster.node, greedy(uneven_prompt(sizes.prompt_tokens), OUTPUT_TOKENS))?.finish()?;
     let logits = std::mem::take(&mut *cluster.logits.lock().expect("no thread panicked"));
     cluster.assert_all_returned();
-    let creditors = cluster.lenders.iter().map(Node::creditor_stats).chain([cluster.node.host_creditor_stats()]);
+    let creditors = cluster.lenders.iter().map(Instance::creditor_stats).chain([cluster.node.host_creditor_stats()]);
     let rows: Vec<u64> = creditors.map(|stats| stats.rows.load(Ordering::Relaxed)).collect();
     let recoveries = cluster.node.stats().counters.recoveries;
     cluster.stop();

@@ -2,7 +2,7 @@
 
 use distkv_compute::device::cuda::driver::Context;
 use distkv_compute::device::tensor::DType;
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 
@@ -27,7 +27,7 @@ pub fn pool_fills_the_gpu(settings: &Settings) -> Result<String, String> {
     let files = model_of(dir.path(), wide, DType::Bf16);
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[16]);
     (setup.device, setup.whole_device, setup.taps) = (settings.device, true, false);
-    let cluster = setup.start_by(&files, Node::engine).map_err(|e| e.to_string())?;
+    let cluster = setup.start_by(&files, Instance::engine).map_err(|e| e.to_string())?;
     let pool = cluster.node.pool().map_or(0, |pool| pool.shape().block_bytes() * pool.blocks() as usize);
     let at_start = free()?;
     let streams: Vec<_> = (0..32).map(|i| cluster.submit(prompt(i, 300), 16, false)).collect();
@@ -59,7 +59,7 @@ pub fn pool_fills_the_gpu(settings: &Settings) -> Result<String, String> {
     let block = files.config.kv_shape(16, KvDtype::Bf16).block_bytes();
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[2 * total / block * 16]);
     setup.device = settings.device;
-    match setup.start_by(&files, Node::engine) {
+    match setup.start_by(&files, Instance::engine) {
         Ok(_) => Err("a pool of twice the GPU's memory was accepted".into()),
         Err(refused) => {
             let refused = refused.to_string();

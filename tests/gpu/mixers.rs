@@ -14,6 +14,7 @@ use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
 use distkv_kv::step::GroupInput;
+use half::{bf16, f16};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
@@ -323,7 +324,14 @@ impl DeltaCase {
         let error = compare(
             settings,
             (kv, blocks),
-            |cpu, pool| self.run(cpu, pool, layer),
+            |cpu, pool| {
+                // Where a row's terms nearly cancel, the norm amplifies the rounding of the activations beyond the limit.
+                cpu.round_recurrent_layers(match dtype {
+                    KvDtype::F16 => |x| f16::from_f32(x).to_f32(),
+                    _ => |x| bf16::from_f32(x).to_f32(),
+                });
+                self.run(cpu, pool, layer)
+            },
             |gpu, pool| self.run(gpu, pool, layer).inspect(|outputs| on_gpu = Some((*gpu.options(), outputs.clone()))),
         )?;
         let is_chunked = was_chunked();

@@ -9,7 +9,8 @@ use distkv_compute::device::cuda::Element;
 use distkv_compute::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{
-    AttentionShape, AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, RowSlot, SlotBody, StepImages, StepInput,
+    AttentionShape, AttnSeq, HeadRows, HeldStep, HolderKernel, LaneRows, LayerAttention, RowSlot, SlotBody, StepImages,
+    StepInput,
 };
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
@@ -114,6 +115,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                 local_groups: &[],
                 images: StepImages::NONE,
                 adapters: &[],
+                head: HeadRows::NONE,
             };
             let lane_rows: Vec<_> = lanes
                 .iter()

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_engine::engine::{FinishReason, Output, Request, Stream};
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun};
@@ -55,6 +55,7 @@ pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
     let sampling = SamplingParams { temperature: 0.0, logprobs: Some(TOP_LOGPROBS as u32), ..Default::default() };
     Request {
         adapter: None,
+        inputs: Vec::new(),
         images: Vec::new(),
         prompt,
         sampling,
@@ -83,7 +84,7 @@ pub struct Completion {
 }
 
 impl Pending {
-    pub fn submit(node: &Node, request: Request) -> Result<Self, String> {
+    pub fn submit(node: &Instance, request: Request) -> Result<Self, String> {
         let stream = node.handle().ok_or("the node runs no model")?.submit(request.clone()).map_err(text)?;
         Ok(Self { request, stream })
     }

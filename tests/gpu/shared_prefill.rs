@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_schedule::interface::SharePrompts;
@@ -34,7 +34,7 @@ pub fn shared(settings: &Settings) -> Result<String, String> {
     (setup.chunk, setup.sequences, setup.share_prompts) = (48, 8, SharePrompts::From(PROMPT_TOKENS / 2));
     let cluster = setup.start(&files);
     cluster.await_all_ledgers();
-    let rows = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed);
+    let rows = |lender: &Instance| lender.creditor_stats().rows.load(Ordering::Relaxed);
     let request = greedy(prompt(1, PROMPT_TOKENS), CONTEXT_TOKENS - PROMPT_TOKENS);
     // Decoding waits neither for the helpers' shares to be pinned nor for their lanes to get GPU memory.
     let mut wanted = None;

@@ -108,6 +108,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
         };
         let request = Request {
             adapter: None,
+            inputs: Vec::new(),
             images: Vec::new(),
             prompt: prompt(random.random(), len),
             sampling,

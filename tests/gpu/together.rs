@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use distkv_engine::engine::Request;
-use distkv_engine::node::Node;
+use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 
@@ -70,7 +70,7 @@ pub fn lost_creditor(settings: &Settings) -> Result<String, String> {
     for _ in 0..ROUNDS {
         let setup = Setup { chunk: 48, move_blocks: 0, ..setup(settings, &[160, 240, 240]) };
         let mut cluster = setup.start(&checkpoint.files);
-        let lends = |node: &Node| node.lent_pool().is_some_and(|pool| pool.lent() > 0);
+        let lends = |node: &Instance| node.lent_pool().is_some_and(|pool| pool.lent() > 0);
         let completion = Pending::submit(&cluster.node, request(1, 230))?.finish_with(|count| {
             if count == 3
                 && let Some(index) = cluster.lenders.iter().position(lends)

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use distkv_compute::device::tensor::DType;
 use distkv_model::synth::{synth_to, write_tokenizer};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::{Value, json};
 
 /// Long enough that only a hang reaches it.
@@ -103,6 +103,11 @@ impl Node {
 
     pub fn signal(&self, signal: Signal) {
         kill_process(self.pid(), signal).unwrap();
+        // The other threads of a process go on until the one that has got this signal is scheduled.
+        if signal == Signal::STOP {
+            let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            waitid(WaitId::Pid(self.pid()), options).unwrap();
+        }
     }
 
     pub fn pid(&self) -> Pid {

@@ -152,6 +152,49 @@ fn memory_that_is_away_makes_a_prompt_retry_and_a_completion_wait() {
 }
 
 #[test]
+fn a_completion_waits_for_the_memory_of_a_lender_that_restarts() {
+    let case = Case::new();
+    let lender = case.node("b", None, &["--drain-seconds", "1"]);
+    let debtor = Node::start(case.path("a").as_ref(), &case.1, 64, Some(&lender), &[]);
+    let running = debtor.stream(request("a", 3000));
+    running.wait_for_events(1);
+    lender.signal(Signal::TERM);
+    until("the lender to leave", || debtor.cluster()["instances"].as_array().unwrap().len() == 1);
+    assert_error(debtor.post(&request("a", 1)), 503, "swapping models, asleep or shutting down");
+    assert!(running.is_running());
+    let _successor = case.node("b", Some(&debtor), &[]);
+    assert_eq!(running.finish().logprobs.iter().map(|it| it.as_array().unwrap().len()).sum::<usize>(), 3000);
+}
+
+#[test]
+fn a_node_that_drains_right_after_an_update_hands_it_over() {
+    let case = Case::new();
+    let config = case.config("models: [DIRb, {model: DIRa, enable-lora: true}]");
+    let options = [&EXACT[..], &["--config", &config, "--place", "local"]].concat();
+    let first = Node::serve(&case.1, None, &options);
+    let second = Node::serve(&case.1, Some(&first), &options);
+    logprobs(&first, "a");
+    call(&first, "/v1/load_lora_adapter?model=a", json!({"lora_name": "x", "lora_path": path(LLAMA, "b")}));
+    first.signal(Signal::TERM);
+    until("the node to leave", || second.cluster()["instances"].as_array().unwrap().len() == 1);
+    let base = logprobs(&second, "a");
+    assert_ne!(logprobs(&second, "x"), base);
+}
+
+#[test]
+fn a_node_that_wakes_without_its_checkpoint_is_not_ready() {
+    let case = Case::new();
+    std::fs::create_dir(case.path("new")).unwrap();
+    case.write("new/a", json!({}));
+    let node = case.node("a", None, &["--enable-sleep-mode", "--enable-training-api"]);
+    call(&node, "/update_weights", json!({"weight_dir": case.path("new/a")}));
+    call(&node, "/sleep", json!({}));
+    std::fs::remove_dir_all(case.path("new")).unwrap();
+    assert_eq!(node.post_to("/wake_up", &json!({})).0, 503);
+    assert_eq!(get(&node, "/ready")["error"]["code"], "not_ready");
+}
+
+#[test]
 fn a_lender_that_is_due_to_swap_takes_no_new_debtors_and_lets_its_loans_end() {
     let case = Case::new();
     let lender = case.node("bc", None, &["--lend", "0.9"]);
@@ -195,6 +238,38 @@ fn adapters_survive_a_rolling_restart_of_nodes_that_do_not_have_their_model_load
         until("the loss of the earlier node", || node.log().contains("a member is down"));
     }
     ["x", "y"].into_iter().for_each(|name| assert_close(&logprobs(&node, name), &new, name));
+}
+
+#[test]
+fn nodes_that_place_locally_pass_on_the_adapters_of_a_model_that_they_have_unloaded() {
+    let case = Case::new();
+    let config = case.config("models: [DIRb, {model: DIRa, enable-lora: true}]");
+    let options = [&EXACT[..], &["--config", &config, "--place", "local"]].concat();
+    let first = Node::serve(&case.1, None, &options);
+    call(&first, "/v1/load_lora_adapter?model=a", json!({"lora_name": "x", "lora_path": path(LLAMA, "b")}));
+    let expected = logprobs(&first, "x");
+    logprobs(&first, "b");
+    let second = Node::serve(&case.1, Some(&first), &options);
+    logprobs(&second, "a");
+    assert_close(&logprobs(&second, "x"), &expected, "the adapter");
+    assert_eq!(second.cluster()["requests"]["placed_elsewhere"], 0);
+}
+
+#[test]
+fn a_node_stays_one_member_through_its_swaps() {
+    let case = Case::new();
+    let swapping = case.node("ab", None, &[]);
+    let other = Node::serve(&case.1, Some(&swapping), &["--no-model", "--kv-memory", "1MiB"]);
+    let mut ids = std::collections::BTreeSet::new();
+    for model in ["a", "b", "a"] {
+        logprobs(&swapping, model);
+        let own = swapping.cluster()["self"].clone();
+        until("the new row", || other.cluster()["instances"].as_array().unwrap().iter().any(|it| it["id"] == own));
+        assert_eq!(other.cluster()["instances"].as_array().unwrap().len(), 2);
+        assert!(ids.insert(own.to_string()));
+    }
+    let log = other.log();
+    assert!(log.matches("a member joined").count() == 1 && !log.contains("a member has left"), "{log}");
 }
 
 #[test]
@@ -257,16 +332,19 @@ fn a_trainer_pauses_asks_and_updates_while_the_nodes_sleep() {
 fn a_lender_with_only_its_weights_is_still_away_and_an_isolated_one_never_is() {
     let case = Case::new();
     let options = ["--enable-sleep-mode", "--enable-training-api"];
-    for (more, status_code) in [(&[][..], 503), (&["--isolate-model"], 400), (&["-tp", "2"], 400)] {
-        let lender = case.node("b", None, &[&options[..], more].concat());
+    // An instance with several ranks lends only in its own KV shape.
+    let (isolated, ranks) = (&["--isolate-model"][..], &["-tp", "2"][..]);
+    for (model, more, status_code) in [("b", &[][..], 503), ("b", isolated, 400), ("b", ranks, 503), ("c", ranks, 400)]
+    {
+        let lender = case.node(model, None, &[&options[..], more].concat());
         let debtor = Node::start(case.path("a").as_ref(), &case.1, 64, Some(&lender), &[]);
         ["/sleep", "/wake_up?tags=weights"].into_iter().for_each(|route| drop(call(&lender, route, json!({}))));
-        call(&lender, "/update_weights", json!({"weight_dir": case.path("b")}));
+        call(&lender, "/update_weights", json!({"weight_dir": case.path(model)}));
         until("the small pool", || {
             debtor.cluster()["instances"].as_array().unwrap().iter().any(|it| it["blocks_total"] == 64)
         });
-        assert_eq!(debtor.post(&request("a", 1)).0, status_code, "{more:?}");
-        complete(&lender, "b");
+        assert_eq!(debtor.post(&request("a", 1)).0, status_code, "{model} {more:?}");
+        complete(&lender, model);
     }
 }
 

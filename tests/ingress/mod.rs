@@ -4,6 +4,7 @@
 pub mod cluster;
 mod crashes;
 mod failover;
+mod groups;
 mod lifecycle;
 mod models;
 mod moves;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use distkv_cluster::dispatch::Loss;
 use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Message};
 use distkv_engine::engine::{Output, Rejected};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_server::ServerState;
 use distkv_server::dispatch::work::decode_frame;
 use distkv_server::peer::channel::{self, Hello, PATH, Purpose};
@@ -52,7 +52,7 @@ fn a_link_needs_the_key_the_right_node_and_valid_messages() {
     let pair = Pair::new(false);
     let (runner, runtime) = (&pair.servers[1], runtime());
     let connect = |key, to| {
-        let hello = Hello { from: InstanceId(1), to: InstanceId(to), purpose: Purpose::Link, nonce: [1; 16] };
+        let hello = Hello { from: NodeId(1), to: NodeId(to), purpose: Purpose::Link, nonce: [1; 16] };
         runtime.block_on(channel::connect(&runner.address.to_string(), &key, hello))
     };
     let is_refused =

@@ -126,14 +126,15 @@ pub fn outputs(Request { prompt, resume, prompt_logprobs, max_tokens, .. }: &Req
 const POOL: u32 = 100_000;
 
 fn row(instance: u64, address: SocketAddr, listing: ListingRow) -> Row {
-    let (host, rank, layout, control, creditor, cache, http, updates, parent) = Default::default();
+    let (host, rank, layout, control, creditor, cache, http, updates) = Default::default();
     let (role, model, peers) = (Role::Engine, Some(WEIGHTS), Some(address.to_string()));
     Row {
         instance: InstanceId(instance),
         stamp: Default::default(),
-        profile: Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates, parent },
+        profile: Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates },
         service: Service::Serving,
         shape: Some(KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 }),
+        is_unloading: false,
         index_span: None,
         others: Default::default(),
         tiers: vec![TierRow { tier: Tier::Device, total: POOL, free: POOL, cached: 0, lent: 0, lend_cap: 0 }],
@@ -151,6 +152,7 @@ fn row(instance: u64, address: SocketAddr, listing: ListingRow) -> Row {
         clear_proof: None,
         updates: None,
         residency: None,
+        seat: None,
         listing: Some(listing),
     }
 }

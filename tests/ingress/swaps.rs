@@ -18,7 +18,7 @@ use crate::embeddings;
 use crate::parallel::assert_close;
 use crate::software_gpu::{libraries, static_shared_memory};
 
-/// The models `a`, `b` and `c`, which differ in their weights and in the shape of their KV, and the name of a cluster.
+/// The models `a`, `b` and `c`, and the name of a cluster. They differ in their weights, and `c` also in its KV shape.
 pub struct Case(TempDir, pub String);
 
 pub const EXACT: [&str; 6] = ["--math", "exact", "--kv-dtype", "f32", "--speculative-tokens", "0"];
@@ -63,7 +63,7 @@ impl Case {
     }
 
     /// The logprobs of a node that serves only `model`.
-    fn expected(&self, model: &str) -> Vec<f64> {
+    pub fn expected(&self, model: &str) -> Vec<f64> {
         logprobs(&Node::start(self.path(model).as_ref(), &name(), 1024, None, &[]), model)
     }
 

@@ -13,15 +13,15 @@ use crate::ingress::cluster::{Node, name, until};
 const MODELS: [&str; 4] = ["qwen3", "gemma3", "qwen3-next", "deepseek-v3"];
 
 /// A model, a prompt, and one device's completion of it.
-struct Case {
+pub struct Case {
     name: &'static str,
-    dir: TempDir,
+    pub dir: TempDir,
     prompt: Vec<u32>,
     expected: (Value, Vec<f64>, u64),
 }
 
 impl Case {
-    fn new(model_name: &'static str) -> Self {
+    pub fn new(model_name: &'static str) -> Self {
         let (model, dir) = golden(model_name);
         let prompt: Vec<_> = model.prompt.iter().cycle().step_by(3).take(210).copied().collect();
         let expected = complete(&engine(dir.path(), &name(), 8192, None, &[]), &prompt, 8);
@@ -29,7 +29,7 @@ impl Case {
     }
 
     /// Returns the number of cached tokens.
-    fn check(&self, node: &Node) -> u64 {
+    pub fn check(&self, node: &Node) -> u64 {
         let (text, logprobs, cached) = complete(node, &self.prompt, 8);
         assert_eq!(text, self.expected.0, "{}", self.name);
         assert_close(&logprobs, &self.expected.1, self.name);
@@ -37,7 +37,7 @@ impl Case {
     }
 
     /// Starts an instance on a disk cache, and stops it after one completion. Returns the tokens from the disk.
-    fn disk_hits(&self, disk: &Path, layout: &[&str]) -> u64 {
+    pub fn disk_hits(&self, disk: &Path, layout: &[&str]) -> u64 {
         let args = [layout, &["--kv-disk", disk.to_str().unwrap()]].concat();
         let mut node = engine(self.dir.path(), &name(), 8192, None, &args);
         let (cached, from_disk) = (self.check(&node), hits(&node, "disk"));

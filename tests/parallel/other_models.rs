@@ -47,7 +47,9 @@ impl Model {
         }
         let (path, tokens) = (self.dir.path().to_str().unwrap(), tokens.to_string());
         let common = ["--model", path, "--served-model-name", self.name, "--kv-tokens", &tokens, "--math", "exact"];
-        Node::serve_with(command, cluster, join, &[&common[..], &["--chunk-tokens", "48"], &self.options].concat())
+        // Nodes that differ only in their KV type are replicas, and would run each other's requests.
+        let placed = ["--chunk-tokens", "48", "--place", "local"];
+        Node::serve_with(command, cluster, join, &[&common[..], &placed, &self.options].concat())
     }
 
     /// The logprobs of the prompt itself, which no tie between two tokens can change.

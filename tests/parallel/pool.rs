@@ -26,7 +26,7 @@ pub fn recoveries(node: &Node) -> u64 {
 }
 
 /// Each debtor, with the layout of its creditor or none for a memory-only node, gives the logprobs of one device.
-fn matches_one_device(model_name: &str, pairs: &[(&[&str], Option<&[&str]>)]) {
+pub fn matches_one_device(model_name: &str, pairs: &[(&[&str], Option<&[&str]>)]) {
     let (model, dir) = golden(model_name);
     let prompts = [3, 5].map(|step| model.prompt.iter().cycle().step_by(step).take(210).copied().collect::<Vec<_>>());
     let run = |node: &Node| {
@@ -79,11 +79,21 @@ fn matches_with_kv_at_an_equal_instance(model_name: &str) {
 
 #[test]
 fn instances_of_two_tensor_ranks_compute_a_prompt_together() {
-    for model_name in ["qwen3", "qwen3.5", "gemma3", "deepseek-v3.2"] {
+    compute_a_prompt_together(&["qwen3", "qwen3.5", "gemma3", "deepseek-v3.2"], &["-tp", "2"]);
+}
+
+/// Their instances are not the first of their nodes.
+#[test]
+fn nodes_that_can_sleep_compute_a_prompt_together() {
+    compute_a_prompt_together(&["qwen3"], &["--enable-sleep-mode"]);
+}
+
+fn compute_a_prompt_together(model_names: &[&str], args: &[&str]) {
+    for &model_name in model_names {
         let (model, dir) = golden(model_name);
         let prompt: Vec<_> = model.prompt.iter().cycle().step_by(3).take(236).copied().collect();
         let expected = complete(&engine(dir.path(), &name(), 8192, None, &[]), &prompt, 16);
-        let (cluster, args) = (name(), ["-tp", "2", "--share-prompts", "64"]);
+        let (cluster, args) = (name(), [args, &["--share-prompts", "64"]].concat());
         let helper = engine(dir.path(), &cluster, 8192, None, &args);
         let runner = engine(dir.path(), &cluster, 8192, Some(&helper), &args);
         let is_serving = |instance: &&Value| instance["state"] == "serving";

@@ -24,7 +24,7 @@ fn recording() -> (ServerState, Salts) {
         seen.lock().unwrap().push(submitted.request.salt);
         submitted.started(0);
         if submitted.request.max_tokens == 0 {
-            submitted.send(Output::Embedding(vec![1.0]));
+            submitted.send(Output::Embedding(vec![1.0; 4]));
         }
         submitted.finish(FinishReason::Stop);
         Ok(())

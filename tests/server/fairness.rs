@@ -19,7 +19,7 @@ fn key_and_priority_reach_the_engine_from_every_route() {
         seen.lock().unwrap().push(submitted.request.flow);
         submitted.started(0);
         if submitted.request.max_tokens == 0 {
-            submitted.send(Output::Embedding(vec![1.0]));
+            submitted.send(Output::Embedding(vec![1.0; 4]));
         }
         submitted.finish(FinishReason::Stop);
         Ok(())

@@ -90,7 +90,7 @@ fn a_running_request_does_not_hold_up_other_large_bodies() {
     for (socket, request) in running {
         request.started(0);
         if request.request.max_tokens == 0 {
-            request.send(Output::Embedding(vec![1.0]));
+            request.send(Output::Embedding(vec![1.0; 4]));
         }
         request.finish(FinishReason::Stop);
         assert_eq!(HttpResponse::read(socket).status, 200);

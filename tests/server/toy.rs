@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use distkv_cluster::control::cost::Sizes;
+use distkv_cluster::control::residency_row::Room;
 use distkv_engine::engine::{
     BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
 };
@@ -18,7 +19,8 @@ use distkv_model::structured_output::Constraint;
 use distkv_model::tokenizer::Purpose;
 use distkv_server::peer::Member;
 use distkv_server::{
-    Description, Instance, Monitor, Outline, OwnModel, Packed, ServerState, Settings, Stats, TextModel, TextStream,
+    Description, Instance, KnownModel, Monitor, Order, Outline, OwnModel, Packed, Residence, ResidenceConfig, Seat,
+    ServerState, Settings, Stats, TextModel, TextStream,
 };
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
@@ -257,18 +259,27 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
     let monitor = Monitor::new(stats, cluster, model.as_ref().map_or("", |model| &model.name));
     let Some(Model { engine, text, name, root, aliases, max_len, vocab, hidden, eos, defaults, embedding }) = model
     else {
-        return ServerState::new(member, Vec::new(), monitor, ready);
+        let models = (residence(&member, None), Vec::new());
+        return ServerState::new(member, models, monitor, ready);
     };
     let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
     let own = OwnModel { names, root, adapters, routes, reuses_prefixes: true };
     let packed = Packed { outline: Outline { max_len, ..Outline::default() }, ..Packed::default() };
-    let settings = Settings { max_len, vocab, hidden, eos, defaults, embedding, policy }.into();
+    let settings =
+        Settings { max_len, vocab, hidden, eos, defaults, embedding, pooler: Default::default(), policy }.into();
     let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
     let instance = Instance {
         id,
         model: 0,
         engine,
-        identity: ModelIdentity { weights: WEIGHTS, source: WEIGHTS, fingerprint: WEIGHTS, blocks: WEIGHTS, sizes },
+        identity: ModelIdentity {
+            weights: WEIGHTS,
+            source: WEIGHTS,
+            fingerprint: WEIGHTS,
+            blocks: WEIGHTS,
+            has_head: false,
+            sizes,
+        },
         description: Description { text, settings },
         packed: packed.clone(),
         vision: None,
@@ -278,5 +289,38 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
         discovers_until: Instant::now(),
         activity,
     };
-    ServerState::new(member, vec![(own, packed)], monitor, ready).with_instance(instance)
+    let models = (residence(&member, Some(&own)), vec![(own, packed)]);
+    ServerState::new(member, models, monitor, ready).with_instance(instance)
+}
+
+/// That of a node whose fixed `model` has been loaded.
+fn residence(member: &Member, model: Option<&OwnModel>) -> Arc<Residence> {
+    let known = |own: &OwnModel| KnownModel {
+        name: own.names[0].clone(),
+        load: Duration::ZERO,
+        is_always_resident: false,
+        footprint: Default::default(),
+        weight_bytes: 0,
+    };
+    let (residence, mut orders) = Residence::new(
+        ResidenceConfig {
+            models: model.map(known).into_iter().collect(),
+            key: member.key,
+            max_waiting: usize::MAX,
+            is_fixed: true,
+            can_sleep: false,
+            has_ranks: false,
+            progress: Arc::default(),
+            room: Room::FOR_ONE,
+            seat: Seat { directory: member.directory.clone(), publish: Box::new(drop) },
+            publish: Box::new(drop),
+        },
+        0,
+        1,
+    );
+    if let Ok(Order::Open(opening)) = orders.try_recv() {
+        residence.opened(opening, Ok(|| {}));
+        residence.loaded(0, Duration::ZERO, Ok(()));
+    }
+    residence
 }

@@ -10,3 +10,22 @@ fn the_chunked_form_is_right_with_99_kib_of_shared_memory() {
         assert!(trace.contains(kernel), "{kernel} was not launched");
     }
 }
+
+/// A reference that does not round is 0.011 away in these cases, and beyond the limit at published sizes.
+#[test]
+fn the_reference_rounds_as_the_gpu_does() {
+    let output = check_with(AMPERE, &[], "delta --models fused");
+    let worst: f64 = output.split_once("rows within ").unwrap().1.split_once(';').unwrap().0.parse().unwrap();
+    assert!(worst < 0.006, "{output}");
+}
+
+/// Exhaustive variants of the tests above, for `scripts/test --long`.
+mod long {
+    use super::*;
+
+    /// With 48 Mamba-2 heads, one row is within the limit only of a reference that rounds its activations to bf16.
+    #[test]
+    fn recurrent_layers_are_right_at_published_sizes() {
+        check_with(AMPERE, &[], "delta");
+    }
+}

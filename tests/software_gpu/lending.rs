@@ -59,6 +59,23 @@ fn kv_leaves_before_its_step_ends() {
 }
 
 #[test]
+fn no_kernel_is_launched_between_a_remote_query_and_its_partial() {
+    check(AMPERE, "ahead");
+}
+
+#[test]
+fn a_debtor_that_dies_or_stalls_leaves_no_stream_waiting() {
+    check_with(AMPERE, &[("FAKE_CUDA_SEED", "2")], "ahead_stalls");
+}
+
+#[test]
+fn launching_ahead_changes_no_token() {
+    let adapter = crate::common::hca_path::path();
+    let env = [("DISTKV_LIBIBVERBS", &*adapter), ("FAKE_CUDA_FLUSHED", "1")];
+    assert!(check_with(AMPERE, &env, "ahead_tokens --models llama2-mha").contains("[Tcp, Verbs]"));
+}
+
+#[test]
 fn a_context_spans_four_engines_and_host_memory() {
     check(AMPERE, "longest --models fused");
 }

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use super::mixers::golden;
 use super::self_test::{CHECKING, succeeds, synth};
+use super::speculation::counts_of;
 use super::{AMPERE, HOPPER, complete, libraries, model, moe_model};
 use crate::common::golden::GoldenModel;
 use crate::common::server::Server;
@@ -113,7 +114,13 @@ fn by_default_a_conversation_comes_back_from_the_host_tier_and_from_a_peer() {
     // Only one process at a time may have this GPU.
     command.env("FAKE_CUDA_EXCLUSIVE", machine.folder.path().join("gpu.lock"));
     let first = Server::start(command);
-    let lending = [Feature::DirectExchanges, Feature::OverlappedTransfers, Feature::SplitSteps, Feature::SharedPrompts];
+    let lending = [
+        Feature::DirectExchanges,
+        Feature::LaunchAhead,
+        Feature::OverlappedTransfers,
+        Feature::SplitSteps,
+        Feature::SharedPrompts,
+    ];
     assert_on(
         &first,
         &[&[Feature::Kernels, Feature::Graphs, Feature::Speculation, Feature::Copies][..], &lending].concat(),
@@ -258,6 +265,34 @@ fn faulty_graphs_are_not_used_and_the_verdict_is_kept() {
 }
 
 #[test]
+fn a_prediction_head_is_checked_and_a_faulty_one_is_not_loaded() {
+    let features = [Feature::Graphs, Feature::Speculation, Feature::PredictionHead];
+    for (name, has_fault) in [("qwen3.5", true), ("glm5", false), ("nemotron3", false)] {
+        let machine = Machine::new(AMPERE, |folder| golden(folder, name, json!({"num_nextn_predict_layers": 1})));
+        let serve = || {
+            let mut command = machine.serve_with(&features);
+            command.args(["--prediction-head", "--always-speculate"]);
+            command
+        };
+        // Nothing in the context repeats, so only the head proposes.
+        let proposes = |server: &Server| {
+            ask(server, 0, 20);
+            counts_of(server).0 > 0
+        };
+        let healthy = Server::start(serve());
+        assert_on(&healthy, &features);
+        assert!(proposes(&healthy), "{name}");
+        if has_fault {
+            let mut unchecked = serve();
+            unchecked.args(["--gpu-self-test", "off", "--enable-lora"]);
+            assert!(proposes(&Server::start(unchecked)), "without checks");
+            let faulty = Server::start(planted(&machine, serve(), Feature::PredictionHead, FAULTS[0].0, "scatter"));
+            assert!(faulty.said.contains("`prediction-head` did not pass") && !proposes(&faulty), "{}", faulty.said);
+        }
+    }
+}
+
+#[test]
 fn a_timeout_is_not_kept() {
     let (machine, features) = (Machine::new(AMPERE, model), [Feature::Graphs]);
     drop(Server::start(machine.serve_with(&[])));
@@ -336,6 +371,12 @@ fn released_windows_are_checked_if_an_option_asks_for_them() {
     let mut faulty = planted(&machine, serve(), Feature::ReleasedWindows, "FAKE_CUDA_CRASH", "graph");
     let stderr = String::from_utf8(faulty.output().unwrap().stderr).unwrap();
     assert!(stderr.contains("cannot run without the GPU feature `released-windows`"), "{stderr}");
+}
+
+#[test]
+fn a_sparse_model_passes_a_check_of_lending_although_its_index_keys_stay_in_a_small_pool() {
+    let machine = Machine::new(AMPERE, |folder| golden(folder, "deepseek-v3.2", json!({})));
+    assert_on(&Server::start(machine.serve_with(&[Feature::SplitSteps])), &[Feature::SplitSteps]);
 }
 
 #[test]
@@ -435,6 +476,7 @@ mod long {
         let machine = Machine::new(AMPERE, model);
         assert_falls_back(&machine, &[Feature::DirectExchanges], "merge_");
         assert_falls_back(&machine, &[Feature::DirectExchanges, Feature::OverlappedTransfers], "copy");
+        assert_falls_back(&machine, &[Feature::Graphs, Feature::DirectExchanges, Feature::LaunchAhead], "merge_");
         assert_falls_back(&machine, &[Feature::DirectExchanges, Feature::SplitSteps], "merge_");
         assert_falls_back(&machine, &[Feature::Copies, Feature::SharedPrompts], "copy");
     }

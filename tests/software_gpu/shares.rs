@@ -225,6 +225,44 @@ fn latents_are_divided_by_tokens_locally_and_at_a_creditor() {
 }
 
 #[test]
+fn four_gpus_divide_the_tokens_of_two_kv_heads_also_at_a_lender_and_on_a_disk() {
+    let ((_, model), name, layout) = (crate::parallel::golden("llama-biases"), name(), "-tp 4 -dcp 2");
+    let (check, disk) = (checker(model.path()), tempfile::tempdir().unwrap());
+    let lender = node(model.path(), &name, None, "--kv-tokens 2048");
+    let debtor = node(model.path(), &name, Some(&lender), &format!("{layout} --kv-tokens 64"));
+    check(&debtor);
+    assert!(cluster(&debtor)["exchange_us"].as_object().is_some_and(|stages| !stages.is_empty()));
+    assert_eq!(cluster(&debtor)["recovery"]["recoveries"], 0);
+    drop((debtor, lender));
+    for expected in [0, 128] {
+        let mut server =
+            node(model.path(), &name, None, &format!("{layout} --kv-tokens 512 --kv-disk {}", disk.path().display()));
+        check(&server);
+        assert_eq!((hits(&server, "disk"), server.terminate()), (expected, Some(0)));
+    }
+}
+
+#[test]
+fn gpus_divide_the_tokens_of_windows_with_sinks() {
+    let (folder, mut config) = (tempfile::tempdir().unwrap(), crate::parallel::golden("gpt-oss").0.config);
+    // Every token has all experts, so that rounding selects none. Heads of this size have the tiled kernels.
+    let changes = json!({"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"], "head_dim": 64,
+        "num_attention_heads": 2, "num_key_value_heads": 1, "num_local_experts": 2, "num_experts_per_tok": 2});
+    config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    distkv_model::synth::synth_to(folder.path(), &config, 1, distkv_compute::device::tensor::DType::Bf16).unwrap();
+    distkv_model::synth::write_tokenizer(folder.path(), config["vocab_size"].as_u64().unwrap() as usize).unwrap();
+    let check = checker(folder.path());
+    for windows in ["keep", "release"] {
+        check(&node(
+            folder.path(),
+            &name(),
+            None,
+            &format!("-tp 2 -dcp 2 --kv-tokens 512 --sliding-window-kv {windows}"),
+        ));
+    }
+}
+
+#[test]
 fn an_instance_of_gpus_has_a_host_tier_and_a_disk() {
     let folder = tempfile::tempdir().unwrap();
     let model = model_with(folder.path(), 2, 64);

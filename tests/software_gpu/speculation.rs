@@ -10,7 +10,7 @@ use crate::common::server::Server;
 use crate::ingress::cluster::name;
 use crate::speculation::{counts, requests};
 
-fn counts_of(server: &Server) -> (u64, u64) {
+pub(super) fn counts_of(server: &Server) -> (u64, u64) {
     counts(&ureq::get(format!("{}/metrics", server.url)).call().unwrap().body_mut().read_to_string().unwrap())
 }
 

@@ -11,6 +11,7 @@ use super::{distkv, libraries, model_with, run, text};
 use crate::common::server::Server;
 use crate::ingress::cluster::{name, until};
 
+const GIB: f64 = (1u64 << 30) as f64;
 const PINNED: &str = "pinned host memory for the GPU";
 
 /// A host with GPUs of one kind.
@@ -187,57 +188,110 @@ fn inspect_plans_the_memory_of_a_gpu_that_is_not_there() {
     assert_eq!(bytes("pool_tokens"), bytes("pool") / (80 << 10) / 16 * 16);
 }
 
+#[test]
+fn inspect_counts_quantization_and_recommends_layouts() {
+    let folder = tempfile::tempdir().unwrap();
+    let inspect = |shape: &str, quantization: Value, options: &str| {
+        let mut config = distkv_model::synth::shape(shape).unwrap();
+        config["quantization_config"] = quantization;
+        std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+        let mut command =
+            distkv(Path::new(""), &["model", "inspect", folder.path().to_str().unwrap(), "--gpu", "h200"]);
+        text(&run(command.args(options.split(' ')))).0
+    };
+    let fp8 = json!({"quant_method": "fp8", "fmt": "e4m3", "weight_block_size": [128, 128]});
+    let report: Value = serde_json::from_str(&inspect("deepseek-v3", fp8, "--tensor-parallel-size 8 --json")).unwrap();
+    // 78.2 GiB of the files, the experts' scales, and the copied projections of attention.
+    assert!((83.0..86.0).contains(&(report["memory_plan"]["weights"].as_f64().unwrap() / GIB)), "{report}");
+    assert!(report["memory_plan"]["pool_tokens"].as_u64().unwrap() > 4_000_000, "{report}");
+    assert_eq!(report["layouts"][0]["gpus"], 6, "{report}");
+    for (tokens, expected) in
+        [("262144", "needs 4 GPUs\n           -tp 4: "), ("3400000", "-tp 8 -dcp 2: "), ("4000000000", "none holds")]
+    {
+        let report = inspect("qwen3-235b-a22b", Value::Null, &format!("--max-model-len {tokens}"));
+        assert!(report.contains(expected), "{report}");
+    }
+}
+
 /// For `scripts/test --long`.
 mod long {
-    use std::io::Write;
-
     use distkv_compute::device::cuda::{Feature as F, Features};
     use distkv_compute::device::tensor::DType;
     use distkv_engine::qualify::subject::Format;
     use distkv_engine::qualify::{Subject, Verdict};
     use distkv_engine::self_test::Rig;
+    use distkv_model::synth::{self, Quantization, Scaling};
 
     use super::*;
     use crate::software_gpu::static_shared_memory;
 
-    /// A model with this built-in shape of a Llama. Its weights are a hole in their file.
+    /// A model with this built-in shape. Its weights are holes in their files.
     fn hollow_model(host: &Host, shape: &str) -> String {
-        let (model, mut config) = (host.thin_model(1, 1), distkv_model::synth::shape(shape).unwrap());
-        config["max_position_embeddings"] = json!(1 << 20);
-        let folder = Path::new(&model);
-        std::fs::write(folder.join("config.json"), config.to_string()).unwrap();
-        let sizes = ["hidden_size", "intermediate_size", "vocab_size", "num_hidden_layers"];
-        let ([hidden, ffn, vocab, layers], kv) = (sizes.map(|name| config[name].as_u64().unwrap()), 1024);
-        let layer = [
-            ("input_layernorm", vec![hidden]),
-            ("self_attn.q_proj", vec![hidden, hidden]),
-            ("self_attn.k_proj", vec![kv, hidden]),
-            ("self_attn.v_proj", vec![kv, hidden]),
-            ("self_attn.o_proj", vec![hidden, hidden]),
-            ("post_attention_layernorm", vec![hidden]),
-            ("mlp.gate_proj", vec![ffn, hidden]),
-            ("mlp.up_proj", vec![ffn, hidden]),
-            ("mlp.down_proj", vec![hidden, ffn]),
-        ];
-        let layers =
-            (0..layers).flat_map(|at| layer.clone().map(|(name, it)| (format!("model.layers.{at}.{name}"), it)));
-        let others = [
-            ("model.embed_tokens", vec![vocab, hidden]),
-            ("lm_head", vec![vocab, hidden]),
-            ("model.norm", vec![hidden]),
-        ];
-        let (mut header, mut end) = (json!({}), 0);
-        for (name, shape) in others.map(|(name, shape)| (name.to_owned(), shape)).into_iter().chain(layers) {
-            let start = end;
-            end += 2 * shape.iter().product::<u64>();
-            header[format!("{name}.weight")] = json!({"dtype": "BF16", "shape": shape, "data_offsets": [start, end]});
-        }
-        let header = header.to_string();
-        let header = header.clone() + &" ".repeat(header.len().next_multiple_of(8) - header.len());
-        let mut file = std::fs::File::create(folder.join("model.safetensors")).unwrap();
-        file.write_all(&[&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat()).unwrap();
-        file.set_len(8 + header.len() as u64 + end).unwrap();
-        model
+        hollow_with(host, shape, None, json!({"max_position_embeddings": 1 << 20}))
+    }
+
+    fn hollow_with(host: &Host, shape: &str, format: Option<Quantization>, changes: Value) -> String {
+        let (model, mut config) = (host.folder.path().join(shape), synth::shape(shape).unwrap());
+        config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        synth::synth_hollow_to(&model, &config, format).unwrap();
+        synth::write_tokenizer(&model, config["vocab_size"].as_u64().unwrap() as usize).unwrap();
+        model.to_str().unwrap().into()
+    }
+
+    fn with_nccl(host: Host) -> Host {
+        let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
+        compiler.args(["-shared", "-fPIC", "-w", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake_nccl.c")]);
+        compiler.current_dir(&host.libraries).args([
+            "-o",
+            "libnccl.so.2",
+            "-Wl,--no-as-needed",
+            "-L.",
+            "-l:libcuda.so.1",
+        ]);
+        assert!(compiler.status().unwrap().success());
+        host
+    }
+
+    /// The plan from `config.json` alone has what the node takes before its pool, within 3%.
+    fn assert_planned_from_the_config(shape: &str, format: Option<Quantization>, ranks: usize, changes: Value) {
+        let host = with_nccl(Host::new("h100", ranks, 250));
+        let model = hollow_with(&host, shape, format, changes);
+        let server =
+            Server::start(host.serve(&model, &format!("-tp {ranks} --step-timeout-ms 0 --experimental-gpu-kernels")));
+        let own = cluster(&server.url)["instances"][0].take();
+        let tokens = own["blocks_total"].as_f64().unwrap() * own["block_tokens"].as_f64().unwrap();
+        let gpu = between(&server.said, " tokens) of ", ";");
+        let mut command = distkv(Path::new(""), &["model", "inspect", &format!("{model}/config.json"), "--json"]);
+        command.args(["--gpu", gpu, "--host-memory", "250GiB", "--tensor-parallel-size", &ranks.to_string()]);
+        let report: Value = serde_json::from_str(&text(&run(&mut command)).0).unwrap();
+        assert_eq!(report["weight_bytes"], 0);
+        let plan = |name: &str| report["memory_plan"][name].as_f64().unwrap();
+        let planned = plan("context") + plan("weights") + plan("working");
+        let taken = planned + plan("pool") * (1.0 - tokens / plan("pool_tokens"));
+        println!("{shape} {format:?} on {ranks}: planned {:.2} GiB, taken {:.2} GiB", planned / GIB, taken / GIB);
+        assert!((planned / taken - 1.0).abs() < 0.03, "{report}");
+    }
+
+    #[test]
+    fn a_config_gives_the_plan_of_bf16_weights() {
+        assert_planned_from_the_config("llama-3-8b", None, 1, json!({}));
+    }
+
+    #[test]
+    fn a_config_gives_the_plan_of_fp8_weights() {
+        assert_planned_from_the_config("deepseek-v2-lite", Some(Quantization::Fp8(Scaling::Block)), 2, json!({}));
+    }
+
+    #[test]
+    fn a_config_gives_the_plan_of_the_activations_of_deepseek_v3() {
+        // The host packs every expert, which takes minutes for a few layers.
+        let fp8 = Some(Quantization::Fp8(Scaling::Block));
+        assert_planned_from_the_config("deepseek-v3", fp8, 8, json!({"num_hidden_layers": 4}));
+    }
+
+    #[test]
+    fn a_config_gives_the_plan_of_4_bit_weights() {
+        assert_planned_from_the_config("qwen3-30b-a3b", Some(Quantization::Int4), 1, json!({}));
     }
 
     /// A real GPU's checks take larger sizes than those of the software GPU. `gpu` is this process's.
@@ -306,17 +360,7 @@ mod long {
 
     #[test]
     fn llama_3_70b_starts_as_planned_on_eight_gpus() {
-        let host = Host::new("h100", 8, 250);
-        let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
-        compiler.args(["-shared", "-fPIC", "-w", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake_nccl.c")]);
-        compiler.current_dir(&host.libraries).args([
-            "-o",
-            "libnccl.so.2",
-            "-Wl,--no-as-needed",
-            "-L.",
-            "-l:libcuda.so.1",
-        ]);
-        assert!(compiler.status().unwrap().success());
+        let host = with_nccl(Host::new("h100", 8, 250));
         let options = "-tp 8 --step-timeout-ms 0 --host-kv-memory 200GiB";
         let mut server = Server::start(host.serve(&hollow_model(&host, "llama-3-70b"), options));
         wait_until_pinned(&mut server);

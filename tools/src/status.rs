@@ -128,6 +128,7 @@ fn render(cluster: &Value) -> String {
         by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
     out += &models(list("models"));
+    out += &resident(list("resident"));
     out += &name_conflicts(list("name_conflicts"));
     out += &memory_by_model(instances);
     out += &updates(&cluster["updates"]);
@@ -222,6 +223,16 @@ fn models(models: &[Value]) -> String {
     let is_plain = matches!(models, [model] if model["nodes"] == model["instances"]);
     let heads = ["MODEL", "NODES", "LOADED AT", "LOADING", "WAITING FOR A LOAD", "RUNNING", "WAITING", "TOK/S"];
     section(&heads, models.iter().filter(|_| !is_plain).map(row))
+}
+
+/// Table of the models that share the queried node's device; empty if it can hold only one.
+fn resident(models: &[Value]) -> String {
+    let row = |model: &Value| {
+        let size = |name: &str| model[name].as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string());
+        let sizes = ["weight_bytes", "kv_bytes", "kv_used_bytes", "kv_lent_bytes", "kv_borrowed_bytes"].map(size);
+        [text(&model["name"]), text(&model["instance"])].into_iter().chain(sizes).collect()
+    };
+    section(&["RESIDENT HERE", "INSTANCE", "WEIGHTS", "KV POOL", "IN USE", "LENT", "BORROWED"], models.iter().map(row))
 }
 
 /// Table of the queried instance's waiting requests; empty if there are none. A long queue is summarized.

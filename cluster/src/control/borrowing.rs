@@ -177,7 +177,7 @@ impl Borrower<'_> {
         if let Some((usage, debts)) = pool {
             let debt = debts.iter_mut().find(|debt| debt.debtor == self.peers.config.instance);
             change(usage, debt.map_or(&mut 0, |debt| &mut debt.blocks));
-            self.peers.copy_row_to_directory(owner);
+            self.peers.copy_row_to_directory(owner.node());
         }
     }
 

@@ -41,6 +41,13 @@ impl Caching {
         }
     }
 
+    /// For the node's next instance, whose tiers were last cleared at `cleared_at`.
+    pub fn restart(&mut self, cleared_at: u64, peers: &mut Peers) {
+        let requested = self.clear_requested;
+        *self = Self { received: self.received, refused: self.refused, ..Self::new(cleared_at) };
+        self.request_clear(requested, peers);
+    }
+
     /// Updates this instance's hints, and sends peers as many changes as the traffic budget allows.
     pub fn advertise(&mut self, now: Duration, lending: &Lending, peers: &mut Peers) {
         self.collect_hints(lending, peers);
@@ -102,13 +109,13 @@ impl Caching {
     }
 
     pub fn receive_hints(from: SocketAddr, delta: &HintDelta, peers: &mut Peers) {
-        let gap = match peers.swim.up().contains_key(&delta.instance) {
+        let gap = match peers.may_be_up(delta.instance) {
             true => peers.config.directory.write().apply(delta),
             // The sender learned of this instance first. It retries every round until it is known here.
             false => Some(0),
         };
         if let Some(version) = gap {
-            peers.send_datagram(from, &Packet::HintsMissing { instance: peers.config.instance, version });
+            peers.send_datagram(from, &Packet::HintsMissing { node: peers.config.instance.node(), version });
         }
     }
 

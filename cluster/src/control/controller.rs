@@ -1,4 +1,5 @@
-//! The controller: one instance's control plane as a sans-IO state machine.
+//! The controller: a node's control plane as a sans-IO state machine. The membership and the ledger belong to the node;
+//! loans, plans and hints belong to its instance, which can be [replaced](Controller::replace_instance).
 //!
 //! To drive it, call [`handle`] with the current time and one input, then call [`poll_action`] until it returns `None`.
 //! Call `handle` with [`Input::Tick`] no later than [`deadline`]. Time must be monotonic. The same seed and inputs give
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_schedule::lendable::{Claim, Lendable};
 
 use super::borrowing::{Borrower, Loans};
@@ -26,11 +27,10 @@ use super::hosting::{Hosting, Needs, may_be_hosted};
 use super::ledger::Ledger;
 use super::lending::{HostPool, Lending};
 use super::message::{Message, Packet, Role, Service};
-use super::own_row::{OwnRow, spread_row};
+use super::own_row::{FANOUT, OwnRow, spread_row};
 use super::peers::Peers;
 use super::pinning::Pinning;
 use super::planning::Planning;
-use super::residency_row::ResidencyRow;
 use super::rmanager::RManager;
 use super::row::{ListingRow, Row, Stamp};
 use super::seal::Seal;
@@ -57,7 +57,8 @@ pub struct Controller {
     reported: Reported,
     /// Time of the last call to `handle`.
     last: Duration,
-    drained: bool,
+    /// See [`instances_met`](Self::instances_met).
+    instances_met: u64,
 }
 
 impl Controller {
@@ -74,7 +75,7 @@ impl Controller {
             own_row: OwnRow::default(),
             reported: Reported::default(),
             last: Duration::ZERO,
-            drained: false,
+            instances_met: 0,
         })
     }
 
@@ -86,6 +87,41 @@ impl Controller {
         self.publish();
         self.creditors.announce(self.peers.config.instance.host_tier(), 0, &mut self.peers);
         Ok(self)
+    }
+
+    /// Ends the instance, whatever it has lent or borrowed, and starts the one that `config` describes. That must have
+    /// another id of the same node. `host_tier` is as for [`with_host_tier`](Self::with_host_tier).
+    pub fn replace_instance(
+        &mut self,
+        now: Duration,
+        config: Config,
+        (main, host_tier): (RManager, Option<(RManager, Vec<String>)>),
+    ) -> Result<(), ConfigError> {
+        let own = config.instance;
+        assert!(own.node() == self.own().node() && own != self.own(), "{own:?} cannot follow {:?}", self.own());
+        config.check()?;
+        host_tier.iter().try_for_each(|(_, addresses)| check_addresses(addresses))?;
+        self.peers.disconnect_all();
+        let (join, directory) = (std::mem::take(&mut self.peers.config.join), self.peers.config.directory.clone());
+        self.peers.config = Config { join, directory, ..config };
+        {
+            let mut directory = self.peers.config.directory.write();
+            (directory.own, directory.new_prefills) = (own, None);
+            directory.forget_predecessors(own);
+        }
+        let host = host_tier.map(|(rmanager, addresses)| HostPool { rmanager, addresses });
+        self.lending = Lending { main, host, hosting: Hosting::default() };
+        (self.creditors, self.loans, self.planning, self.reported) = Default::default();
+        self.creditors.update_surcharges(&mut self.peers);
+        self.caching.restart(self.peers.config.cleared_at, &mut self.peers);
+        self.own_row.forget_instance();
+        self.publish();
+        self.creditors.announce(own.host_tier(), 0, &mut self.peers);
+        Vec::from_iter(self.peers.peer_rows().map(|row| row.instance)).into_iter().for_each(|it| self.meet(it, true));
+        // Peers would otherwise go on counting on the earlier instance, and this one waits for their answers.
+        self.peers.send_own_row(self.peers.swim.up().keys().copied().take(FANOUT).collect());
+        self.handle(now, Input::Tick);
+        Ok(())
     }
 
     /// For simulated clusters, all of whose members must do the same.
@@ -105,7 +141,7 @@ impl Controller {
             .ledger_mut()
             .expire_corrections(now)
             .into_iter()
-            .for_each(|instance| self.peers.copy_row_to_directory(instance));
+            .for_each(|node| self.peers.copy_row_to_directory(node));
         match input {
             Input::Datagram { from, bytes } => self.handle_datagram(now, from, bytes),
             Input::PeerConnected { conn, address } => {
@@ -155,13 +191,8 @@ impl Controller {
                 }
             }
             Input::LocalRow(stats) => self.own_row.local = stats,
-            Input::Residency(row) => {
-                let key = |row: &ResidencyRow| (row.stage, row.last(), row.is_pinned, row.is_retiring);
-                if self.own_row.residency.as_deref().map(key) != Some(key(&row)) {
-                    self.publish_soon();
-                }
-                self.own_row.residency = Some(row);
-            }
+            Input::Residency(row) => self.own_row.set_residency(row, &self.peers),
+            Input::Seat(row) => self.own_row.set_seat(row, &self.peers),
             Input::Listing(listing) => self.set_listing(listing),
             Input::Advertise => self.caching.advertise_early(now, &self.lending, &mut self.peers),
             Input::ClearCache { at_ms } => self.caching.request_clear(at_ms, &mut self.peers),
@@ -173,8 +204,9 @@ impl Controller {
                 }
             }
             Input::Tick => {}
-            Input::Drain => {
+            Input::Retire | Input::Drain => {
                 self.own_row.draining = true;
+                self.own_row.is_leaving |= matches!(input, Input::Drain);
                 self.publish_soon();
             }
             Input::Leave => self.leave(now),
@@ -191,10 +223,7 @@ impl Controller {
     fn assert_invariants(&self) {
         assert!(self.peers.loopback.is_empty(), "a message to the own host tier is undelivered");
         assert!(self.caching.cleared_at <= self.caching.clear_requested, "the cache was cleared without a request");
-        assert!(
-            self.own_row.draining || !(self.drained || self.peers.has_left),
-            "the instance stopped without draining"
-        );
+        assert!(self.own_row.draining || !self.peers.has_left, "the instance stopped without draining");
         self.loans.assert_invariants();
     }
 
@@ -240,6 +269,16 @@ impl Controller {
         self.peers.swim.up().len()
     }
 
+    /// Rises whenever the ledger gets the first row of an instance.
+    pub fn instances_met(&self) -> u64 {
+        self.instances_met
+    }
+
+    /// True while the instance is draining and has no loans. One of its running requests may still take another.
+    pub fn is_drained(&self) -> bool {
+        self.own_row.draining && self.lending.lent() == [0; 2] && self.loans.is_empty()
+    }
+
     /// The newest known state of every instance, including this one.
     pub fn ledger(&self) -> &Ledger {
         self.peers.gossip.ledger()
@@ -266,7 +305,7 @@ impl Controller {
 
     /// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
     pub fn slack(&self) -> Lendable {
-        slack(self.creditors(), &self.own_row, &self.loans.debts)
+        self.reported.with_departed(slack(self.creditors(), &self.own_row, &self.loans.debts))
     }
 
     /// The [`slack`](Self::slack), if it has changed or is due to be repeated. Call this at least after every tick.
@@ -375,19 +414,18 @@ impl Controller {
         for change in changes {
             match change {
                 Change::Up(member) => {
-                    self.peers.outputs.push_back(ControlAction::Note(Note::Up(member.instance)));
-                    self.caching.advertiser.reset(member.instance);
+                    self.peers.outputs.push_back(ControlAction::Note(Note::Up(member.node)));
+                    self.caching.advertiser.reset(member.node);
                     // The new member does not have this instance's ledger row yet.
                     self.publish_soon();
                 }
                 Change::Down(member) => {
-                    let row = self.peers.gossip.ledger().get(member.instance);
-                    let note =
-                        if row.is_some_and(|row| row.service == Service::Draining) { Note::Left } else { Note::Down };
-                    self.peers.outputs.push_back(ControlAction::Note(note(member.instance)));
-                    self.down(member.instance);
+                    let row = self.peers.gossip.ledger().node(member.node);
+                    let note = if row.is_some_and(Row::is_leaving) { Note::Left } else { Note::Down };
+                    self.peers.outputs.push_back(ControlAction::Note(note(member.node)));
+                    self.down(now, member.node);
                 }
-                Change::Replaced(member) => self.replaced(member.instance),
+                Change::Replaced(member) => self.replaced(now, member.node),
                 Change::Rejoined { me, was_declared_dead } => {
                     self.own_row.stamp = Stamp { incarnation: me.incarnation, version: 0 };
                     self.peers
@@ -404,28 +442,31 @@ impl Controller {
 
     /// Handles a member going down. Loans from that member are lost. Loans to that member stay reserved until their
     /// leases expire, because the member may only be partitioned and may still be writing to the blocks.
-    fn down(&mut self, instance: InstanceId) {
-        for conn in self.peers.links.remove(instance) {
-            self.peers.outputs.push_back(ControlAction::Disconnect { conn });
+    fn down(&mut self, now: Duration, node: NodeId) {
+        if self.ledger().node(node).is_some_and(|row| row.service == Service::Draining) {
+            let before = self.slack();
+            self.reported.expect_return(now, &before);
         }
-        self.peers.gossip.forget(instance);
-        self.peers.row_updated.remove(&instance);
-        self.peers.config.directory.write().forget(instance);
-        self.caching.advertiser.reset(instance);
-        self.borrower().member_down(instance);
+        let instance = self.ledger().node(node).map(|row| row.instance);
+        self.peers.disconnect(|instance| instance.node() == node);
+        self.peers.gossip.forget(node);
+        self.peers.row_updated.remove(&node);
+        self.peers.config.directory.write().forget(node);
+        self.caching.advertiser.reset(node);
+        instance.into_iter().for_each(|instance| self.borrower().member_down(instance));
     }
 
-    /// Handles a new process taking over the address of `instance`. The old process is certainly dead and can no longer
+    /// Handles a new process taking over the address of `node`. The old process is certainly dead and can no longer
     /// write to borrowed blocks, so its loans end immediately.
-    fn replaced(&mut self, instance: InstanceId) {
-        self.down(instance);
-        self.lending.debtor_gone(instance, &mut self.peers);
+    fn replaced(&mut self, now: Duration, node: NodeId) {
+        self.down(now, node);
+        self.lending.debtor_gone(node, &mut self.peers);
         self.publish_soon();
     }
 
     fn leave(&mut self, now: Duration) {
         // Publish the draining state first, so that peers report a planned departure rather than a failure.
-        self.own_row.draining = true;
+        (self.own_row.draining, self.own_row.is_leaving) = (true, true);
         self.publish();
         let last =
             Packet::Rows(self.peers.gossip.ledger().get(self.peers.config.instance).cloned().into_iter().collect());
@@ -434,10 +475,7 @@ impl Controller {
         recipients.into_iter().for_each(|to| self.peers.send_datagram(to, &last));
         self.peers.swim.leave(now);
         self.peers.flush_swim();
-        let conns: Vec<_> = self.peers.links.open().keys().copied().collect();
-        for conn in conns {
-            self.peers.outputs.push_back(ControlAction::Disconnect { conn });
-        }
+        self.peers.disconnect_all();
         self.peers.has_left = true;
     }
 
@@ -452,38 +490,54 @@ impl Controller {
             }
             Some(Packet::Rows(rows)) => rows.into_iter().for_each(|row| self.learn(now, row)),
             Some(Packet::Hints(delta)) => Caching::receive_hints(from, &delta, &mut self.peers),
-            Some(Packet::HintsMissing { instance, version }) => self.caching.advertiser.rewind(instance, version),
+            Some(Packet::HintsMissing { node, version }) => self.caching.advertiser.rewind(node, version),
             Some(Packet::Join { .. }) | None => {}
         }
     }
 
     fn learn(&mut self, now: Duration, row: Row) {
-        let (instance, clear) = (row.instance, (row.cleared_at, row.clear_proof));
-        let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
-        let is_same_model = row.profile.model.is_some() && row.profile.model == self.peers.config.profile.model;
-        let may_be_hosted = may_be_hosted(&row, &self.peers);
-        let mismatch = match engine_shape == self.peers.config.shape {
-            false if !row.profile.layout.has_ranks() && !self.peers.config.profile.layout.has_ranks() => None,
-            false => Some(Note::OtherShape(instance)),
-            true => (row.profile.layout.cuts != self.peers.config.profile.layout.cuts)
-                .then_some(Note::OtherStages(instance)),
-        };
-        let mismatch = mismatch.filter(|_| is_same_model && self.peers.gossip.ledger().get(instance).is_none());
+        let (instance, node) = (row.instance, row.node());
+        let earlier = self.ledger().node(node).map(|row| row.instance);
         // Ledger rows of dead members keep circulating by gossip for a short time; ignore those rows.
-        let Some(incarnation) = self.peers.swim.up().get(&instance).map(|member| member.incarnation) else { return };
-        if instance.is_host_tier() || !self.peers.gossip.learn(row) {
+        if !self.peers.swim.up().contains_key(&node) || instance.is_host_tier() || !self.peers.gossip.learn(row) {
             return;
         }
-        self.peers.outputs.extend(mismatch.map(ControlAction::Note));
-        self.peers.row_updated.insert(instance, now);
-        self.peers.copy_row_to_directory(instance);
+        self.peers.row_updated.insert(node, now);
+        self.peers.copy_row_to_directory(node);
+        if earlier != Some(instance) {
+            self.instances_met += 1;
+            self.peers.config.directory.write().forget_predecessors(instance);
+        }
+        // As for a member that is down, the loans to an instance that has ended stay until their leases expire.
+        if let Some(ended) = earlier.filter(|earlier| *earlier != instance) {
+            self.peers.disconnect(|instance| instance == ended);
+            self.borrower().member_down(ended);
+        }
+        self.meet(instance, earlier != Some(instance));
+    }
+
+    /// Acts on the row of a member's `instance`, which `is_new` to the own one or has changed.
+    fn meet(&mut self, instance: InstanceId, is_new: bool) {
+        let Some((row, member)) = self.ledger().get(instance).zip(self.peers.swim.up().get(&instance.node())) else {
+            return;
+        };
+        let (own, incarnation, clear) = (&self.peers.config, member.incarnation, (row.cleared_at, row.clear_proof));
+        let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
+        let is_same_model = row.profile.model.is_some() && row.profile.model == own.profile.model;
+        let may_be_hosted = may_be_hosted(row, &self.peers);
+        let mismatch = match engine_shape == own.shape {
+            false if !row.profile.layout.has_ranks() && !own.profile.layout.has_ranks() => None,
+            false => Some(Note::OtherShape(instance)),
+            true => (row.profile.layout.cuts != own.profile.layout.cuts).then_some(Note::OtherStages(instance)),
+        };
+        self.peers.outputs.extend(mismatch.filter(|_| is_same_model && is_new).map(ControlAction::Note));
         self.creditors.announce(instance, incarnation, &mut self.peers);
         self.creditors.announce(instance.host_tier(), incarnation, &mut self.peers);
         self.caching.learn_of_clear(instance, clear, &mut self.peers);
         // The engine cannot borrow here before it has a row that lists its shape.
         if engine_shape.is_some_and(|shape| may_be_hosted && self.lending.main.host(&shape, self.peers.config.tier)) {
             self.publish();
-            self.peers.send_own_row(vec![instance]);
+            self.peers.send_own_row(vec![instance.node()]);
         }
     }
 
@@ -544,10 +598,5 @@ impl Controller {
             self.peers.config.directory.write().ledger.replace(row);
         }
         self.peers.gossip_round(now);
-        let settled = self.own_row.draining && self.lending.lent() == [0; 2] && self.loans.is_empty();
-        if settled && !self.drained {
-            self.drained = true;
-            self.peers.outputs.push_back(ControlAction::Drained);
-        }
     }
 }

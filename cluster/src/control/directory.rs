@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use distkv_kv::name::Segment;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::CacheTier;
 
 use super::hints::HintTable;
@@ -28,6 +28,7 @@ pub type Prefills = BTreeMap<Segment, u32>;
 pub struct Directory(Arc<RwLock<Contents>>);
 
 pub struct Contents {
+    /// The node's present instance.
     pub own: InstanceId,
     /// A copy of the controller's ledger. This instance's row is at most one gossip round old.
     pub ledger: Ledger,
@@ -93,6 +94,10 @@ impl Contents {
     ///
     /// Changes that follow a gap are applied too. If a delayed datagram overwrites them, the resent ones repair that.
     pub(super) fn apply(&mut self, delta: &HintDelta) -> Option<u64> {
+        // A node has one table at a time, even while no row says which is its instance.
+        if self.ledger.node(delta.instance.node()).is_none() {
+            self.forget_predecessors(delta.instance);
+        }
         let replica = self.hints.entry(delta.instance).or_default();
         if delta.version <= replica.version {
             return None;
@@ -105,8 +110,13 @@ impl Contents {
         None
     }
 
-    pub(super) fn forget(&mut self, instance: InstanceId) {
-        self.ledger.remove(instance);
-        self.hints.remove(&instance);
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.ledger.remove(node);
+        self.hints.retain(|instance, _| instance.node() != node);
+    }
+
+    /// Forgets the hints of the instances that the node of `present` has had before.
+    pub(super) fn forget_predecessors(&mut self, present: InstanceId) {
+        self.hints.retain(|instance, _| *instance == present || instance.node() != present.node());
     }
 }

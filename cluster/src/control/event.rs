@@ -4,7 +4,7 @@ use core::net::SocketAddr;
 use std::time::Duration;
 
 use distkv_kv::name::BlockHash;
-use distkv_kv::rblock::{InstanceId, LoanId};
+use distkv_kv::rblock::{InstanceId, LoanId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::debts::{BorrowError, Loan};
@@ -12,7 +12,7 @@ use super::message::Refusal;
 use super::offers::Exchanges;
 use super::perf::PerfModel;
 use super::plan::Move;
-use super::residency_row::ResidencyRow;
+use super::residency_row::{ResidencyRow, SeatRow};
 use super::row::{Backlog, LinkRow, ListingRow, UpdateRow};
 use distkv_schedule::lendable::Claim;
 use distkv_schedule::market::Demand;
@@ -57,13 +57,22 @@ pub enum Input<'a> {
         address: &'a str,
     },
     /// A connection requested by [`ControlAction::Connect`] failed.
-    ConnectFailed { address: &'a str },
+    ConnectFailed {
+        address: &'a str,
+    },
     /// An incoming connection was accepted.
-    PeerAccepted { conn: u64 },
+    PeerAccepted {
+        conn: u64,
+    },
     /// An untrusted message was received on a connection.
-    PeerMessage { conn: u64, bytes: &'a [u8] },
+    PeerMessage {
+        conn: u64,
+        bytes: &'a [u8],
+    },
     /// A connection was closed. Optional for connections closed by [`ControlAction::Disconnect`].
-    PeerClosed { conn: u64 },
+    PeerClosed {
+        conn: u64,
+    },
     /// The engine needs to borrow blocks. Results in [`ControlAction::Granted`] or [`ControlAction::Refused`].
     Borrow {
         request: u64,
@@ -91,7 +100,11 @@ pub enum Input<'a> {
     /// Triggers migration planning. Results in [`ControlAction::Moves`] if anything should move.
     Report(Report),
     /// Only the first `keep` blocks of a loan (at least 1) are still needed.
-    ShrinkLoan { creditor: InstanceId, loan: LoanId, keep: u32 },
+    ShrinkLoan {
+        creditor: InstanceId,
+        loan: LoanId,
+        keep: u32,
+    },
     /// The lane to a creditor has failed.
     CreditorFailed {
         creditor: InstanceId,
@@ -100,13 +113,17 @@ pub enum Input<'a> {
         is_final: bool,
     },
     /// Repays one loan.
-    RepayLoan { creditor: InstanceId, loan: LoanId },
+    RepayLoan {
+        creditor: InstanceId,
+        loan: LoanId,
+    },
     /// Adds a seed address for joining the cluster.
     Join(SocketAddr),
     /// Updates the engine's statistics in this instance's ledger row.
     LocalRow(LocalStats),
     /// Replaces what the row says about the models that this node can load.
     Residency(Box<ResidencyRow>),
+    Seat(SeatRow),
     /// The node's models, or their adapters, have changed.
     Listing(ListingRow),
     /// Measured latency and bandwidth of the fastest transport to a creditor.
@@ -114,12 +131,18 @@ pub enum Input<'a> {
     /// Sends new prefix hints before the next gossip round, if the traffic budget is mostly unused.
     Advertise,
     /// Clears the cache of the whole cluster. `at_ms` must exceed `Controller::latest_clear`, or nothing happens.
-    ClearCache { at_ms: u64 },
+    ClearCache {
+        at_ms: u64,
+    },
     /// An [`ControlAction::ClearCache`] has been carried out.
-    CacheCleared { at_ms: u64 },
+    CacheCleared {
+        at_ms: u64,
+    },
     /// Runs due timers.
     Tick,
-    /// Stops granting loans; see [`ControlAction::Drained`].
+    /// The instance stops granting loans; see [`is_drained`](super::controller::Controller::is_drained). Its node stays.
+    Retire,
+    /// The same for a node that is about to leave.
     Drain,
     /// Leaves the cluster and closes every connection.
     Leave,
@@ -192,23 +215,21 @@ pub enum ControlAction {
         at_ms: u64,
     },
     Note(Note),
-    /// Draining is complete: nothing is lent or borrowed.
-    Drained,
 }
 
 /// An event for the driver to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
     /// A member joined.
-    Up(InstanceId),
+    Up(NodeId),
     /// A member went down unannounced.
-    Down(InstanceId),
+    Down(NodeId),
     /// A member runs the same model with rBlocks of another shape, and it or this instance has several ranks.
     OtherShape(InstanceId),
     /// A member runs the same model, but its stages end at other layers, so at least one cannot lend to the other.
     OtherStages(InstanceId),
     /// A member left after draining.
-    Left(InstanceId),
+    Left(NodeId),
     /// This instance was wrongly declared dead and rejoined with the given incarnation.
     Rejoined(u32),
     /// Datagrams from a host are being rejected.

@@ -1,7 +1,7 @@
 //! Ledger replication by push gossip and anti-entropy.
 //!
 //! Each round, *hot* (recently updated) ledger rows are pushed to [`PUSH_PEERS`] random members; a row stays hot for
-//! [`PUSH_ROUNDS`] rounds. One digest page (the row version stamps of a range of instances) also goes to a random
+//! [`PUSH_ROUNDS`] rounds. One digest page (the row version stamps of a range of nodes) also goes to a random
 //! member, which replies with its newer rows and, if it is missing updates, with its own stamps. Pushes reach most
 //! members within O(log N) rounds; digests reach the rest, including members that were partitioned.
 
@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use rand::Rng;
 
 use super::ledger::Ledger;
@@ -34,10 +34,10 @@ const MAX_PUSH: usize = 4;
 pub struct Gossip {
     ledger: Ledger,
     /// For each recently updated ledger row: the remaining push rounds, and the value of `learned` at its update.
-    hot: BTreeMap<InstanceId, (u8, u64)>,
+    hot: BTreeMap<NodeId, (u8, u64)>,
     /// Number of ledger row updates merged so far.
     learned: u64,
-    /// Instance id at which the next page of the anti-entropy digest starts.
+    /// Node id at which the next page of the anti-entropy digest starts.
     page: u64,
     next: Duration,
 }
@@ -59,25 +59,25 @@ impl Gossip {
     /// Merges a local or received ledger row. Returns true if the row was newer than the stored copy; the row is then
     /// pushed to peers in the next gossip rounds.
     pub fn learn(&mut self, row: Row) -> bool {
-        let instance = row.instance;
+        let node = row.node();
         let updated = self.ledger.merge(row);
         if updated {
             self.learned += 1;
-            self.hot.insert(instance, (PUSH_ROUNDS, self.learned));
+            self.hot.insert(node, (PUSH_ROUNDS, self.learned));
         }
         updated
     }
 
-    pub fn forget(&mut self, instance: InstanceId) {
-        self.ledger.remove(instance);
-        self.hot.remove(&instance);
+    pub fn forget(&mut self, node: NodeId) {
+        self.ledger.remove(node);
+        self.hot.remove(&node);
     }
 
     /// Runs a gossip round if one is due. Returns the packets to send.
     pub fn round<R: Rng>(
         &mut self,
         now: Duration,
-        up: &BTreeMap<InstanceId, Member>,
+        up: &BTreeMap<NodeId, Member>,
         rng: &mut R,
     ) -> Vec<(SocketAddr, Packet)> {
         if now < self.next {
@@ -89,9 +89,9 @@ impl Gossip {
         }
         // Push the newest ledger rows first: if not all fit in a gossip round, as at cluster startup, the older rows
         // have probably already spread through other members.
-        let mut order: Vec<InstanceId> = self.hot.keys().copied().collect();
-        order.sort_by_key(|instance| std::cmp::Reverse(self.hot.get(instance).map(|(_, learned)| *learned)));
-        let hot = order.iter().filter_map(|instance| self.ledger.get(*instance));
+        let mut order: Vec<NodeId> = self.hot.keys().copied().collect();
+        order.sort_by_key(|node| std::cmp::Reverse(self.hot.get(node).map(|(_, learned)| *learned)));
+        let hot = order.iter().filter_map(|node| self.ledger.node(*node));
         let hot: Vec<&Row> = hot.map(|row| self.ledger.as_published(row)).collect();
         let batches = batches(hot, MAX_PUSH);
         let pushed: usize = batches.iter().map(Vec::len).sum();
@@ -101,14 +101,14 @@ impl Gossip {
             packets.extend(batches.iter().map(|rows| (peer.address, Packet::Rows(rows.clone()))));
         }
         // Ledger rows that did not fit in this round's datagrams keep their remaining push rounds.
-        for instance in &order[..pushed.min(order.len())] {
-            match self.hot.get_mut(instance) {
+        for node in &order[..pushed.min(order.len())] {
+            match self.hot.get_mut(node) {
                 Some((rounds, _)) if *rounds > 1 => *rounds -= 1,
-                _ => drop(self.hot.remove(instance)),
+                _ => drop(self.hot.remove(node)),
             }
         }
-        let (digest, next) = self.page(InstanceId(self.page), None);
-        self.page = next.map_or(0, |instance| instance.0);
+        let (digest, next) = self.page(NodeId(self.page), None);
+        self.page = next.map_or(0, |node| node.0);
         packets.push((random_member(up, rng).address, Packet::Digest(digest)));
         packets
     }
@@ -116,13 +116,13 @@ impl Gossip {
     /// Replies to a peer's digest (its ledger row versions) with the rows that are newer locally. If the peer has newer
     /// rows, also replies with the local digest, unless the peer's digest is itself a reply.
     pub fn compare(&self, digest: &Digest) -> Vec<Packet> {
-        let peer_stamps: BTreeMap<InstanceId, Stamp> = digest.stamps.iter().copied().collect();
+        let peer_stamps: BTreeMap<NodeId, Stamp> = digest.stamps.iter().copied().collect();
         let mine = || self.ledger.range(digest.from, digest.until).map(|row| self.ledger.as_published(row));
         let newer: Vec<&Row> =
-            mine().filter(|row| peer_stamps.get(&row.instance).is_none_or(|stamp| *stamp < row.stamp)).collect();
+            mine().filter(|row| peer_stamps.get(&row.node()).is_none_or(|stamp| *stamp < row.stamp)).collect();
         let mut replies: Vec<_> = batches(newer, usize::MAX).into_iter().map(Packet::Rows).collect();
-        let known: BTreeMap<InstanceId, Stamp> = mine().map(|row| (row.instance, row.stamp)).collect();
-        let lacking = peer_stamps.iter().any(|(instance, stamp)| known.get(instance).is_none_or(|mine| mine < stamp));
+        let known: BTreeMap<NodeId, Stamp> = mine().map(|row| (row.node(), row.stamp)).collect();
+        let lacking = peer_stamps.iter().any(|(node, stamp)| known.get(node).is_none_or(|mine| mine < stamp));
         if lacking && !digest.is_reply {
             let (mut page, _) = self.page(digest.from, digest.until);
             page.is_reply = true;
@@ -131,11 +131,11 @@ impl Gossip {
         replies
     }
 
-    /// Lists the ledger row versions of instance ids `from..until`. Also returns the first id of the next page, if any.
-    fn page(&self, from: InstanceId, until: Option<InstanceId>) -> (Digest, Option<InstanceId>) {
+    /// Lists the ledger row versions of node ids `from..until`. Also returns the first id of the next page, if any.
+    fn page(&self, from: NodeId, until: Option<NodeId>) -> (Digest, Option<NodeId>) {
         let mut rows = self.ledger.range(from, until);
-        let stamps: Vec<_> = rows.by_ref().take(MAX_STAMPS).map(|row| (row.instance, row.stamp)).collect();
-        let next = rows.next().map(|row| row.instance);
+        let stamps: Vec<_> = rows.by_ref().take(MAX_STAMPS).map(|row| (row.node(), row.stamp)).collect();
+        let next = rows.next().map(|row| row.node());
         (Digest { from, until: next.or(until), stamps, is_reply: false }, next)
     }
 }
@@ -161,12 +161,12 @@ fn batches(rows: Vec<&Row>, max_batches: usize) -> Vec<Vec<Row>> {
     groups
 }
 
-fn random_member<'a, R: Rng>(up: &'a BTreeMap<InstanceId, Member>, rng: &mut R) -> &'a Member {
+fn random_member<'a, R: Rng>(up: &'a BTreeMap<NodeId, Member>, rng: &mut R) -> &'a Member {
     let n = rng.random_range(0..up.len());
     up.values().nth(n).expect("the random index is less than the number of members")
 }
 
-/// Interval between updates of an instance's own ledger row in a cluster of `members`. The interval grows with the
+/// Interval between updates of a node's own ledger row in a cluster of `members`. The interval grows with the
 /// cluster, so that gossip traffic per node stays at tens of kilobytes per second and fits in the gossip rounds.
 pub fn publish_interval(members: usize) -> Duration {
     Duration::from_millis(15 * members as u64).clamp(Duration::from_millis(100), Duration::from_secs(15))

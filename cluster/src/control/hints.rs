@@ -12,7 +12,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use distkv_kv::name::Segment;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::CacheTier;
 
 use super::message::{HintDelta, MAX_HINT_SLOTS};
@@ -129,11 +129,11 @@ pub(super) struct Advertiser {
     log: BTreeMap<u64, u16>,
     version: u64,
     /// The version up to which each peer has been sent the changes.
-    cursors: BTreeMap<InstanceId, u64>,
+    cursors: BTreeMap<NodeId, u64>,
     /// True if some cursor may be behind `version`.
     behind: bool,
-    last_served: Option<InstanceId>,
-    last_probed: Option<InstanceId>,
+    last_served: Option<NodeId>,
+    last_probed: Option<NodeId>,
     next_probe: Duration,
     probes_since_change: usize,
     /// The time at which the rate limit will have covered all bytes sent so far.
@@ -181,7 +181,7 @@ impl Advertiser {
     }
 
     /// Handles a peer's report that its replica is complete only up to `version`.
-    pub(super) fn rewind(&mut self, peer: InstanceId, version: u64) {
+    pub(super) fn rewind(&mut self, peer: NodeId, version: u64) {
         if let Some(cursor) = self.cursors.get_mut(&peer) {
             *cursor = version.min(*cursor);
             self.behind = true;
@@ -189,7 +189,7 @@ impl Advertiser {
     }
 
     /// Call when a member joins or goes down: if it is up, it is sent the whole table.
-    pub(super) fn reset(&mut self, peer: InstanceId) {
+    pub(super) fn reset(&mut self, peer: NodeId) {
         self.cursors.remove(&peer);
         self.behind = self.version > 0;
     }
@@ -204,7 +204,7 @@ impl Advertiser {
         &mut self,
         now: Duration,
         own: InstanceId,
-        up: &BTreeMap<InstanceId, Member>,
+        up: &BTreeMap<NodeId, Member>,
     ) -> Vec<(SocketAddr, HintDelta)> {
         let mut deltas = Vec::new();
         self.budget_spent_until = self.budget_spent_until.max(now);
@@ -216,9 +216,9 @@ impl Advertiser {
             && self.next_probe <= now
             && let Some(peer) = rotation(up, self.last_probed).next()
         {
-            (self.last_probed, self.next_probe) = (Some(peer.instance), now + PROBE_INTERVAL);
+            (self.last_probed, self.next_probe) = (Some(peer.node), now + PROBE_INTERVAL);
             self.probes_since_change += 1;
-            deltas.push((peer.address, self.next_delta(own, peer.instance)));
+            deltas.push((peer.address, self.next_delta(own, peer.node)));
         }
         deltas
     }
@@ -227,10 +227,10 @@ impl Advertiser {
         &mut self,
         now: Duration,
         own: InstanceId,
-        up: &BTreeMap<InstanceId, Member>,
+        up: &BTreeMap<NodeId, Member>,
         deltas: &mut Vec<(SocketAddr, HintDelta)>,
     ) {
-        let is_behind = |this: &Self, peer: &Member| this.cursors.get(&peer.instance) != Some(&this.version);
+        let is_behind = |this: &Self, peer: &Member| this.cursors.get(&peer.node) != Some(&this.version);
         let has_budget = |this: &Self| this.budget_spent_until < now + duration_of(BURST_BYTES);
         self.behind = false;
         for peer in rotation(up, self.last_served) {
@@ -240,8 +240,8 @@ impl Advertiser {
             }
             for _ in 0..DATAGRAMS_PER_VISIT {
                 if is_behind(self, peer) {
-                    deltas.push((peer.address, self.next_delta(own, peer.instance)));
-                    self.last_served = Some(peer.instance);
+                    deltas.push((peer.address, self.next_delta(own, peer.node)));
+                    self.last_served = Some(peer.node);
                 }
             }
             self.behind |= is_behind(self, peer);
@@ -249,7 +249,7 @@ impl Advertiser {
     }
 
     /// Advances the peer's cursor by one datagram, and charges the budget. The delta is empty if nothing has changed.
-    fn next_delta(&mut self, own: InstanceId, peer: InstanceId) -> HintDelta {
+    fn next_delta(&mut self, own: InstanceId, peer: NodeId) -> HintDelta {
         let cursor = self.cursors.entry(peer).or_default();
         let after = *cursor;
         let mut slots = Vec::new();
@@ -268,7 +268,7 @@ fn duration_of(bytes: u64) -> Duration {
 }
 
 /// All members, starting after `last`.
-fn rotation(up: &BTreeMap<InstanceId, Member>, last: Option<InstanceId>) -> impl Iterator<Item = &Member> {
+fn rotation(up: &BTreeMap<NodeId, Member>, last: Option<NodeId>) -> impl Iterator<Item = &Member> {
     let later = up.range((last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
     later.chain(up).take(up.len()).map(|(_, member)| member)
 }

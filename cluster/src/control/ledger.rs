@@ -1,4 +1,4 @@
-//! The ledger: this node's copy of the newest known state (one row) of every instance. There is no master copy; rows
+//! The ledger: this node's copy of the newest known state (one row) of every node. There is no master copy; rows
 //! spread by gossip and the newest wins. This is a decentralized form of the paper's global manager (gManager).
 
 use std::collections::BTreeMap;
@@ -6,17 +6,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 
 use super::row::{PoolRow, Row};
 use distkv_schedule::planted::{Bug, planted};
 
-/// The newest known state (one row) of every instance. Cloning is cheap because rows are shared.
+/// The newest known state (one row) of every node. Cloning is cheap because rows are shared.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
-    rows: BTreeMap<InstanceId, Arc<Row>>,
+    rows: BTreeMap<NodeId, Arc<Row>>,
     /// For each row that was [corrected](Self::correct): the row as published, and when it is restored.
-    originals: BTreeMap<InstanceId, (Arc<Row>, Duration)>,
+    originals: BTreeMap<NodeId, (Arc<Row>, Duration)>,
     /// What this node adds to the predicted time of a step at each creditor, in ns. No other node learns of it.
     surcharges: BTreeMap<InstanceId, f64>,
 }
@@ -24,22 +24,22 @@ pub struct Ledger {
 impl Ledger {
     /// Stores `row` unless an equally new or newer row is known. Returns true if the ledger changed.
     pub fn merge(&mut self, row: Row) -> bool {
-        if self.get(row.instance).is_some_and(|known| known.stamp >= row.stamp && !planted(Bug::Merge)) {
+        if self.node(row.node()).is_some_and(|known| known.stamp >= row.stamp && !planted(Bug::Merge)) {
             return false;
         }
-        self.originals.remove(&row.instance);
+        self.originals.remove(&row.node());
         self.replace(row);
         true
     }
 
     /// Stores `row` whatever its stamp.
     pub(super) fn replace(&mut self, row: Row) {
-        self.rows.insert(row.instance, Arc::new(row));
+        self.rows.insert(row.node(), Arc::new(row));
     }
 
-    /// Shares the row that `other` has for `instance`, if any.
-    pub(super) fn copy_row(&mut self, other: &Self, instance: InstanceId) {
-        self.rows.extend(other.rows.get(&instance).map(|row| (instance, row.clone())));
+    /// Shares the row that `other` has for `node`, if any.
+    pub(super) fn copy_row(&mut self, other: &Self, node: NodeId) {
+        self.rows.extend(other.rows.get(&node).map(|row| (node, row.clone())));
     }
 
     pub(super) fn set_surcharges(&mut self, surcharges: BTreeMap<InstanceId, f64>) {
@@ -72,47 +72,52 @@ impl Ledger {
             .map(move |pool| PoolRow { draining: pool.draining && !own(pool), ..pool })
     }
 
-    pub fn remove(&mut self, instance: InstanceId) {
-        self.rows.remove(&instance);
-        self.originals.remove(&instance);
+    pub fn remove(&mut self, node: NodeId) {
+        self.rows.remove(&node);
+        self.originals.remove(&node);
     }
 
+    pub fn node(&self, node: NodeId) -> Option<&Row> {
+        self.rows.get(&node).map(Arc::as_ref)
+    }
+
+    /// `None` once the instance has ended, even if its node is still there.
     pub fn get(&self, instance: InstanceId) -> Option<&Row> {
-        self.rows.get(&instance).map(Arc::as_ref)
+        self.node(instance.node()).filter(|row| row.instance == instance)
     }
 
     /// Gives access to an instance's row, to apply what a reply has revealed before the next row arrives. That row may
     /// never come, because an instance does not publish a short-lived state. The corrections are therefore undone at
     /// `until`; further corrections do not extend that time.
     pub fn correct(&mut self, instance: InstanceId, until: Duration) -> Option<&mut Row> {
-        let row = self.rows.get_mut(&instance)?;
-        self.originals.entry(instance).or_insert_with(|| (row.clone(), until));
+        let row = self.rows.get_mut(&instance.node()).filter(|row| row.instance == instance)?;
+        self.originals.entry(instance.node()).or_insert_with(|| (row.clone(), until));
         Some(Arc::make_mut(row))
     }
 
-    /// Undoes the corrections that have expired, and returns their instances.
-    pub(super) fn expire_corrections(&mut self, now: Duration) -> Vec<InstanceId> {
+    /// Undoes the corrections that have expired, and returns their nodes.
+    pub(super) fn expire_corrections(&mut self, now: Duration) -> Vec<NodeId> {
         let has_expired = |until: Duration| until <= now && !planted(Bug::LastingRefusal);
         let expired = self.originals.iter().filter(|(_, (_, until))| has_expired(*until));
-        let expired: Vec<_> = expired.map(|(instance, _)| *instance).collect();
-        for instance in &expired {
-            self.rows.extend(self.originals.remove(instance).map(|(row, _)| (*instance, row)));
+        let expired: Vec<_> = expired.map(|(node, _)| *node).collect();
+        for node in &expired {
+            self.rows.extend(self.originals.remove(node).map(|(row, _)| (*node, row)));
         }
         expired
     }
 
     /// One of this ledger's rows without its corrections, as gossip must pass it on.
     pub(super) fn as_published<'a>(&'a self, row: &'a Row) -> &'a Row {
-        self.originals.get(&row.instance).map_or(row, |(original, _)| original)
+        self.originals.get(&row.node()).map_or(row, |(original, _)| original)
     }
 
-    /// All rows, ordered by instance id.
+    /// All rows, ordered by node id.
     pub fn rows(&self) -> impl Iterator<Item = &Row> {
         self.rows.values().map(Arc::as_ref)
     }
 
     /// Rows with ids in `from..until` (unbounded if `until` is `None`), ordered by id.
-    pub fn range(&self, from: InstanceId, until: Option<InstanceId>) -> impl Iterator<Item = &Row> {
+    pub fn range(&self, from: NodeId, until: Option<NodeId>) -> impl Iterator<Item = &Row> {
         let end = until.map_or(Bound::Unbounded, Bound::Excluded);
         // The bounds may come from a peer: reversed bounds must give an empty range, not a panic.
         let start = until.map_or(from, |until| from.min(until));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 
 use super::event::{ControlAction, Note};
 use super::hosting::Hosting;
@@ -109,7 +109,7 @@ impl Lending {
         for (host_tier, ended) in [(false, main), (true, host)] {
             note_lapsed(&ended, peers);
             for record in ended {
-                if record.debtor == peers.config.instance || peers.swim.up().contains_key(&record.debtor) {
+                if record.debtor == peers.config.instance || peers.may_be_up(record.debtor) {
                     let lapsed = Message::Lapsed { loan: record.loan, epoch: record.epoch };
                     peers.send_to(now, record.debtor, lapsed.for_pool(host_tier));
                 }
@@ -118,8 +118,8 @@ impl Lending {
         has_ended
     }
 
-    /// Ends the loans to a debtor that is certainly dead.
-    pub fn debtor_gone(&mut self, debtor: InstanceId, peers: &mut Peers) {
+    /// Ends the loans to a node that is certainly dead.
+    pub fn debtor_gone(&mut self, debtor: NodeId, peers: &mut Peers) {
         note_lapsed(&Vec::from_iter(self.rmanagers_mut().flat_map(|rmanager| rmanager.debtor_gone(debtor))), peers);
     }
 

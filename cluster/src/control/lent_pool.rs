@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
@@ -76,6 +76,30 @@ impl Mirror {
 /// The layers that the ranks of a debtor have placed of each incomplete block.
 type Parts = BTreeMap<BlockIndex, Vec<Range<u32>>>;
 
+/// The number of copies in progress into each reserved block.
+type Writes = BTreeMap<BlockIndex, u32>;
+
+/// A copy into reserved blocks. They are not reused until this is dropped, even if their loan ends.
+pub struct Write {
+    loans: Arc<LentPool>,
+    blocks: Vec<(LoanId, BlockIndex)>,
+}
+
+impl Drop for Write {
+    fn drop(&mut self) {
+        let mut writes = self.loans.writes();
+        for (loan, block) in &self.blocks {
+            let of_loan = writes.get_mut(loan).expect("the write is counted");
+            let count = of_loan.remove(block).expect("the write is counted");
+            of_loan.extend((count > 1).then(|| (*block, count - 1)));
+            if of_loan.is_empty() {
+                writes.remove(loan);
+            }
+        }
+        self.loans.written.notify_all();
+    }
+}
+
 /// Thread-safe view of the active loans, for the threads that serve attention queries.
 ///
 /// A loan may end or shrink while a query is being served. Its record changes before its blocks are released, and loan
@@ -90,6 +114,9 @@ pub struct LentPool {
     ranks: OnceLock<RankPools>,
     mirror: Option<Mirror>,
     parts: Mutex<BTreeMap<LoanId, Parts>>,
+    writes: Mutex<BTreeMap<LoanId, Writes>>,
+    /// Notified when a [`Write`] ends.
+    written: Condvar,
 }
 
 impl LentPool {
@@ -99,7 +126,8 @@ impl LentPool {
         Self { current: pool.into(), ranks: ranks.into(), mirror, ..Self::default() }
     }
 
-    /// Sets or ends a loan of a [mirror](Self::mirror).
+    /// Sets or ends a loan of a [mirror](Self::mirror). Waits for the [`Write`]s to the blocks that the loan loses, because
+    /// the leader reuses them when this returns.
     ///
     /// # Panics
     ///
@@ -121,6 +149,27 @@ impl LentPool {
             Some(record) => self.replace(Arc::new(record)),
             None => self.remove(loan),
         }
+        let lost = before.blocks.get(kept..).unwrap_or_default();
+        drop(self.written.wait_while(self.writes(), |writes| is_written(writes, loan, lost)));
+    }
+
+    /// Returns `None` unless all `blocks` of `pool` are reserved for `debtor`.
+    pub fn start_write(self: &Arc<Self>, debtor: InstanceId, pool: &KvPool, blocks: &[BlockIndex]) -> Option<Write> {
+        // The thread that ends a loan takes this lock afterwards, and so sees every write that found the loan active.
+        let mut writes = self.writes();
+        let reserved = |&block| Some((self.writing_loan(pool, block).filter(|it| it.debtor == debtor)?.loan, block));
+        let blocks = blocks.iter().map(reserved).collect::<Option<Vec<_>>>()?;
+        blocks.iter().for_each(|&(loan, block)| *writes.entry(loan).or_default().entry(block).or_default() += 1);
+        Some(Write { loans: self.clone(), blocks })
+    }
+
+    /// True if a [`Write`] to one of these blocks of `loan` is in progress.
+    pub(super) fn is_written(&self, loan: LoanId, blocks: &[BlockRef]) -> bool {
+        is_written(&self.writes(), loan, blocks)
+    }
+
+    fn writes(&self) -> MutexGuard<'_, BTreeMap<LoanId, Writes>> {
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that one rank of a debtor has written its `layers` of these blocks. A block is complete, and enters the
@@ -171,7 +220,8 @@ impl LentPool {
             Some(mirror) => *mirror.writers.read().unwrap_or_else(PoisonError::into_inner).get(block as usize)?,
             None => pool.table().writer(block),
         };
-        self.loan(loan?)
+        // A block that a loan has lost by shrinking stays reserved while it is written.
+        self.loan(loan?).filter(|record| record.blocks.last().is_some_and(|last| block <= last.index))
     }
 
     /// The debtor that may write to a block of `pool`.
@@ -245,4 +295,8 @@ impl LentPool {
         self.parts.lock().unwrap_or_else(PoisonError::into_inner).remove(&loan);
         self.ended.fetch_add(1, Ordering::Release);
     }
+}
+
+fn is_written(writes: &BTreeMap<LoanId, Writes>, loan: LoanId, blocks: &[BlockRef]) -> bool {
+    writes.get(&loan).is_some_and(|writes| blocks.iter().any(|block| writes.contains_key(&block.index)))
 }

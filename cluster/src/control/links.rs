@@ -189,13 +189,13 @@ impl Links {
         };
     }
 
-    /// Forgets a dead instance and returns its connections, for the caller to close.
-    pub fn remove(&mut self, instance: InstanceId) -> Vec<u64> {
-        self.queues.remove(&instance);
-        self.rtt_us.remove(&instance);
-        self.lanes.retain(|creditor, _| creditor.owner() != instance);
-        self.dials.retain(|_, dial| dial.instance != instance);
-        let belongs = |l: &ControlLink| l.instance == Some(instance) || l.wanted == Some(instance);
+    /// Forgets the instances that have `ended` and returns their connections, for the caller to close.
+    pub fn remove(&mut self, ended: impl Fn(InstanceId) -> bool) -> Vec<u64> {
+        self.queues.retain(|instance, _| !ended(*instance));
+        self.rtt_us.retain(|instance, _| !ended(*instance));
+        self.lanes.retain(|creditor, _| !ended(creditor.owner()));
+        self.dials.retain(|_, dial| !ended(dial.instance));
+        let belongs = |link: &ControlLink| link.instance.into_iter().chain(link.wanted).any(&ended);
         let conns: Vec<_> = self.links.iter().filter(|(_, l)| belongs(l)).map(|(conn, _)| *conn).collect();
         conns.iter().for_each(|conn| self.closed(*conn));
         conns

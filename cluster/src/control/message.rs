@@ -2,7 +2,7 @@
 //! format is [derived](distkv_codec) from these types and from [`Row`], so any change to them needs a new [`VERSION`].
 
 use distkv_kv::name::BlockHash;
-use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
+use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::gossip::MAX_STAMPS;
@@ -13,7 +13,7 @@ use distkv_codec::{Protocol, at_most, check_shape, ensure};
 pub use distkv_codec::DecodeError;
 
 /// Wire format version. Peers with a different version are rejected.
-pub const VERSION: u8 = 14;
+pub const VERSION: u8 = 16;
 const PROTOCOL: Protocol = Protocol { name: "control protocol", version: VERSION };
 /// Maximum number of loans renewed per heartbeat; additional loans go into further heartbeats.
 pub const MAX_RENEWALS: usize = 1024;
@@ -170,14 +170,14 @@ pub enum Packet {
         job: u64,
         swim: Vec<u8>,
     },
-    /// The version stamps of the sender's ledger rows for a range of instances.
+    /// The version stamps of the sender's ledger rows for a range of nodes.
     Digest(Digest),
     /// Ledger rows; the receiver keeps each row that is newer than its copy.
     Rows(#[serde(deserialize_with = "at_most::<MAX_ROWS, _, _>")] Vec<Row>),
     Hints(HintDelta),
-    /// `instance` has the receiver's hints only up to `version`, and needs all later changes again.
+    /// `node` has the receiver's hints only up to `version`, and needs all later changes again.
     HintsMissing {
-        instance: InstanceId,
+        node: NodeId,
         version: u64,
     },
 }
@@ -196,13 +196,13 @@ pub struct HintDelta {
 /// One page of the ledger digest, used for anti-entropy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// Inclusive lower bound of the instance ids covered.
-    pub from: InstanceId,
+    /// Inclusive lower bound of the node ids covered.
+    pub from: NodeId,
     /// Exclusive upper bound; `None` if unbounded.
-    pub until: Option<InstanceId>,
-    /// The version stamps of the sender's ledger rows in this range, ascending by instance id.
+    pub until: Option<NodeId>,
+    /// The version stamps of the sender's ledger rows in this range, ascending by node id.
     #[serde(deserialize_with = "at_most::<MAX_STAMPS, _, _>")]
-    pub stamps: Vec<(InstanceId, Stamp)>,
+    pub stamps: Vec<(NodeId, Stamp)>,
     /// True if this digest replies to another digest. The receiver then sends only ledger rows, and no further digest.
     pub is_reply: bool,
 }

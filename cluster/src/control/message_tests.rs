@@ -1,12 +1,12 @@
 //! Round-trip and malformed-input tests for control messages and datagrams.
 
-use distkv_kv::rblock::{KvDtype, KvShape};
+use distkv_kv::rblock::{InstanceId, KvDtype, KvShape, NodeId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 use crate::control::perf::PerfModel;
-use crate::control::residency_row::{ModelId, ResidencyRow};
+use crate::control::residency_row::{ModelId, ResidencyRow, SeatRow};
 use crate::control::row::ListingRow;
 use crate::control::row::*;
 use distkv_schedule::lendable::{Claim, Seniority};
@@ -57,20 +57,7 @@ fn profile() -> BoxedStrategy<Profile> {
     (identity, layout, addresses(), addresses(), addresses(), address(), prop::option::of(address()))
         .prop_map(|((engine, model, host, rank), layout, control, creditor, cache, http, peers)| {
             let role = if engine { Role::Engine } else { Role::Lender };
-            Profile {
-                role,
-                model,
-                host,
-                rank,
-                layout,
-                control,
-                creditor,
-                cache,
-                http,
-                peers,
-                updates: None,
-                parent: (rank % 2 == 0).then_some(InstanceId(host)),
-            }
+            Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates: None }
         })
         .boxed()
 }
@@ -99,6 +86,7 @@ fn row() -> BoxedStrategy<Row> {
             profile,
             service: if serving { Service::Serving } else { Service::Draining },
             shape,
+            is_unloading: !serving && n[0] % 2 == 0,
             index_span: std::num::NonZeroU16::new(wide[2] as u16 % 5),
             others: crate::control::row::OtherModels {
                 shapeable_bytes: wide[1],
@@ -132,17 +120,18 @@ fn row() -> BoxedStrategy<Row> {
                 weights: Some(wide[2]),
             }),
             listing: (n[2] % 2 == 0).then(|| ListingRow { authority: [n[2] as u8; 4], digest: [n[1] as u8; 8] }),
+            seat: (n[1] % 3 == 0).then(|| SeatRow { of: Some(NodeId(n[1].into())), ..SeatRow::default() }),
             residency: (n[1] % 2 == 0).then(|| ResidencyRow::fixed(ModelId([n[1] as u8; 6])).into()),
         })
         .boxed()
 }
 
 fn packet() -> impl Strategy<Value = Packet> {
-    let stamp = (any::<u64>(), any::<[u32; 2]>())
-        .prop_map(|(i, n)| (InstanceId(i), Stamp { incarnation: n[0], version: n[1] }));
+    let stamp =
+        (any::<u64>(), any::<[u32; 2]>()).prop_map(|(i, n)| (NodeId(i), Stamp { incarnation: n[0], version: n[1] }));
     let digest = (any::<u64>(), prop::option::of(any::<u64>()), vec(stamp, 0..=MAX_STAMPS), any::<bool>()).prop_map(
         |(from, until, stamps, answer)| {
-            Packet::Digest(Digest { from: InstanceId(from), until: until.map(InstanceId), stamps, is_reply: answer })
+            Packet::Digest(Digest { from: NodeId(from), until: until.map(NodeId), stamps, is_reply: answer })
         },
     );
     let join = (any::<u64>(), vec(any::<u8>(), 0..99)).prop_map(|(job, swim)| Packet::Join { job, swim });
@@ -150,7 +139,7 @@ fn packet() -> impl Strategy<Value = Packet> {
         (any::<[u64; 3]>(), vec((0..SLOTS as u16, any::<u32>()), 0..=MAX_HINT_SLOTS)).prop_map(|([i, a, b], slots)| {
             Packet::Hints(HintDelta { instance: InstanceId(i), after: a.min(b), version: a.max(b), slots })
         });
-    let missing = any::<[u64; 2]>().prop_map(|[i, version]| Packet::HintsMissing { instance: InstanceId(i), version });
+    let missing = any::<[u64; 2]>().prop_map(|[i, version]| Packet::HintsMissing { node: NodeId(i), version });
     prop_oneof![
         vec(any::<u8>(), 0..99).prop_map(Packet::Swim),
         join,
@@ -331,6 +320,7 @@ fn invalid_grants_and_shapes_are_rejected() {
 #[test]
 fn the_largest_digest_fits_in_a_datagram() {
     let (last, stamp) = (InstanceId(u64::MAX), Stamp { incarnation: u32::MAX, version: u32::MAX });
+    let last = NodeId(last.0);
     let digest = Digest { from: last, until: Some(last), stamps: vec![(last, stamp); MAX_STAMPS], is_reply: true };
     let mut bytes = Vec::new();
     Packet::Digest(digest).encode(&mut bytes);

@@ -11,14 +11,14 @@ use super::event::LocalStats;
 use super::lending::Lending;
 use super::message::{Role, Service};
 use super::peers::Peers;
-use super::residency_row::ResidencyRow;
+use super::residency_row::{ResidencyRow, SeatRow};
 use super::rmanager::RManager;
 use super::row::{HostTier, ListingRow, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, OtherModels, Row, Stamp, Tier};
 
 /// Minimum interval between publications of this instance's ledger row after memory is lent or repaid.
 const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of engines that are sent an urgent row directly. The others learn of it by gossip.
-const FANOUT: usize = 64;
+pub(super) const FANOUT: usize = 64;
 
 /// Urgent claims go first, then earlier ones.
 pub(super) fn precedence(instance: InstanceId, claim: Claim) -> impl Ord + Copy {
@@ -30,8 +30,12 @@ pub(super) struct OwnRow {
     pub local: LocalStats,
     pub claim: Option<Claim>,
     pub residency: Option<Box<ResidencyRow>>,
+    pub seat: Option<SeatRow>,
     pub listing: Option<ListingRow>,
+    /// The instance is draining.
     pub draining: bool,
+    /// So is the node.
+    pub is_leaving: bool,
     pub stamp: Stamp,
     /// When the row is published next.
     pub next: Duration,
@@ -39,6 +43,24 @@ pub(super) struct OwnRow {
 }
 
 impl OwnRow {
+    /// Keeps only what describes the node.
+    pub fn forget_instance(&mut self) {
+        (self.local, self.claim, self.draining) = (LocalStats::default(), None, self.is_leaving);
+    }
+
+    pub fn set_residency(&mut self, row: Box<ResidencyRow>, peers: &Peers) {
+        if self.residency.as_ref().is_none_or(|earlier| row.has_news_since(earlier)) {
+            self.publish_soon(peers);
+        }
+        self.residency = Some(row);
+    }
+
+    pub fn set_seat(&mut self, row: SeatRow, peers: &Peers) {
+        if self.seat.replace(row) != Some(row) {
+            self.publish_soon(peers);
+        }
+    }
+
     /// Returns true if the row is due to be published, and schedules the publication after that.
     pub fn is_due(&mut self, now: Duration, peers: &Peers) -> bool {
         let is_due = self.next <= now;
@@ -62,10 +84,10 @@ impl OwnRow {
         self.stamp.version = self.stamp.version.saturating_add(1);
         row.stamp = self.stamp;
         peers.gossip.learn(row);
-        peers.copy_row_to_directory(peers.config.instance);
+        peers.copy_row_to_directory(peers.config.instance.node());
         // The first urgent claimant may be waiting for the memory that the row shows.
         let first = first_claim(peers.peer_rows()).filter(|(_, claim)| claim.is_urgent);
-        peers.send_own_row(first.map(|(row, _)| row.instance).into_iter().collect());
+        peers.send_own_row(first.map(|(row, _)| row.node()).into_iter().collect());
     }
 
     pub fn row(&self, peers: &Peers, lending: &Lending, borrowed: u32, caching: &Caching) -> Row {
@@ -82,6 +104,7 @@ impl OwnRow {
             stamp: self.stamp,
             profile: peers.config.profile.clone(),
             service: if self.draining { Service::Draining } else { Service::Serving },
+            is_unloading: self.draining && !self.is_leaving,
             shape: lending.main.shape(),
             index_span: peers.config.index_span,
             others: OtherModels {
@@ -111,6 +134,7 @@ impl OwnRow {
             clear_proof: caching.proof(peers),
             updates: self.local.updates,
             residency: self.residency.clone(),
+            seat: self.seat,
             listing: self.listing,
         }
     }
@@ -119,7 +143,7 @@ impl OwnRow {
 /// Sends the published row to the other engines.
 pub(super) fn spread_row(peers: &mut Peers) {
     let engines = peers.peer_rows().filter(|row| row.profile.role == Role::Engine);
-    peers.send_own_row(engines.map(|row| row.instance).take(FANOUT).collect());
+    peers.send_own_row(engines.map(Row::node).take(FANOUT).collect());
 }
 
 /// The claim among `rows` that has precedence.

@@ -4,7 +4,7 @@ use core::net::{IpAddr, SocketAddr};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -26,8 +26,8 @@ pub(super) struct Peers {
     pub config: Config,
     pub swim: Swim,
     pub gossip: Gossip,
-    /// Time of the last update of each instance's ledger row.
-    pub row_updated: BTreeMap<InstanceId, Duration>,
+    /// Time of the last update of each node's ledger row.
+    pub row_updated: BTreeMap<NodeId, Duration>,
     pub announce_next: Duration,
     pub has_left: bool,
     pub seal: Seal,
@@ -44,7 +44,8 @@ pub(super) struct Peers {
 impl Peers {
     pub fn new(config: Config, seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let me = Member { address: config.gossip, instance: config.instance, incarnation: 0 };
+        config.directory.write().own = config.instance;
+        let me = Member { address: config.gossip, node: config.instance.node(), incarnation: 0 };
         Self {
             swim: Swim::new(me, config.suspicion, rng.random()),
             gossip: Gossip::default(),
@@ -70,8 +71,25 @@ impl Peers {
     }
 
     /// Copies a ledger row to the directory.
-    pub fn copy_row_to_directory(&self, instance: InstanceId) {
-        self.config.directory.write().ledger.copy_row(self.gossip.ledger(), instance);
+    pub fn copy_row_to_directory(&self, node: NodeId) {
+        self.config.directory.write().ledger.copy_row(self.gossip.ledger(), node);
+    }
+
+    /// False if the instance is known to have ended, or its node is not a member.
+    pub fn may_be_up(&self, instance: InstanceId) -> bool {
+        let row = self.gossip.ledger().node(instance.node());
+        self.swim.up().contains_key(&instance.node()) && row.is_none_or(|row| row.instance == instance)
+    }
+
+    /// Closes the connections to the instances that have `ended`.
+    pub fn disconnect(&mut self, ended: impl Fn(InstanceId) -> bool) {
+        self.outputs.extend(self.links.remove(ended).into_iter().map(|conn| ControlAction::Disconnect { conn }));
+    }
+
+    /// Closes all connections.
+    pub fn disconnect_all(&mut self) {
+        self.outputs.extend(self.links.open().keys().map(|conn| ControlAction::Disconnect { conn: *conn }));
+        self.links = Links::default();
     }
 
     pub fn peer_rows(&self) -> impl Iterator<Item = &Row> {
@@ -96,7 +114,7 @@ impl Peers {
         self.config.profile.shares_memory_with(&row.profile, self.config.is_isolated || row.others.is_isolated)
     }
 
-    pub fn send_own_row(&mut self, recipients: Vec<InstanceId>) {
+    pub fn send_own_row(&mut self, recipients: Vec<NodeId>) {
         for recipient in recipients {
             let own = self.gossip.ledger().get(self.config.instance).cloned();
             if let Some((member, own)) = self.swim.up().get(&recipient).zip(own) {
@@ -245,7 +263,7 @@ impl Peers {
             self.stats.foreign += 1;
             return self.drop_link(conn, "the peer belongs to a different cluster".into());
         }
-        if instance == self.config.instance {
+        if instance.node() == self.config.instance.node() {
             return self.drop_link(conn, "the peer is this instance itself".into());
         }
         if instance.is_host_tier() {

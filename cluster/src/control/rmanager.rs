@@ -8,7 +8,7 @@ use std::time::Duration;
 use distkv_fabric::Memory;
 use distkv_kv::name::BlockHash;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
+use distkv_kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId, NodeId};
 use distkv_kv::slabs::Slabs;
 use distkv_kv::table::BlockRef;
 
@@ -17,7 +17,7 @@ use super::message::{BlockRange, MAX_RANGES, Refusal};
 use super::row::{Debt, GuestRow, MAX_GUESTS, Tier, TierRow};
 use distkv_schedule::planted::{Bug, planted};
 
-pub use super::lent_pool::{LentPool, LoanRecord, Placed, Propagate, RankPools, ReportPart};
+pub use super::lent_pool::{LentPool, LoanRecord, Placed, Propagate, RankPools, ReportPart, Write};
 pub use super::message::Pinned;
 
 /// The epoch of the pool of an instance's own shape. Guest pools come and go, and have later ones.
@@ -59,6 +59,8 @@ pub struct RManager {
     lease: Duration,
     shared: Arc<LentPool>,
     loans: BTreeMap<LoanId, Lent>,
+    /// Loans that have lost their blocks from this index on during a [`Write`]. The blocks still count as lent.
+    written: Vec<(Arc<LoanRecord>, usize)>,
     /// For each block of the pool, the number of loans that reference it.
     loans_of: Vec<u32>,
     /// The blocks that are lent in the pool's own shape.
@@ -86,6 +88,7 @@ impl RManager {
             lease,
             shared,
             loans: BTreeMap::new(),
+            written: Vec::new(),
             loans_of,
             lent: 0,
             next_loan: 1,
@@ -296,7 +299,12 @@ impl RManager {
     }
 
     /// Drops a loan's references to its blocks from `first` on. Named blocks stay as cache.
-    fn take_back(&mut self, record: &LoanRecord, first: usize) {
+    ///
+    /// If one of them is being written, [`expire`](Self::expire) does this later.
+    fn take_back(&mut self, record: &Arc<LoanRecord>, first: usize) {
+        if self.shared.is_written(record.loan, &record.blocks[first..]) {
+            return self.written.push((record.clone(), first));
+        }
         if record.pool.is_guest() {
             self.guests.take_back(record.pool.shape(), &record.blocks[first..]);
         } else {
@@ -351,6 +359,7 @@ impl RManager {
 
     /// Ends and returns the loans whose lease has expired.
     pub fn expire(&mut self, now: Duration) -> Vec<Arc<LoanRecord>> {
+        std::mem::take(&mut self.written).into_iter().for_each(|(record, first)| self.take_back(&record, first));
         self.end_where(|lent| lent.until <= now)
     }
 
@@ -360,8 +369,8 @@ impl RManager {
     }
 
     /// Ends and returns the loans of a debtor whose process is known to be dead.
-    pub fn debtor_gone(&mut self, debtor: InstanceId) -> Vec<Arc<LoanRecord>> {
-        self.end_where(|lent| lent.record.debtor == debtor)
+    pub fn debtor_gone(&mut self, debtor: NodeId) -> Vec<Arc<LoanRecord>> {
+        self.end_where(|lent| lent.record.debtor.node() == debtor)
     }
 
     /// The earliest lease expiry.
@@ -404,7 +413,8 @@ impl RManager {
         self.shared.remove(loan);
         self.take_back(&lent.record, 0);
         let lent = self.lent + self.guests.iter().map(Guest::lent).sum::<u32>();
-        assert_eq!(self.loans.is_empty(), lent == 0, "blocks are lent exactly while there are loans");
+        let has_loans = !self.loans.is_empty() || !self.written.is_empty();
+        assert_eq!(has_loans, lent > 0, "blocks are lent exactly while there are loans");
     }
 
     // ---- other shapes -----------------------------------------------------------------

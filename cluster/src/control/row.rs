@@ -1,18 +1,18 @@
-//! An instance's row in the ledger: everything that other instances need to borrow from it, plan migrations and route
-//! requests to it.
+//! A node's row in the ledger: everything that other nodes need to borrow from its instance, plan migrations and route
+//! requests to it. Between two instances, it is the row of a memory-only node that has no memory.
 //!
 //! A row is a full snapshot, never a delta, so merging is idempotent and only the newest row matters. Of two rows of
-//! one instance, the one with the greater [`Stamp`] is newer.
+//! one node, the one with the greater [`Stamp`] is newer.
 
 use std::num::NonZeroU16;
 
-use distkv_kv::rblock::{InstanceId, KvShape};
+use distkv_kv::rblock::{InstanceId, KvShape, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::authority::Proof;
 use super::message::{Role, Service};
 use super::perf::PerfModel;
-use super::residency_row::ResidencyRow;
+use super::residency_row::{ResidencyRow, SeatRow};
 use distkv_codec::{at_most, ensure};
 use distkv_schedule::lendable::Claim;
 use distkv_schedule::planted::{Bug, planted};
@@ -157,9 +157,6 @@ pub struct Profile {
     pub peers: Option<String>,
     /// Set if the instance takes adapters or new weights.
     pub updates: Option<UpdateGroup>,
-    /// Set if the instance's process can swap or sleep: the member that stands for the process between its instances.
-    #[serde(skip)]
-    pub parent: Option<InstanceId>,
 }
 
 impl Profile {
@@ -243,7 +240,7 @@ pub struct Stamp {
     pub version: u32,
 }
 
-/// The module `row_wire` encodes the fields that serde skips here and in the profile.
+/// The module `row_wire` encodes the fields that serde skips here.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Row {
@@ -251,6 +248,9 @@ pub struct Row {
     pub stamp: Stamp,
     pub profile: Profile,
     pub service: Service,
+    /// The instance is draining, but its node stays in the cluster.
+    #[serde(skip)]
+    pub is_unloading: bool,
     /// KV shape of the main pool; `None` if there is no pool yet.
     pub shape: Option<KvShape>,
     /// Set for a sparse model: the rBlocks of a context that one rBlock of index keys covers. Index keys stay in the pool.
@@ -286,10 +286,13 @@ pub struct Row {
     /// Set if the instance takes updates.
     #[serde(skip)]
     pub updates: Option<UpdateRow>,
-    /// Set in the row of a [parent](Profile::parent).
+    /// Set if the node can swap or sleep.
     #[serde(skip)]
     pub residency: Option<Box<ResidencyRow>>,
-    /// Set in the row of a node that takes requests from others, which is its parent's if it has one.
+    /// Set in each seat of such a node.
+    #[serde(skip)]
+    pub seat: Option<SeatRow>,
+    /// Set if the node takes requests from others.
     #[serde(skip)]
     pub listing: Option<ListingRow>,
 }
@@ -359,6 +362,15 @@ impl PoolRow<'_> {
 }
 
 impl Row {
+    pub fn node(&self) -> NodeId {
+        self.instance.node()
+    }
+
+    /// True if the node is shutting down.
+    pub fn is_leaving(&self) -> bool {
+        self.service == Service::Draining && !self.is_unloading
+    }
+
     /// True if both instances would give a request the same output now, whichever weights they have started with.
     pub fn computes_like(&self, other: &Self) -> bool {
         let weights = |row: &Self| row.updates.and_then(|updates| updates.weights);
@@ -390,13 +402,18 @@ impl Row {
     }
 
     /// The main pool, then the host tier if there is one.
-    pub(super) fn pools(&self) -> impl Iterator<Item = PoolRow<'_>> {
+    pub(crate) fn pools(&self) -> impl Iterator<Item = PoolRow<'_>> {
         std::iter::once(self.main_pool()).chain(self.host_pool())
     }
 
     /// Saturates, because the counts may come from a peer.
     fn sum(&self, count: impl Fn(&TierRow) -> u32) -> u32 {
         self.tiers.iter().map(count).fold(0, u32::saturating_add)
+    }
+
+    /// The node that runs the instance. It differs from [`node`](Self::node) for a further [seat](SeatRow).
+    pub fn process(&self) -> NodeId {
+        self.seat.and_then(|seat| seat.of).unwrap_or(self.node())
     }
 
     /// Size of this ledger row in a datagram, in bytes.
@@ -481,6 +498,7 @@ impl Row {
             stamp: Stamp::default(),
             profile,
             service: Service::Serving,
+            is_unloading: false,
             shape: None,
             index_span: None,
             others: OtherModels::default(),
@@ -499,6 +517,7 @@ impl Row {
             clear_proof: None,
             updates: None,
             residency: None,
+            seat: None,
             listing: None,
         }
     }

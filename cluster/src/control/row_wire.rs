@@ -6,18 +6,18 @@
 use std::num::NonZeroU16;
 
 use distkv_codec::at_most;
-use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::authority::Proof;
-use super::residency_row::ResidencyRow;
+use super::residency_row::{ResidencyRow, SeatRow};
 use super::row::{GuestRow, ListingRow, MAX_GUESTS, OtherModels, Row, UpdateRow};
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct OptionalFields {
     updates: Option<UpdateRow>,
-    parent: Option<InstanceId>,
+    is_unloading: bool,
     residency: Option<Box<ResidencyRow>>,
+    seat: Option<SeatRow>,
     #[serde(deserialize_with = "at_most::<MAX_GUESTS, _, _>")]
     guests: Vec<GuestRow>,
     is_isolated: bool,
@@ -36,14 +36,15 @@ struct Received(#[serde(with = "Row")] Row, Option<OptionalFields>);
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let OtherModels { guests, is_isolated, is_recalling, .. } = self.others.clone();
-        let (updates, parent, residency) = (self.updates, self.profile.parent, self.residency.clone());
+        let (updates, is_unloading, residency) = (self.updates, self.is_unloading, self.residency.clone());
         let fields = OptionalFields {
             updates,
-            parent,
+            is_unloading,
             residency,
             guests,
             is_isolated,
             is_recalling,
+            seat: self.seat,
             index_span: self.index_span,
             listing: self.listing,
             clear_proof: self.clear_proof,
@@ -57,17 +58,18 @@ impl<'de> Deserialize<'de> for Row {
         let Received(mut row, fields) = Received::deserialize(deserializer)?;
         let OptionalFields {
             updates,
-            parent,
+            is_unloading,
             residency,
             guests,
             is_isolated,
             is_recalling,
+            seat,
             index_span,
             listing,
             clear_proof,
         } = fields.unwrap_or_default();
-        (row.updates, row.profile.parent, row.residency, row.index_span) = (updates, parent, residency, index_span);
-        (row.listing, row.clear_proof) = (listing, clear_proof);
+        (row.updates, row.residency, row.seat, row.index_span) = (updates, residency, seat, index_span);
+        (row.listing, row.clear_proof, row.is_unloading) = (listing, clear_proof, is_unloading);
         row.others = OtherModels { guests, is_isolated, is_recalling, ..row.others };
         Ok(row)
     }

@@ -1,7 +1,6 @@
 //! Summary of the cluster's memory for the local scheduler: how much other instances can lend, and how much local
 //! memory to keep free for a claim of another instance.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, KvShape};
@@ -14,18 +13,36 @@ use super::own_row::{OwnRow, first_claim, precedence};
 use super::peers::Peers;
 use super::row::Row;
 use distkv_schedule::lendable::{Avoided, Contention, Lendable, Rival};
+use distkv_schedule::planted::{Bug, planted};
 
 /// A cluster is loaded if it has this many requests per engine.
 const LOADED_REQUESTS: u32 = 4;
+/// The memory of a node that has left in order counts as away for this long, because the node may be restarting. That is
+/// longer than a request waits for it.
+const RESTART: Duration = Duration::from_secs(150);
 
 /// The summary that was last reported to the engine.
 #[derive(Default)]
 pub(super) struct Reported {
     slack: Lendable,
     repeat_at: Option<Duration>,
+    /// The rBlocks that the others had before a node left, and until when they are expected to have as many again. The
+    /// successor of a node has another id and perhaps another address, so only the sum tells that it is back.
+    expected: Option<(usize, Duration)>,
 }
 
 impl Reported {
+    /// Call it before the row of a node that has drained is dropped.
+    pub(super) fn expect_return(&mut self, now: Duration, before: &Lendable) {
+        self.expected = Some((before.cap + before.away, now + RESTART));
+    }
+
+    /// Counts the memory of nodes that may be restarting as away.
+    pub(super) fn with_departed(&self, slack: Lendable) -> Lendable {
+        let missing = self.expected.map_or(0, |(blocks, _)| blocks.saturating_sub(slack.cap));
+        Lendable { away: slack.away.max(missing), ..slack }
+    }
+
     /// Repeats the summary after one gossip round. A retry before newer rows have arrived would be refused again.
     pub(super) fn repeat(&mut self, now: Duration) {
         self.repeat_at.get_or_insert(now + ROUND);
@@ -33,6 +50,7 @@ impl Reported {
 
     /// Returns `slack` if it has changed or is due to be repeated.
     pub(super) fn update(&mut self, now: Duration, slack: Lendable) -> Option<Lendable> {
+        self.expected.take_if(|(_, until)| *until <= now);
         let is_due = self.repeat_at.take_if(|at| *at <= now).is_some() || slack != self.slack;
         is_due.then(|| {
             self.slack.clone_from(&slack);
@@ -55,9 +73,8 @@ pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) ->
     for pool in view.reachable_creditors() {
         let (row, free, cap) = (pool.owner, pool.lendable(&shape) as usize, pool.capacity(&shape) as usize);
         slack.cap += cap;
-        let node = row.profile.parent.filter(|parent| Some(*parent) != view.peers.config.profile.parent);
-        let residency = node.and_then(|node| view.peers.gossip.ledger().get(node)?.residency.as_ref());
-        slack.retiring += if residency.is_some_and(|it| it.is_retiring) { cap } else { 0 };
+        let seat = row.seat.filter(|_| row.instance != view.peers.config.instance);
+        slack.retiring += if seat.is_some_and(|it| it.is_retiring) { cap } else { 0 };
         if pool.id.is_host_tier() {
             slack.host_free += free;
             slack.host_cap += cap;
@@ -111,25 +128,20 @@ fn avoided(view: CreditorsView<'_>, shape: &KvShape) -> Vec<Avoided> {
 /// The rBlocks of the pools that are being drained, and of the nodes that are between two instances.
 fn away(view: CreditorsView<'_>, shape: &KvShape) -> usize {
     let (config, ledger) = (&view.peers.config, view.peers.gossip.ledger());
-    let Some(own) = ledger.get(config.instance) else { return 0 };
-    let (mut blocks, mut nodes, mut present) = (0, Vec::new(), BTreeSet::from_iter(config.profile.parent));
-    for row in view.peers.peer_rows() {
+    let Some(own) = ledger.get(config.instance).filter(|_| !planted(Bug::AwayIsLacking)) else { return 0 };
+    let away = |row: &Row| {
         // An instance that has only its weights does not stand for its node's memory.
-        let parent = || row.profile.parent.filter(|_| row.pools().any(|pool| pool.usage.lend_cap > 0));
-        match (row.residency.as_ref().filter(|_| row.profile.role == Role::Lender), row.service) {
-            (Some(residency), _) => nodes.push((row.instance, residency.lendable.bytes_for(own))),
-            (None, Service::Serving) => present.extend(parent().filter(|_| !row.will_answer(own))),
-            (None, Service::Draining) => {
+        let has_memory = row.pools().any(|pool| pool.usage.lend_cap > 0);
+        match row.service {
+            Service::Draining if has_memory => {
                 let pools = row.pools().filter(|pool| view.creditors.announced.contains_key(&pool.id));
-                let drained: usize =
-                    pools.filter_map(|pool| pool.usage_for(shape)).map(|it| it.lend_cap as usize).sum();
-                present.extend(parent());
-                blocks += drained;
+                pools.filter_map(|pool| pool.usage_for(shape)).map(|usage| usage.lend_cap as usize).sum()
             }
+            Service::Serving if has_memory && !row.will_answer(own) => 0,
+            _ => row.seat.map_or(0, |it| it.lendable.bytes_for(own) / shape.block_bytes()),
         }
-    }
-    let bytes = nodes.into_iter().filter(|(node, _)| !present.contains(node)).map(|(_, bytes)| bytes);
-    blocks + bytes.map(|bytes| bytes / shape.block_bytes()).sum::<usize>()
+    };
+    view.peers.peer_rows().map(away).sum()
 }
 
 fn will_memory_be_released(peers: &Peers) -> bool {

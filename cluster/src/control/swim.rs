@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use foca::{
     Codec, Foca, Header, Identity, Message, NoCustomBroadcast, Notification, OwnedNotification, PeriodicParams,
     PostcardCodec, Runtime, State, Timer,
@@ -42,8 +42,8 @@ const fn nonzero(n: usize) -> NonZeroUsize {
 pub struct Member {
     /// UDP address for membership and gossip.
     pub address: SocketAddr,
-    /// Instance id, unique per process.
-    pub instance: InstanceId,
+    /// Unique per process.
+    pub node: NodeId,
     /// Incarnation number. Incremented when the member rejoins after being declared dead, and when a process learns of
     /// a predecessor at its address. The live process therefore wins an address conflict, without relying on clocks.
     pub incarnation: u32,
@@ -61,7 +61,7 @@ impl Identity for Member {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        (self.incarnation, self.instance) > (adversary.incarnation, adversary.instance)
+        (self.incarnation, self.node) > (adversary.incarnation, adversary.node)
     }
 }
 
@@ -72,7 +72,7 @@ pub enum Change {
     Down(Member),
     /// A member that is down is certainly dead, because another process now uses its address.
     Replaced(Member),
-    /// This instance has a new incarnation, because it was declared dead or because a predecessor at its address
+    /// This node has a new incarnation, because it was declared dead or because a predecessor at its address
     /// outranked it.
     Rejoined {
         me: Member,
@@ -80,15 +80,15 @@ pub enum Change {
     },
 }
 
-/// One instance's view of the membership.
+/// One node's view of the membership.
 pub struct Swim {
     foca: Foca<Member, PostcardCodec, ChaCha8Rng, NoCustomBroadcast>,
     /// A suspicion is rebroadcast after this time, and expires after as much again.
     half_suspicion: Duration,
     io: Io,
-    up: BTreeMap<InstanceId, Member>,
-    suspects: BTreeMap<InstanceId, Suspect>,
-    /// Members dropped locally while this instance was isolated.
+    up: BTreeMap<NodeId, Member>,
+    suspects: BTreeMap<NodeId, Suspect>,
+    /// Members dropped locally while this node was isolated.
     dropped: VecDeque<Member>,
     /// Time of the last message from any member.
     last_received: Duration,
@@ -152,13 +152,13 @@ impl Swim {
         }
     }
 
-    /// This instance's current identity.
+    /// This node's current identity.
     pub fn me(&self) -> &Member {
         self.foca.identity()
     }
 
-    /// Live members, excluding this instance.
-    pub fn up(&self) -> &BTreeMap<InstanceId, Member> {
+    /// Live members, excluding this node.
+    pub fn up(&self) -> &BTreeMap<NodeId, Member> {
         &self.up
     }
 
@@ -170,8 +170,8 @@ impl Swim {
     /// Sends a join request to `address`.
     pub fn announce(&mut self, now: Duration, address: SocketAddr) {
         self.io.now = now;
-        // The seed node's instance id is unknown; the receiver accepts a join request by its address alone.
-        let seed = Member { address, instance: InstanceId(0), incarnation: 0 };
+        // The seed node's id is unknown; the receiver accepts a join request by its address alone.
+        let seed = Member { address, node: NodeId(0), incarnation: 0 };
         if address != self.me().address {
             let done = self.foca.announce(seed, &mut self.io);
             self.count(done);
@@ -186,7 +186,7 @@ impl Swim {
         lost.into_iter().for_each(|address| self.announce(now, address));
     }
 
-    /// Records traffic from another member, which proves that this instance is not isolated. Pending suspicions are
+    /// Records traffic from another member, which proves that this node is not isolated. Pending suspicions are
     /// rebroadcast, and the suspects get time to refute them.
     pub fn mark_received(&mut self, now: Duration) {
         (self.io.now, self.last_received) = (now, now);
@@ -197,13 +197,13 @@ impl Swim {
             let suspect = foca::Member::new(member.clone(), incarnation.saturating_add(1), State::Suspect);
             let done = self.foca.apply_many(std::iter::once(suspect), true, &mut self.io);
             self.count(done);
-            if let Some(suspect) = self.suspects.get_mut(&member.instance) {
+            if let Some(suspect) = self.suspects.get_mut(&member.node) {
                 (suspect.rebroadcast, suspect.since) = (true, now);
             }
         }
     }
 
-    /// Extends the isolation and suspicion timeouts by `gap`, a period in which this instance was paused.
+    /// Extends the isolation and suspicion timeouts by `gap`, a period in which this node was paused.
     pub fn prolong(&mut self, gap: Duration) {
         self.last_received += gap;
         self.suspects.values_mut().for_each(|suspect| suspect.since += gap);
@@ -222,9 +222,9 @@ impl Swim {
         let done = self.foca.apply_many(std::iter::empty(), false, &mut self.io);
         self.count(done);
         let refuted = |suspect: &&Suspect| self.suspected(&suspect.member).is_none();
-        let refuted: Vec<_> = self.suspects.values().filter(refuted).map(|suspect| suspect.member.instance).collect();
-        for instance in refuted {
-            self.suspects.remove(&instance);
+        let refuted: Vec<_> = self.suspects.values().filter(refuted).map(|suspect| suspect.member.node).collect();
+        for node in refuted {
+            self.suspects.remove(&node);
         }
         self.collect(changes);
     }
@@ -244,7 +244,7 @@ impl Swim {
                 // it is down, so this timer is handled here instead of in foca.
                 Timer::ChangeSuspectToDown { member_id, incarnation, token } => {
                     if self.suspected(&member_id) == Some(incarnation) {
-                        let name = member_id.instance;
+                        let name = member_id.node;
                         let suspect = Suspect { member: member_id, token, rebroadcast: false, since: now };
                         self.suspects.entry(name).or_insert(suspect);
                     }
@@ -256,7 +256,7 @@ impl Swim {
             }
         }
         while let Some(name) =
-            self.suspects.values().find(|a| a.since + self.half_suspicion <= now).map(|a| a.member.instance)
+            self.suspects.values().find(|a| a.since + self.half_suspicion <= now).map(|a| a.member.node)
         {
             if let Some(suspect) = self.suspects.remove(&name) {
                 self.expire_suspicion(now, suspect);
@@ -274,7 +274,7 @@ impl Swim {
             let done = self.foca.handle_timer(declare_down, &mut self.io);
             return self.count(done);
         }
-        // This instance is isolated: mark the member down locally and forget it, without any broadcast.
+        // This node is isolated: mark the member down locally and forget it, without any broadcast.
         let down = foca::Member::new(member.clone(), incarnation, State::Down);
         let done = self.foca.apply_many(std::iter::once(down), false, &mut self.io);
         self.count(done);
@@ -285,7 +285,7 @@ impl Swim {
         self.dropped.push_back(member);
     }
 
-    /// Announces that this instance is leaving the cluster.
+    /// Announces that this node is leaving the cluster.
     pub fn leave(&mut self, now: Duration) {
         self.io.now = now;
         let done = self.foca.leave_cluster(&mut self.io);
@@ -322,27 +322,27 @@ impl Swim {
                 OwnedNotification::MemberUp(member) => {
                     let before = self.dropped.iter().position(|before| before.address == member.address);
                     let before = before.and_then(|at| self.dropped.remove(at));
-                    changes.extend(before.filter(|b| b.instance != member.instance).map(Change::Replaced));
-                    self.up.insert(member.instance, member.clone());
+                    changes.extend(before.filter(|b| b.node != member.node).map(Change::Replaced));
+                    self.up.insert(member.node, member.clone());
                     changes.push(Change::Up(member));
                 }
                 OwnedNotification::MemberDown(member) => {
-                    if self.up.remove(&member.instance).is_some() {
+                    if self.up.remove(&member.node).is_some() {
                         changes.push(Change::Down(member));
                     }
                 }
                 // A new process or incarnation at the same address. If the old identity was up, the new one is too, and
                 // foca sends no separate notification.
                 OwnedNotification::Rename(before, after) => {
-                    let was_up = self.up.remove(&before.instance).is_some();
+                    let was_up = self.up.remove(&before.node).is_some();
                     if was_up {
                         changes.push(Change::Down(before.clone()));
                     }
-                    if before.instance != after.instance {
+                    if before.node != after.node {
                         changes.push(Change::Replaced(before));
                     }
                     if was_up {
-                        self.up.insert(after.instance, after.clone());
+                        self.up.insert(after.node, after.clone());
                         changes.push(Change::Up(after));
                     }
                 }
@@ -413,7 +413,7 @@ mod tests {
         fn with_suspicion(n: u16, suspicion: Duration) -> Self {
             let member = |i: u16| Member {
                 address: SocketAddr::from(([10, 0, 0, 1], 1000 + i)),
-                instance: InstanceId(u64::from(i) + 1),
+                node: NodeId(u64::from(i) + 1),
                 incarnation: 0,
             };
             let mut members: Vec<_> = (0..n).map(|i| Swim::new(member(i), suspicion, u64::from(i))).collect();
@@ -454,7 +454,7 @@ mod tests {
         let died = world.now;
         world.run(ms(4000));
         for (i, changes) in world.changes.iter().enumerate().filter(|(i, _)| *i != 5) {
-            let found = changes.iter().find(|(_, c)| matches!(c, Change::Down(m) if m.instance == InstanceId(6)));
+            let found = changes.iter().find(|(_, c)| matches!(c, Change::Down(m) if m.node == NodeId(6)));
             let after = found.expect("every member detects the death").0 - died;
             assert!(after <= ms(2000), "member {i} detected the death after {after:?}");
             assert_eq!(
@@ -497,12 +497,12 @@ mod tests {
         let mut world = World::new(4);
         world.run(ms(2000));
         let (old, seed) = (world.members[3].me().clone(), world.members[0].me().address);
-        world.members[3] = Swim::new(Member { instance: InstanceId(99), ..old.clone() }, ms(1000), 9);
+        world.members[3] = Swim::new(Member { node: NodeId(99), ..old.clone() }, ms(1000), 9);
         let now = world.now;
         world.members[3].announce(now, seed);
         world.run(ms(3000));
         for member in &world.members[..3] {
-            assert!(member.up().contains_key(&InstanceId(99)) && !member.up().contains_key(&old.instance));
+            assert!(member.up().contains_key(&NodeId(99)) && !member.up().contains_key(&old.node));
         }
         world.members[3].leave(world.now);
         world.run(ms(1000));

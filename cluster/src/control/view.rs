@@ -179,13 +179,13 @@ pub(super) fn of(
     });
     view.debts.extend(debt_entries(own));
     for member in creditors.peers.swim.up().values() {
-        let row = creditors.peers.gossip.ledger().get(member.instance);
+        let row = creditors.peers.gossip.ledger().node(member.node);
         view.instances.push(InstanceEntry {
-            id: member.instance.to_string(),
+            id: row.map_or(member.node.first_instance(), |row| row.instance).to_string(),
             me: false,
             life: member.incarnation,
             row: row.map(RowEntry::from),
-            row_age_ms: creditors.peers.row_updated.get(&member.instance).map_or(0, |at| ms(*at)),
+            row_age_ms: creditors.peers.row_updated.get(&member.node).map_or(0, |at| ms(*at)),
         });
         view.debts.extend(row.into_iter().flat_map(debt_entries));
     }

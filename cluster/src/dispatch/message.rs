@@ -9,7 +9,7 @@ use distkv_kv::rblock::InstanceId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use serde::{Deserialize, Serialize};
 
-use crate::control::residency_row::{ModelId, ResidencyRow};
+use crate::control::residency_row::{MAX_MODELS, ModelId, ResidencyRow};
 use crate::policy::routing::Load;
 use crate::residency::{self, LoadFailed};
 use crate::updates::state::{Hash, Mark};
@@ -153,6 +153,7 @@ impl Refusal {
             residency::Refusal::Failed(LoadFailed(cause)) => Self::LoadFailed(cause),
             residency::Refusal::Unlisted => Self::OtherModel,
             residency::Refusal::Asleep => Self::Asleep,
+            residency::Refusal::Draining => Self::Engine(Rejected::Draining),
             residency::Refusal::Pinned(model) => Self::Pinned(name(model)),
             residency::Refusal::Needed => Self::Needed,
             residency::Refusal::Full => Self::LoadQueueFull,
@@ -214,11 +215,12 @@ impl<D> Reply<D> {
     }
 }
 
-/// What a node's ledger rows would say if they did not lag.
+/// What a node's ledger row would say if it did not lag.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// The instance on its device.
-    pub instance: Option<(InstanceId, Load)>,
+    /// The instances on its device.
+    #[serde(deserialize_with = "at_most::<MAX_MODELS, _, _>")]
+    pub instances: Vec<(InstanceId, Load)>,
     /// Set if the node can swap or sleep.
     pub residency: Option<ResidencyRow>,
 }

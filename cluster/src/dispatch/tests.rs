@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 
 use super::message::{Frame, HEARTBEAT_TIMEOUT, Message, Offer, OfferId, Output, Refusal, Reply, Source, Status};
@@ -15,8 +15,8 @@ use crate::control::residency_row::ModelId;
 use crate::policy::routing::{Load, Prompt};
 use crate::policy::tests::row;
 
-const A: InstanceId = InstanceId(1);
-const B: InstanceId = InstanceId(2);
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
 const ID: RequestId = 7;
 const STOP: u32 = 99;
 const TICK: Duration = Duration::from_millis(50);
@@ -37,7 +37,7 @@ impl Payload for Text {
 }
 
 /// The nodes that have the model, each with its weights if they are known.
-struct Nodes(Vec<(InstanceId, Option<u8>)>);
+struct Nodes(Vec<(NodeId, Option<u8>)>);
 
 impl Cluster<Text> for Nodes {
     fn holders(&self, _: &Text) -> Vec<Holder> {
@@ -66,7 +66,7 @@ struct Ingress {
     nodes: Nodes,
     now: Duration,
     /// The requests that wait at each node.
-    queues: BTreeMap<InstanceId, u32>,
+    queues: BTreeMap<NodeId, u32>,
 }
 
 fn source(weights: u8) -> Source {
@@ -90,14 +90,14 @@ fn started(position: u32) -> Reply<()> {
     Reply::Output { position, output: Output::Started { cached_tokens: 0 } }
 }
 
-fn offers(actions: Vec<Action<Text>>) -> Vec<(InstanceId, Offer<Text>)> {
+fn offers(actions: Vec<Action<Text>>) -> Vec<(NodeId, Offer<Text>)> {
     let offer = |action| if let Action::Send(node, Message::Offer(it)) = action { Some((node, *it)) } else { None };
     actions.into_iter().filter_map(offer).collect()
 }
 
 impl Ingress {
     fn new(weights_of_b: Option<u8>) -> Self {
-        let (directory, mut ledger) = (Directory::new(InstanceId(0)), Ledger::default());
+        let (directory, mut ledger) = (Directory::new(NodeId(0).first_instance()), Ledger::default());
         [A, B].into_iter().for_each(|node| assert!(ledger.merge(row(node.0))));
         directory.set_ledger(ledger);
         let (dispatcher, nodes) = (Dispatcher::new(directory), Nodes(vec![(A, Some(1))]));
@@ -133,15 +133,10 @@ impl Ingress {
         std::iter::from_fn(|| self.dispatcher.poll_action()).collect()
     }
 
-    fn reply(
-        &mut self,
-        node: InstanceId,
-        attempt: u32,
-        replies: impl IntoIterator<Item = Reply<()>>,
-    ) -> Vec<Action<Text>> {
+    fn reply(&mut self, node: NodeId, attempt: u32, replies: impl IntoIterator<Item = Reply<()>>) -> Vec<Action<Text>> {
         let (idle, waiting) = (Load::of(&row(node.0)), self.queues.get(&node).copied().unwrap_or(0));
         let load = if waiting > 0 { Load { running: 5, waiting, free: 0, ..idle } } else { idle };
-        let status = Some(Box::new(Status { instance: Some((node, load)), residency: None }));
+        let status = Some(Box::new(Status { instances: vec![(node.first_instance(), load)], residency: None }));
         let replies = replies.into_iter().map(|reply| (offer_id(attempt), reply)).collect();
         self.feed(Event::Frame(node, Frame { received: u64::MAX, status, replies }))
     }
@@ -278,7 +273,7 @@ fn two_nodes_that_queue_a_request_and_then_refuse_it_do_not_pass_it_back_and_for
 
 #[test]
 fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
-    let (mut ingress, own) = (Ingress::new(Some(1)), InstanceId(0));
+    let (mut ingress, own) = (Ingress::new(Some(1)), NodeId(0));
     ingress.nodes.0 = vec![(own, Some(1))];
     assert_eq!(offers(ingress.reply(A, 1, [Reply::Refused(Refusal::Asleep)]))[0].0, own);
     ingress.nodes.0.push((B, Some(1)));
@@ -298,6 +293,15 @@ fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete
         actions = ingress.reply(A, offer.id.attempt, [Reply::Refused(away())]);
     }
     assert_eq!((actions.last(), ingress.now.as_secs()), (Some(&Action::Fail(ID, Failure::Refused(away()))), 120));
+}
+
+#[test]
+fn a_request_that_has_exhausted_the_memory_ends_with_length_if_its_other_node_goes() {
+    let mut ingress = Ingress::running(Some(1), &[5]);
+    let [(B, offer)] = &offers(ingress.reply(A, 1, [Reply::Exhausted]))[..] else { panic!("it is not offered to B") };
+    ingress.reply(B, offer.id.attempt, [Reply::Refused(Refusal::Engine(Rejected::MemoryAway("away".into())))]);
+    ingress.nodes.0.pop();
+    assert_eq!(ingress.wait(4 * TICK).last(), Some(&Action::Deliver(ID, Output::Finished(FinishReason::Length))));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use super::error::Refusal;
 use super::hello::LaneHello;
 use super::selection;
 use super::wire::{LaneMessage, LoanView, Placement, SelectedRows, SlotHeader, StepPlan, Store};
-use crate::control::rmanager::{LentPool, LoanRecord};
+use crate::control::rmanager::{LentPool, LoanRecord, Write};
 use distkv_schedule::planted::{Bug, planted};
 
 /// A short plan can name a large loan many times, so the memory that it expands to needs a limit of its own.
@@ -85,6 +85,8 @@ pub struct ReadyPlan {
     pub runs: Vec<KvRun>,
     /// See [`StepPlan::direct`].
     pub direct: bool,
+    /// See [`StepPlan::relayed_graph`].
+    pub relayed_graph: bool,
     /// For sparse attention: the selected keys among `runs`.
     selected: Option<TokenLists>,
     /// The parts of loans that `runs` came from.
@@ -319,6 +321,7 @@ impl<L> Lane<L> {
         // The vectors are reused from step to step.
         let mut ready = std::mem::take(&mut self.plan);
         (ready.step, ready.direct, ready.rows, ready.revision) = (plan.step, plan.direct, 0, self.loans.ended());
+        ready.relayed_graph = plan.relayed_graph;
         ready.seqs.clear();
         ready.runs.clear();
         ready.views.clear();
@@ -425,6 +428,11 @@ impl<L> Lane<L> {
             })
     }
 
+    /// Keeps the blocks of a [`Verdict::Store`] from being reused during its copy. Returns `None` if their loan has ended.
+    pub fn start_write(&self, store: &Store) -> Option<Write> {
+        self.loans.start_write(self.hello.debtor, &self.pool, &store.blocks)
+    }
+
     /// Makes written blocks visible to attention, and enters them in the prefix cache. Returns how many.
     fn place(&mut self, placements: &[Placement]) -> Result<u64, Refusal> {
         let (tokens, mut count, mut parts) = (self.hello.shape.block_tokens, 0, Vec::new());
@@ -465,6 +473,11 @@ impl<L> Lane<L> {
     /// The debtor's attention layers.
     pub fn layers(&self) -> &Arc<[LayerAttention]> {
         &self.layers
+    }
+
+    /// True if the debtor's model has sparse attention.
+    pub fn is_sparse(&self) -> bool {
+        self.hello.top_k.is_some()
     }
 
     /// The debtor's KV bytes per token, divided by the owner's.

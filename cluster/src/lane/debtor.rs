@@ -199,9 +199,9 @@ impl<L> Debtor<L> {
         }
     }
 
-    /// Records the round-trip time of a query to `creditor` over a transport. Lanes that open later prefer a transport
-    /// that is clearly faster.
-    pub fn set_round_trip(&mut self, creditor: InstanceId, transport: usize, time: Duration) {
+    /// Records the round-trip time of a query to `creditor` over a transport, or with `None` that it does not connect.
+    /// Lanes that open later prefer a transport that connects, and one that is clearly faster.
+    pub fn set_round_trip(&mut self, creditor: InstanceId, transport: usize, time: Option<Duration>) {
         self.paths.set_round_trip(creditor, transport, time);
     }
 
@@ -399,21 +399,14 @@ impl<L> Debtor<L> {
     }
 
     /// Sends each creditor the plan of the step or of the selected half, and its selected keys, unless it has them.
-    /// Returns true on the step's first call. If the step `may_be_direct`, it is so on the lanes whose GPUs have mapped
-    /// each other's inbox.
-    pub fn send_plans(
-        &mut self,
-        may_be_direct: bool,
-        send: impl FnMut(&mut L, &[u8]) -> Result<(), LaneError>,
-    ) -> bool {
+    /// Returns true on the step's first call. A step that `is_graph` is direct on the lanes whose GPUs have mapped each
+    /// other's inbox, and [relayed](super::wire::StepPlan::relayed_graph) on the others.
+    pub fn send_plans(&mut self, is_graph: bool, send: impl FnMut(&mut L, &[u8]) -> Result<(), LaneError>) -> bool {
         let is_first = !std::mem::replace(&mut self.has_sent_plans, true);
         if is_first || self.half.is_some() || self.lanes.values().any(Lane::is_sparse) {
             self.step += 1;
             let step = self.step;
-            self.send_to_each(
-                |_, lane| lane.take_plan(step, may_be_direct).into_iter().chain(lane.take_selection()),
-                send,
-            );
+            self.send_to_each(|_, lane| lane.take_plan(step, is_graph).into_iter().chain(lane.take_selection()), send);
         }
         is_first
     }

@@ -165,8 +165,8 @@ impl<L> Lane<L> {
     }
 
     /// The encoded plan of the selected half, with the number `step`, unless it is empty or the creditor has it.
-    pub(super) fn take_plan(&mut self, step: u64, may_be_direct: bool) -> Option<Vec<u8>> {
-        self.is_direct &= may_be_direct;
+    pub(super) fn take_plan(&mut self, step: u64, is_graph: bool) -> Option<Vec<u8>> {
+        self.is_direct &= is_graph;
         let index = self.index();
         if !self.has_keys() || self.planned.replace(index) == Some(index) {
             return None;
@@ -174,7 +174,8 @@ impl<L> Lane<L> {
         assert!(std::mem::replace(&mut self.step, step) < step, "the numbers of plans increase");
         self.halves[index].has_sent_selection = false;
         let entries = self.halves[index].entries.clone();
-        Some(LaneMessage::Plan(StepPlan { step, direct: self.is_direct, entries }).encode())
+        let relayed_graph = is_graph && !self.is_direct && self.selected.is_none() && !self.is_sparse();
+        Some(LaneMessage::Plan(StepPlan { step, direct: self.is_direct, relayed_graph, entries }).encode())
     }
 
     // ---- one layer --------------------------------------------------------------------

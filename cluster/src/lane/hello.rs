@@ -15,7 +15,7 @@ use distkv_codec::{DecodeError, Protocol, Result, at_most, check_shape, ensure};
 
 const MAGIC: [u8; 4] = *b"DKvL";
 /// Changes with the hello and with any message of [`wire`](super::wire).
-const PROTOCOL: Protocol = Protocol { name: "lane protocol", version: 13 };
+const PROTOCOL: Protocol = Protocol { name: "lane protocol", version: 14 };
 pub(super) const MAX_LAYERS: usize = 4096;
 const MAX_HEADS: u32 = 4096;
 const MAX_HEAD_DIM: u32 = 1024;

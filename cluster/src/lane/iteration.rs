@@ -242,6 +242,15 @@ impl Iteration {
         self.has_fetched || !self.batch.writes.is_empty()
     }
 
+    /// Begins one of the batch's [steps of the prediction head](Batch::head_steps). End it with [`Lanes::end_step`]. A
+    /// creditor that is lost meanwhile invalidates the batch's own step, as if it were lost there.
+    pub fn begin_head_step(&self, index: usize, lanes: &mut impl Lanes) {
+        let step = &self.batch.head_steps[index];
+        let attending = step.items.iter().filter(|item| !item.logits.is_empty());
+        let parts = attending.flat_map(|item| remote_parts(&self.scheduler, item, 0, &(0..step.decoding)));
+        lanes.begin_step(parts, &[]);
+    }
+
     pub fn begin_step(&mut self, lanes: &mut impl Lanes) {
         set_moves(&mut self.moves, &self.batch.writes);
         let Self { batch, scheduler, .. } = &*self;

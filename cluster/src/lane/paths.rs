@@ -1,7 +1,7 @@
 //! Chooses the transport of a lane.
 //!
-//! The choice is the first transport that both nodes have, unless another one was measured to be clearly faster. If a
-//! lane fails to open, the transport with the fewest recent failures is tried next. Failures are forgotten after a
+//! The choice is the first transport that both nodes have, unless its probe has failed or another one was measured to
+//! be clearly faster. If a lane fails to open, the transport with the fewest recent failures is tried next. Failures are forgotten after a
 //! while, so that a repaired port is used again.
 
 use std::collections::BTreeMap;
@@ -49,7 +49,8 @@ impl Route {
 pub(super) struct Paths {
     /// The number of failures, and the time of the last.
     failures: BTreeMap<(InstanceId, usize), (u32, Duration)>,
-    round_trips: BTreeMap<(InstanceId, usize), Duration>,
+    /// `None` if the latest probe has failed.
+    round_trips: BTreeMap<(InstanceId, usize), Option<Duration>>,
 }
 
 impl Paths {
@@ -62,19 +63,20 @@ impl Paths {
         now: Duration,
     ) -> Option<(usize, &'a Address)> {
         common(transports, addresses).reduce(|best, next| {
-            let failures = [best.0, next.0].map(|transport| self.failures(creditor, transport, now));
-            let times = [best.0, next.0].map(|transport| self.round_trips.get(&(creditor, transport)));
-            let is_faster = matches!(times, [Some(best), Some(next)] if *next <= best.mul_f64(FASTER));
+            let probe = |transport| self.round_trips.get(&(creditor, transport)).copied();
+            let failures = [best.0, next.0].map(|it| (self.failures(creditor, it, now), probe(it) == Some(None)));
+            let times = [best.0, next.0].map(|transport| probe(transport).flatten());
+            let is_faster = matches!(times, [Some(best), Some(next)] if next <= best.mul_f64(FASTER));
             if failures[1] < failures[0] || failures[1] == failures[0] && is_faster { next } else { best }
         })
     }
 
-    pub fn set_round_trip(&mut self, creditor: InstanceId, transport: usize, time: Duration) {
+    pub fn set_round_trip(&mut self, creditor: InstanceId, transport: usize, time: Option<Duration>) {
         self.round_trips.insert((creditor, transport), time);
     }
 
     pub fn is_measured(&self, creditor: InstanceId, transport: usize) -> bool {
-        self.round_trips.contains_key(&(creditor, transport))
+        self.round_trips.get(&(creditor, transport)).is_some_and(Option::is_some)
     }
 
     /// True if a common transport has not failed recently.
@@ -138,14 +140,28 @@ mod tests {
         let (one, start) = (InstanceId(1), Duration::from_secs(5));
         let mut paths = Paths::default();
         let taken = |paths: &Paths| paths.choose(one, &names, &addresses, start).map(|found| found.0);
-        paths.set_round_trip(one, 2, Duration::from_micros(10));
+        paths.set_round_trip(one, 2, Some(Duration::from_micros(10)));
         assert_eq!(taken(&paths), Some(0), "the others may be faster still");
-        paths.set_round_trip(one, 0, Duration::from_micros(12));
+        paths.set_round_trip(one, 0, Some(Duration::from_micros(12)));
         assert_eq!(taken(&paths), Some(0), "about the same");
-        paths.set_round_trip(one, 0, Duration::from_micros(40));
+        paths.set_round_trip(one, 0, Some(Duration::from_micros(40)));
         assert_eq!(taken(&paths), Some(2));
         paths.record_failure(one, 2, start);
         assert_eq!(taken(&paths), Some(0));
         assert_eq!(paths.choose(one, &names, &addresses, start + PENALTY).map(|found| found.0), Some(2));
+    }
+
+    #[test]
+    fn a_transport_whose_probe_has_failed_is_the_last_resort() {
+        let (mut paths, one, names) = (Paths::default(), InstanceId(1), ["verbs", "tcp"]);
+        let addresses = names.map(|name| Address(format!("{name}://a")));
+        let taken = |paths: &Paths| paths.choose(one, &names, &addresses, Duration::ZERO).unwrap().0;
+        paths.set_round_trip(one, 0, None);
+        assert_eq!((taken(&paths), paths.is_measured(one, 0)), (1, false));
+        paths.set_round_trip(one, 0, Some(Duration::from_micros(9)));
+        assert_eq!(taken(&paths), 0);
+        paths.set_round_trip(one, 0, None);
+        paths.record_failure(one, 1, Duration::ZERO);
+        assert_eq!(taken(&paths), 0);
     }
 }

@@ -146,6 +146,7 @@ fn a_query_is_answered_from_what_was_placed_and_its_partial_merged_once() {
     let mut rig = Rig::new();
     let (grant, moved) = rig.lend();
     assert_eq!(rig.step(view(&grant)), Verdict::Planned);
+    assert!(rig.creditor.lane(0).unwrap().plan().relayed_graph);
     for layer in 0..3 {
         let (slot, header) = rig.post(layer);
         let lane = rig.creditor.lane(0).unwrap();
@@ -210,6 +211,7 @@ fn the_halves_of_a_split_step_each_have_a_query_in_flight() {
         let creditor = rig.creditor.lane(0).unwrap();
         rig.debtor.send_plans(true, |(), plan| {
             assert_eq!(creditor.handle_message(plan), Verdict::Planned);
+            assert!(!creditor.plan().relayed_graph, "a half does not use the slot of its layer");
             Ok(())
         });
         let (_, lane) = rig.debtor.queried().next().unwrap();
@@ -368,7 +370,7 @@ fn a_lane_without_loans_makes_way_for_a_better_path_that_works() {
     debtor.handle_dialed(start, CREDITOR, Err(LaneError::io("no port is up")));
     assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { transport: 1, .. })));
     debtor.handle_dialed(start, CREDITOR, Ok(()));
-    debtor.set_round_trip(CREDITOR, 0, Duration::from_micros(9));
+    debtor.set_round_trip(CREDITOR, 0, Some(Duration::from_micros(9)));
     debtor.close_if_slower(later, CREDITOR, &addresses);
     assert_eq!(debtor.state(CREDITOR), LaneState::Opening, "it is not open yet");
     debtor.handle_message(start, CREDITOR, &accepted());
@@ -423,7 +425,7 @@ fn a_short_plan_cannot_expand_to_unbounded_memory() {
     assert_eq!(lane.handle_message(&LaneMessage::Place(placements.collect()).encode()), Verdict::Placed(512));
     let entry =
         PlanEntry { rows: 1, position: 2048, loans: vec![LoanView { loan, epoch: record.epoch, visible: 512 }; 4096] };
-    let plan = LaneMessage::Plan(StepPlan { step: 1, direct: false, entries: vec![entry; 16] });
+    let plan = LaneMessage::Plan(StepPlan { step: 1, entries: vec![entry; 16], ..StepPlan::default() });
     let refusal = Refusal::Violation("a plan attends to too many blocks");
     assert_eq!(lane.handle_message(&plan.encode()), Verdict::Refused { step: 1, refusal });
 }

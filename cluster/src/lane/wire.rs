@@ -107,6 +107,9 @@ pub struct StepPlan {
     pub step: u64,
     /// The two GPUs exchange the queries and partials of all layers without involving their hosts.
     pub direct: bool,
+    /// The debtor's GPU runs the step as one CUDA graph, and the hosts relay its exchanges. The queries of all layers
+    /// then follow closely and in order, each in the slot of its layer, so the creditor may enqueue a layer ahead.
+    pub relayed_graph: bool,
     /// The sequences, in the order of their rows in a query.
     #[serde(deserialize_with = "at_most::<MAX_ENTRIES, _, _>")]
     pub entries: Vec<PlanEntry>,

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use distkv_kv::name::{BlockHash, BlockName, Segment};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::CacheTier;
 
 use super::routing::{Candidate, Demand, Hints, Load, Prompt, Ticket};
@@ -112,7 +112,7 @@ impl Supply {
 pub(super) struct Forecast<'a> {
     /// Its `own` is the instance that others are compared with: the ingress's, or else the fastest.
     prices: Prices<'a>,
-    ingress: InstanceId,
+    ingress: NodeId,
     now: Duration,
     demand: &'a Demand<'a>,
     spans: Vec<(Option<Supply>, Span)>,
@@ -140,7 +140,7 @@ impl<'a> Forecast<'a> {
     /// Ties are broken by `seed`.
     pub fn new(
         (ledger, hints): (&'a Ledger, Hints<'a>),
-        (ingress, now): (InstanceId, Duration),
+        (ingress, now): (NodeId, Duration),
         demand: &'a Demand<'a>,
         candidates: &[Candidate],
         seed: u64,
@@ -149,7 +149,8 @@ impl<'a> Forecast<'a> {
         let serving = || candidates.iter().filter_map(|it| Some((it.node, it.instance.filter(|_| it.turn.is_none())?)));
         let step_ns = |id| ledger.get(id).and_then(|row| row.perf).map_or(f64::MAX, |perf| perf.step_ns(1.0, 0.0));
         let fastest = || serving().min_by(|(_, (a, _)), (_, (b, _))| step_ns(*a).total_cmp(&step_ns(*b)));
-        let reference = serving().find(|(node, _)| *node == ingress).or_else(fastest).map_or(ingress, |(_, it)| it.0);
+        let own = || ledger.node(ingress).map_or(ingress.first_instance(), |row| row.instance);
+        let reference = serving().find(|(node, _)| *node == ingress).or_else(fastest).map_or_else(own, |(_, it)| it.0);
         let running = serving().map(|(_, (_, load))| f64::from(load.running));
         let spans = Span::survey(names, sizes.block_tokens, hints.holders).into_iter();
         Self {
@@ -259,6 +260,15 @@ impl<'a> Forecast<'a> {
         candidate.overdue.saturating_sub(if is_shared { SHARED_PATIENCE } else { Duration::ZERO }).as_nanos() as f64
     }
 
+    /// The tokens that the request is expected to reach, and their blocks at an instance with this `load`.
+    fn kv_needed(&self, load: &Load) -> (usize, u64) {
+        let Self { prices, demand, .. } = self;
+        let tokens = demand.context() + demand.max_tokens.saturating_sub(demand.generated).min(HEADROOM_TOKENS);
+        // An encoder has no pool, and needs none.
+        let is_encoder = load.total == 0 && demand.max_tokens == 0;
+        (tokens, if is_encoder { 0 } else { tokens.div_ceil(prices.sizes.block_tokens as usize) as u64 })
+    }
+
     /// `placed` are the placements on `instance`. If the request is there already, it has the ticket `own`.
     pub fn estimate(
         &self,
@@ -269,8 +279,7 @@ impl<'a> Forecast<'a> {
     ) -> Estimate {
         let Self { prices, demand, .. } = self;
         let (is_local, block_tokens) = (candidate.node == self.ingress, f64::from(prices.sizes.block_tokens));
-        let tokens = demand.context() + demand.max_tokens.saturating_sub(demand.generated).min(HEADROOM_TOKENS);
-        let needed = tokens.div_ceil(prices.sizes.block_tokens as usize) as u64;
+        let (tokens, needed) = self.kv_needed(&load);
         let is_own = |placement: &&Placement| Some(placement.ticket) == own;
         let mut unreported = self.unreported(candidate.is_current, &load, placed);
         let in_transit = unreported.iter().filter(|placement| !placement.is_accepted).count() as u32;

@@ -81,8 +81,8 @@ pub struct ClusterLocator {
 }
 
 impl ClusterLocator {
-    pub fn new(directory: Directory, sizes: Sizes, disk: Option<Arc<dyn DiskIndex>>) -> Self {
-        let own = directory.read().own;
+    /// `own` is passed separately, because the `directory` may still name the node's previous instance.
+    pub fn new(own: InstanceId, directory: Directory, sizes: Sizes, disk: Option<Arc<dyn DiskIndex>>) -> Self {
         Self { directory, sizes, disk, measured: BTreeMap::new(), own }
     }
 

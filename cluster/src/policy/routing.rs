@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use distkv_kv::name::{BlockName, Segment};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::forecast::{Estimate, FORWARDING, Forecast, Placement};
@@ -56,7 +56,7 @@ pub struct Demand<'a> {
     pub generated: usize,
     pub max_tokens: usize,
     /// The nodes that it has moved away from.
-    pub left: &'a [InstanceId],
+    pub left: &'a [NodeId],
 }
 
 impl Demand<'_> {
@@ -116,7 +116,7 @@ pub struct LoadPrice {
 /// A node that has the request's model, or can load it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Candidate {
-    pub node: InstanceId,
+    pub node: NodeId,
     pub model: ModelId,
     /// Its instance of the model.
     pub instance: Option<(InstanceId, Load)>,
@@ -165,14 +165,14 @@ pub(super) struct Hints<'a> {
 
 /// The routing state of one ingress. It does no I/O; `now` is the time since any fixed instant.
 pub struct Router {
-    own: InstanceId,
+    own: NodeId,
     /// Oldest first.
     placements: VecDeque<Placement>,
     next_ticket: u64,
 }
 
 impl Router {
-    pub fn new(own: InstanceId) -> Self {
+    pub fn new(own: NodeId) -> Self {
         Self { own, placements: VecDeque::new(), next_ticket: 0 }
     }
 
@@ -261,8 +261,11 @@ impl Router {
             let wait_ns = wait * 1e9 + candidate.overdue.as_nanos() as f64;
             // Ingresses that race for a model choose the same node, and those that race for different models do not.
             let seed = candidate.model.0.iter().fold(0, |seed, byte| seed << 8 | u64::from(*byte));
-            let forwarding =
-                if candidate.node == self.own { 0.0 } else { FORWARDING * tie_breaker(seed, candidate.node) };
+            let forwarding = if candidate.node == self.own {
+                0.0
+            } else {
+                FORWARDING * tie_breaker(seed, candidate.node.first_instance())
+            };
             let delay = service + wait_ns + others * 1e9 + forwarding;
             Estimate { holds, wait_ns, nominal_wait_ns: wait_ns, ttft_ns: wait_ns, delay, ..Estimate::default() }
         };
@@ -350,7 +353,7 @@ impl Router {
     /// All ingresses see the same rows, which are older the larger the cluster is. If each chose the best of all
     /// instances, they would all send their requests to the same one until its next row arrives.
     fn sample(&self, options: &mut Vec<usize>, (candidates, estimates): (&[Candidate], &[Estimate]), seed: u64) {
-        let order = |index: &usize| tie_breaker(seed, candidates[*index].node);
+        let order = |index: &usize| tie_breaker(seed, candidates[*index].node.first_instance());
         options.sort_by(|a, b| order(a).total_cmp(&order(b)));
         let others = options.split_off(SAMPLE_SIZE);
         let least = options.iter().map(|index| estimates[*index].present).fold(f64::INFINITY, f64::min);

@@ -38,8 +38,10 @@ fn prompt(blocks: usize, common: usize, variant: u32) -> Vec<BlockName> {
 pub(crate) fn row(instance: u64) -> Row {
     let address = || vec![format!("10.0.0.{instance}:1")];
     Row {
+        is_unloading: false,
         index_span: None,
         residency: None,
+        seat: None,
         listing: None,
         instance: InstanceId(instance),
         stamp: Stamp::default(),
@@ -55,7 +57,6 @@ pub(crate) fn row(instance: u64) -> Row {
             http: String::new(),
             peers: address().pop(),
             updates: None,
-            parent: None,
         },
         service: Service::Serving,
         shape: Some(SHAPE),
@@ -93,8 +94,15 @@ impl Cluster {
         let mut ledger = Ledger::default();
         (0..instances).for_each(|instance| assert!(ledger.merge(row(instance))));
         let sizes = Sizes::of(&SHAPE, &HEADS);
-        let locator = ClusterLocator::new(Directory::new(OWN), sizes, None);
-        Self { ledger, hints: Vec::new(), prefills: Vec::new(), locator, router: Router::new(OWN), now: Duration::ZERO }
+        let locator = ClusterLocator::new(OWN, Directory::new(OWN), sizes, None);
+        Self {
+            ledger,
+            hints: Vec::new(),
+            prefills: Vec::new(),
+            locator,
+            router: Router::new(OWN.node()),
+            now: Duration::ZERO,
+        }
     }
 
     fn row(&mut self, instance: u64) -> &mut Row {
@@ -128,7 +136,7 @@ impl Cluster {
     /// The index of a candidate is the number of its instance.
     fn candidates(&self) -> Vec<Candidate> {
         let candidate = |row: &Row| Candidate {
-            node: row.instance,
+            node: row.node(),
             model: ModelId([0; 6]),
             instance: Some((row.instance, Load::of(row))),
             is_current: row.instance == OWN,

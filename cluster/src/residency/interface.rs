@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::control::residency_row::{LendableRow, ModelId};
+use distkv_kv::rblock::NodeId;
+
+use crate::control::residency_row::{Footprint, LendableRow, ModelId};
 
 /// Identifies a request.
 pub type Ticket = u64;
@@ -14,6 +16,7 @@ pub struct Listed {
     /// An estimate, until a swap has been measured.
     pub load: Duration,
     pub is_always_resident: bool,
+    pub footprint: Footprint,
 }
 
 /// Why a model could not be opened or loaded.
@@ -22,20 +25,53 @@ pub struct Listed {
 pub struct LoadFailed(pub String);
 
 /// What the ledger says about this node.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outlook {
-    /// It is the node that keeps an always-resident model.
-    pub is_pinned: bool,
+    /// The always-resident models that it is the node to keep.
+    pub pinned: Vec<ModelId>,
     /// The position in the list of an always-resident model that this node is to load, because no node has it.
     pub missing: Option<usize>,
-    /// It has lent memory that fits nowhere else.
-    pub is_needed: bool,
-    /// See [`Pressure::occupancy`](super::price::Pressure::occupancy).
-    pub occupancy: f64,
     /// The part of the weights that a load has read, in percent.
     pub progress: u8,
-    /// What the resident instance can lend, if there is one.
+    pub seats: Vec<SeatOutlook>,
+}
+
+/// What the ledger says about one of the node's seats.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct SeatOutlook {
+    pub seat: usize,
+    /// See [`ResidentRow::seat`](crate::control::residency_row::ResidentRow::seat).
+    pub member: Option<NodeId>,
+    /// It has lent memory that fits nowhere else.
+    pub is_needed: bool,
+    /// The same if the node's other seats lend nothing either.
+    pub is_needed_with_neighbors: bool,
+    /// See [`Pressure::occupancy`](super::price::Pressure::occupancy).
+    pub occupancy: f64,
+    /// What its instance can lend, if it has one.
     pub lendable: Option<LendableRow>,
+}
+
+/// The place and the memory of a model that is to be loaded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Grant {
+    /// The number of its [seat](crate::control::residency_row::SeatRow).
+    pub seat: usize,
+    /// Its part of the device's [bytes](crate::control::residency_row::Room::bytes), and the part that it must leave free.
+    pub bytes: u64,
+    pub unclaimed: u64,
+    /// The number of other models with KV that are resident with it, or are loaded next.
+    pub neighbors: usize,
+    /// It will take only updates, so it needs hardly any memory for KV.
+    pub has_only_weights: bool,
+}
+
+impl Grant {
+    /// The fraction of its `pool` that the model lends. With neighbors that is all but its `floor`, and at least as much as it
+    /// would lend `alone`.
+    pub fn lend(&self, alone: f64, floor: u64, pool: u64) -> f64 {
+        if self.neighbors > 0 { alone.max(1.0 - floor as f64 / pool as f64) } else { alone }
+    }
 }
 
 /// A request for a model.
@@ -57,6 +93,11 @@ pub enum Input {
     Update(Ticket, usize),
     /// The request was canceled, or the engine has it now.
     Release(Ticket),
+    /// Gives turns to the models that this `node` among the `nodes` of a job starts with.
+    Start {
+        node: usize,
+        nodes: usize,
+    },
     /// Gives a model a turn for which no request waits.
     Preload(usize),
     /// The bytes that an opening has downloaded so far.
@@ -65,13 +106,15 @@ pub enum Input {
     /// Has the time for which the device has been idle.
     Unloaded(Duration),
     Loaded(Result<(), LoadFailed>),
-    /// The resident model goes once the loans that fit nowhere else have ended, or after this long.
+    /// The resident models go once the loans that fit nowhere else have ended, or after this long.
     Sleep(Duration),
     /// A sleeping node may load weights for updates, but takes no memory for KV. The next request wakes it.
     WakeWeights,
     Wake,
     /// Replaces the list. Each model is marked if it is new or has changed; an instance of it is then replaced too.
     Relist(Vec<(Listed, bool)>),
+    /// The node is shutting down. The resident models stay to the end, and no other is loaded.
+    Drain,
     /// Must arrive a few times per second.
     Tick(Outlook),
 }
@@ -85,18 +128,19 @@ pub enum ResidencyAction {
     Open(usize),
     /// Closes the files of a model that has lost its turn.
     Discard(usize),
-    /// The instance is to take no further requests from its peers, and to recall its loans.
-    Close,
-    /// Lets the running requests finish, and frees the device. Ends with [`Input::Unloaded`].
-    Unload,
-    /// Loads a model whose files are open, [perhaps](super::Residency::has_only_weights) without memory for KV. Ends with [`Input::Loaded`].
-    Load(usize),
+    /// The model's instance is to take no further requests from its peers, and to recall its loans.
+    Close(usize),
+    /// Lets the running requests finish, and frees the model's memory. Ends with [`Input::Unloaded`].
+    Unload(usize),
+    /// Loads a model whose files are open. Ends with [`Input::Loaded`].
+    Load(usize, Grant),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Failed(LoadFailed),
     Asleep,
+    Draining,
     /// The model has left the list.
     Unlisted,
     /// The node keeps this always-resident model.

@@ -1,27 +1,44 @@
-//! Decides which of the models that a node knows is resident on its device.
+//! The lifecycle of a node's device: which of the models that the node knows are resident. It is the same for a node with
+//! no model, with one, and with many.
 //!
 //! There is no placement service. A load is a term of a request's [price](price) at each node,
 //! and the chosen node's [`Residency`] gives the models their turns, first come first served:
 //!
 //! ```text
-//! Empty -> Loading -> Serving -> Closing -> Unloading -> Empty
+//! Loading -> Serving -> Closing -> Unloading
 //! ```
+//!
+//! This file has the queue of turns. `group` says which residents are in the way of a turn, and `device` decides when they
+//! go.
 //!
 //! The files of the next model are opened while the current one still serves, so a model that cannot be opened
 //! displaces none. Later turns pass one whose files are slow to open, for example because they are being downloaded.
 
+mod check;
+mod device;
+mod group;
 mod interface;
+mod loans;
 pub mod price;
 mod row;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use distkv_kv::rblock::NodeId;
 use distkv_schedule::fairness::has_share;
+use distkv_schedule::planted::{Bug, planted};
 
-pub use self::interface::{Input, Listed, LoadFailed, Outlook, Refusal, Request, ResidencyAction, Ticket};
+use self::group::{Group, Pinned};
+use crate::control::residency_row::LendableRow;
+
+pub use self::interface::{
+    Grant, Input, Listed, LoadFailed, Outlook, Refusal, Request, ResidencyAction, SeatOutlook, Ticket,
+};
+pub use self::loans::{LoanWait, lends_to_neighbor};
+pub use crate::control::residency_row::{Footprint, Kind, Room};
 
 /// A model stays for this many times the duration of the swap that has brought it, so swaps take at most a fifth of a
 /// device's time.
@@ -57,11 +74,47 @@ enum Files {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    Empty,
-    Loading { model: usize, since: Duration },
-    Serving { model: usize, until: Duration },
-    Closing(usize),
-    Unloading(usize),
+    Loading { since: Duration },
+    Serving { until: Duration },
+    Closing,
+    Unloading,
+}
+
+/// A model on the device.
+#[derive(Clone, Copy)]
+struct Resident {
+    model: usize,
+    /// See [`Grant`].
+    seat: usize,
+    bytes: u64,
+    has_only_weights: bool,
+    phase: Phase,
+    /// It is being replaced, because its entry in the list has changed at this time.
+    outdated: Option<Duration>,
+    is_retiring: bool,
+    /// From the latest [`Outlook`]. The occupancy is a mean.
+    is_pinned: bool,
+    is_needed: bool,
+    is_needed_with_neighbors: bool,
+    occupancy: f64,
+}
+
+impl Resident {
+    fn is_leaving(&self) -> bool {
+        matches!(self.phase, Phase::Closing | Phase::Unloading)
+    }
+
+    fn is_serving(&self) -> bool {
+        matches!(self.phase, Phase::Serving { .. }) && !self.has_only_weights && self.outdated.is_none()
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Seat {
+    /// See [`SeatOutlook::member`].
+    member: Option<NodeId>,
+    /// What its latest instance could lend, as long as that memory is expected back.
+    lendable: LendableRow,
 }
 
 /// The requests that wait for one model.
@@ -97,56 +150,66 @@ pub struct Residency {
     models: Vec<Model>,
     /// The models that are listed, in the order of the list.
     list: Vec<usize>,
-    /// The model on the device is being replaced, because its entry in the list has changed at this time.
-    outdated: Option<Duration>,
+    room: Room,
+    /// Has what follows from `room` and the list.
+    empty_group: Group,
     max_waiting: usize,
-    phase: Phase,
+    residents: Vec<Resident>,
+    seats: Vec<Seat>,
     /// While a model loads, its turn is the first.
     turns: VecDeque<Turn>,
     /// When the latest unload or load has begun, or the load has read more.
     progressed: Duration,
-    admitted: BTreeSet<Ticket>,
-    /// Set while the node is asleep: until when the resident model may wait for its loans.
+    /// See [`Outlook::progress`].
+    progress: u8,
+    /// Each with its model.
+    admitted: BTreeMap<Ticket, usize>,
+    /// Set while the node is asleep: until when the residents may wait for their loans.
     asleep: Option<Duration>,
     /// See [`Input::WakeWeights`].
     is_half_awake: bool,
-    /// The model on the device was loaded in that state.
-    has_only_weights: bool,
-    is_retiring: bool,
-    /// The model that was resident last.
-    latest: Option<usize>,
+    is_draining: bool,
+    /// The models that were resident after the latest load, apart from the encoders that always are.
+    latest: Vec<usize>,
+    /// The models that the node starts with.
+    first: Vec<usize>,
+    /// The initial models whose first load has not ended.
+    starting: Vec<usize>,
     /// The first load has ended. It has no deadline, because it waits for the cluster too.
     has_started: bool,
     /// See [`without_load_deadline`](Self::without_load_deadline).
     has_load_deadline: bool,
     /// The time that unloading has taken; `None` unless a model has had to make room.
     swapping: Option<Duration>,
-    /// The latest one, with the mean occupancy, and its time.
-    outlook: (Outlook, Duration),
+    ticked: Duration,
     outputs: VecDeque<ResidencyAction>,
 }
 
 impl Residency {
-    pub fn new(models: impl IntoIterator<Item = Listed>, max_waiting: usize) -> Self {
+    pub fn new(models: impl IntoIterator<Item = Listed>, room: Room, max_waiting: usize) -> Self {
         let models = Vec::from_iter(models.into_iter().map(Model::new));
         Self {
             list: (0..models.len()).collect(),
+            room,
+            empty_group: Group::new(room, models.iter().map(|model| model.listed.footprint).enumerate()),
             models,
-            outdated: None,
             max_waiting,
-            phase: Phase::Empty,
+            residents: Vec::new(),
+            seats: vec![Seat::default()],
             turns: VecDeque::new(),
             progressed: Duration::ZERO,
-            admitted: BTreeSet::new(),
+            progress: 0,
+            admitted: BTreeMap::new(),
             asleep: None,
             is_half_awake: false,
-            has_only_weights: false,
-            is_retiring: false,
-            latest: None,
+            is_draining: false,
+            latest: Vec::new(),
+            first: Vec::new(),
+            starting: Vec::new(),
             has_started: false,
             has_load_deadline: true,
             swapping: None,
-            outlook: Default::default(),
+            ticked: Duration::ZERO,
             outputs: VecDeque::new(),
         }
     }
@@ -169,12 +232,56 @@ impl Residency {
         &self.list
     }
 
-    pub fn on_device(&self) -> Option<usize> {
-        match self.phase {
-            Phase::Empty => None,
-            Phase::Loading { model, .. } | Phase::Serving { model, .. } => Some(model),
-            Phase::Closing(model) | Phase::Unloading(model) => Some(model),
+    /// The models on the device, in whatever stage.
+    pub fn on_device(&self) -> impl Iterator<Item = usize> {
+        self.residents.iter().map(|resident| resident.model)
+    }
+
+    /// The number of the seat that a model on the device has.
+    pub fn seat_of(&self, model: usize) -> Option<usize> {
+        self.resident(model).map(|resident| resident.seat)
+    }
+
+    /// True if the model takes requests now.
+    pub fn serves(&self, model: usize) -> bool {
+        self.resident(model).is_some_and(Resident::is_serving)
+    }
+
+    /// True if the list has models that may be resident at once.
+    pub fn can_hold_several(&self) -> bool {
+        self.list.len() > 1 && (self.room.max_resident > 1 || self.list.iter().any(|model| self.is_standing(*model)))
+    }
+
+    /// The models that a wake should bring back.
+    pub fn latest(&self) -> Vec<usize> {
+        let latest = if self.latest.is_empty() { &self.first } else { &self.latest };
+        let mut models = Vec::from_iter(latest.iter().copied().filter(|model| self.is_counted(*model)));
+        if models.is_empty() {
+            models.extend(self.list.iter().find(|model| self.is_counted(**model)));
         }
+        models.into_iter().chain(self.standing()).collect()
+    }
+
+    fn is_counted(&self, model: usize) -> bool {
+        self.list.contains(&model) && !self.is_standing(model)
+    }
+
+    fn standing(&self) -> Vec<usize> {
+        self.list.iter().copied().filter(|model| self.is_standing(*model)).collect()
+    }
+
+    fn position_of(&self, model: usize) -> Option<usize> {
+        self.residents.iter().position(|resident| resident.model == model)
+    }
+
+    fn resident(&self, model: usize) -> Option<&Resident> {
+        self.position_of(model).map(|index| &self.residents[index])
+    }
+
+    /// The model that is being loaded, and since when.
+    fn loading(&self) -> Option<(usize, Duration)> {
+        let since = |it: &Resident| if let Phase::Loading { since } = it.phase { Some(since) } else { None };
+        self.residents.iter().find_map(|resident| Some((resident.model, since(resident)?)))
     }
 
     /// True from [`Input::Sleep`] on, even while the device is still in use.
@@ -182,18 +289,24 @@ impl Residency {
         self.asleep.is_some()
     }
 
+    pub fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
+    /// True until the first models are loaded, or some model's files could not be opened.
+    pub fn is_starting(&self) -> bool {
+        (!self.has_started || !self.starting.is_empty())
+            && !self.list.is_empty()
+            && self.models.iter().all(|model| model.failure.is_none())
+    }
+
     pub fn is_half_awake(&self) -> bool {
         self.is_half_awake
     }
 
-    /// True if the model on the device takes only updates, so that it needs hardly any memory for KV.
-    pub fn has_only_weights(&self) -> bool {
-        self.has_only_weights
-    }
-
     /// The model whose load has exceeded its deadline. Only a restart frees the device.
     pub fn hung_load(&self, now: Duration) -> Option<usize> {
-        let Phase::Loading { model, .. } = self.phase else { return None };
+        let (model, _) = self.loading()?;
         let patience = LOAD_PATIENCE.max(STAY * self.models[model].listed.load);
         (self.has_started && self.has_load_deadline && now >= self.progressed + patience).then_some(model)
     }
@@ -204,8 +317,10 @@ impl Residency {
             let failed = self.models[model].failure.as_ref().map(|(_, cause)| Refusal::Failed(cause.clone()));
             self.is_unresponsive(now, model).then_some(Refusal::Unresponsive(model)).or(failed)
         };
-        let all_fail = self.serving().is_none() && self.list.iter().all(|model| failure(*model).is_some());
-        self.hung_load(now).map(Refusal::Hung).or_else(|| failure(self.list[0]).filter(|_| all_fail))
+        let serves_none = !self.residents.iter().any(Resident::is_serving);
+        let all_fail = serves_none && self.list.iter().all(|model| failure(*model).is_some());
+        let hung = self.hung_load(now).filter(|_| serves_none).map(Refusal::Hung);
+        hung.or_else(|| failure(*self.list.first()?).filter(|_| all_fail))
     }
 
     /// The bytes that have been downloaded, if the model's files are being opened.
@@ -225,12 +340,12 @@ impl Residency {
     /// For how long the model's files have been opening, if later turns pass it for that reason.
     fn slow_opening(&self, now: Duration, model: usize) -> Option<Duration> {
         let Files::Opening { since, .. } = self.models[model].files else { return None };
-        Some(now - since).filter(|time| *time >= HEAD_START)
+        Some(now - since).filter(|time| *time >= HEAD_START && !planted(Bug::SerialOpening))
     }
 
     /// True if no model is on the device.
     pub fn is_empty(&self) -> bool {
-        self.phase == Phase::Empty
+        self.residents.is_empty()
     }
 
     /// The waiting requests, each with its model and its time of arrival.
@@ -247,6 +362,7 @@ impl Residency {
                 self.turns.iter_mut().for_each(|turn| _ = turn.tickets.remove(&ticket));
                 self.turns.retain(|turn| turn.is_firm || !turn.tickets.is_empty());
             }
+            Input::Start { node, nodes } => self.start(now, node, nodes),
             Input::Preload(model) => self.preload(now, model),
             Input::Downloaded(model, bytes) => {
                 if let Files::Opening { progressed, downloaded, .. } = &mut self.models[model].files
@@ -257,8 +373,9 @@ impl Residency {
             }
             Input::Opened(model, result) => self.opened(now, model, result),
             Input::Unloaded(took) => {
-                assert!(matches!(self.phase, Phase::Unloading(_)), "nothing is being unloaded");
-                (self.phase, self.swapping) = (Phase::Empty, (!self.turns.is_empty()).then_some(took));
+                let index = self.residents.iter().position(|resident| resident.phase == Phase::Unloading);
+                self.residents.remove(index.expect("a model is being unloaded"));
+                self.swapping = (!self.turns.is_empty()).then(|| self.swapping.unwrap_or_default() + took);
             }
             Input::Loaded(result) => self.loaded(now, result),
             Input::Sleep(patience) => {
@@ -267,11 +384,29 @@ impl Residency {
                 self.refuse(|_| true, &Refusal::Asleep);
             }
             Input::WakeWeights => self.is_half_awake = self.is_asleep(),
-            Input::Wake => self.wake(),
+            Input::Wake => self.wake(now),
             Input::Relist(models) => self.relist(now, models),
-            Input::Tick(outlook) => self.tick(now, outlook),
+            Input::Drain => {
+                self.is_draining = true;
+                self.refuse(|_| true, &Refusal::Draining);
+            }
+            Input::Tick(outlook) => self.tick(now, &outlook),
         }
         self.advance(now);
+        let mut starting = std::mem::take(&mut self.starting);
+        starting.retain(|it| self.turns.iter().any(|turn| turn.model == *it) && self.slow_opening(now, *it).is_none());
+        self.starting = starting;
+    }
+
+    /// Assigns the models to the nodes round-robin, always-resident ones first. A node loads as many of its own as fit.
+    fn start(&mut self, now: Duration, node: usize, nodes: usize) {
+        let mut order = Vec::from_iter(self.list.iter().copied().filter(|model| !self.is_standing(*model)));
+        order.sort_by_key(|model| !self.models[*model].listed.is_always_resident);
+        let (mut group, first) = (self.group(), node.checked_rem(order.len()).unwrap_or(0));
+        let hand = order.into_iter().skip(first).step_by(nodes.max(1));
+        self.first = hand.filter(|model| group.try_add(*model)).collect();
+        self.starting = self.latest();
+        self.latest().into_iter().for_each(|model| self.preload(now, model));
     }
 
     fn relist(&mut self, now: Duration, models: Vec<(Listed, bool)>) {
@@ -294,33 +429,40 @@ impl Residency {
         let removed = Vec::from_iter(before.into_iter().filter(|model| !self.list.contains(model)));
         removed.iter().for_each(|model| self.models[*model].has_changed = true);
         self.refuse(|model| removed.contains(&model), &Refusal::Unlisted);
-        self.outdated = self.outdated.or(self.on_device().filter(|model| self.models[*model].has_changed).map(|_| now));
+        for resident in self.residents.iter_mut().filter(|resident| self.models[resident.model].has_changed) {
+            resident.outdated.get_or_insert(now);
+        }
+        let footprints = self.list.iter().map(|model| (*model, self.models[*model].listed.footprint));
+        self.empty_group = Group::new(self.room, footprints);
+        self.standing().into_iter().for_each(|model| self.preload(now, model));
     }
 
-    fn wake(&mut self) {
+    fn wake(&mut self, now: Duration) {
         (self.asleep, self.is_half_awake) = (None, false);
         self.models.iter_mut().for_each(|model| model.failure = None);
+        self.standing().into_iter().for_each(|model| self.preload(now, model));
     }
 
     fn request(&mut self, now: Duration, ticket: Ticket, request: Request) {
         self.models[request.model].rate += 1.0 / MEMORY.as_secs_f64();
         if self.is_half_awake {
-            self.wake();
+            self.wake(now);
         }
         self.enqueue(now, ticket, request);
     }
 
     /// True if `model` is resident with the memory that the node may have at present.
     fn admits(&self, model: usize) -> bool {
-        let is_resident = matches!(self.phase, Phase::Serving { model: resident, .. } if resident == model);
-        is_resident
-            && self.outdated.is_none()
-            && if self.has_only_weights { self.is_half_awake } else { !self.is_asleep() }
+        self.resident(model).is_some_and(|resident| {
+            matches!(resident.phase, Phase::Serving { .. })
+                && resident.outdated.is_none()
+                && if resident.has_only_weights { self.is_half_awake } else { !self.is_asleep() }
+        })
     }
 
     fn enqueue(&mut self, now: Duration, ticket: Ticket, Request { model, tenant, has_place }: Request) {
         if self.admits(model) {
-            self.admitted.insert(ticket);
+            self.admitted.insert(ticket, model);
             return self.outputs.push_back(ResidencyAction::Admit(ticket));
         }
         let waiting = self.turns.iter().flat_map(|turn| turn.tickets.values()).map(|(_, tenant)| (*tenant, 1));
@@ -332,7 +474,7 @@ impl Residency {
     }
 
     fn preload(&mut self, now: Duration, model: usize) {
-        if !self.is_asleep() && self.serving() != Some(model) && self.refusal(now, model).is_none() {
+        if !self.is_asleep() && !self.serves(model) && self.refusal(now, model).is_none() {
             self.turn(now, model).is_firm = true;
         }
     }
@@ -340,6 +482,9 @@ impl Residency {
     fn refusal(&self, now: Duration, model: usize) -> Option<Refusal> {
         if !self.list.contains(&model) {
             return Some(Refusal::Unlisted);
+        }
+        if self.is_draining {
+            return Some(Refusal::Draining);
         }
         let failure = self.models[model].failure.as_ref().filter(|(until, _)| now < *until);
         let failed = failure.map(|(_, cause)| Refusal::Failed(cause.clone()));
@@ -349,7 +494,7 @@ impl Residency {
             .then_some(Refusal::Asleep)
             .or(stalled)
             .or(failed)
-            .or(self.pinned().map(Refusal::Pinned))
+            .or_else(|| self.pinned_against(model).map(Refusal::Pinned))
     }
 
     fn turn(&mut self, now: Duration, model: usize) -> &mut Turn {
@@ -360,17 +505,14 @@ impl Residency {
         &mut self.turns[position]
     }
 
-    pub fn serving(&self) -> Option<usize> {
-        if let Phase::Serving { model, .. } = self.phase {
-            Some(model).filter(|_| !self.has_only_weights && self.outdated.is_none())
-        } else {
-            None
-        }
+    fn is_pinned(&self, resident: &Resident) -> bool {
+        resident.is_pinned && resident.is_serving() && self.models[resident.model].listed.is_always_resident
     }
 
-    /// An outlook may be about an earlier model.
-    fn pinned(&self) -> Option<usize> {
-        self.serving().filter(|model| self.outlook.0.is_pinned && self.models[*model].listed.is_always_resident)
+    /// The always-resident model that leaves no room for `model`.
+    fn pinned_against(&self, model: usize) -> Option<usize> {
+        self.residents.iter().find(|resident| self.is_pinned(resident))?;
+        self.group().change_for(model).err().map(|Pinned(pinned)| pinned)
     }
 
     /// Ends the turns of the models that `matches`.
@@ -392,44 +534,75 @@ impl Residency {
     }
 
     fn loaded(&mut self, now: Duration, result: Result<(), LoadFailed>) {
-        let Phase::Loading { model, since } = self.phase else { panic!("nothing is being loaded") };
+        let (model, since) = self.loading().expect("a model is being loaded");
+        let index = self.position_of(model).expect("it is on the device");
+        let Resident { outdated, has_only_weights, .. } = self.residents[index];
         let (load, swapping) = (now - since, self.swapping.take().map(|before| before + (now - since)));
         (self.models[model].files, self.has_started) = (Files::Closed, true);
         if let Err(cause) = result {
+            self.residents.remove(index);
             // The next model stays in proportion to its own load alone.
-            (self.phase, self.swapping) = (Phase::Empty, Some(Duration::ZERO));
-            if self.outdated.is_none() {
+            self.swapping = Some(Duration::ZERO);
+            if outdated.is_none() {
                 self.fail(model, now + FAILURE_BACKOFF + STAY * load, cause);
             }
             return;
         }
-        let swapping = swapping.filter(|_| !self.has_only_weights);
-        (self.models[model].listed.load, self.models[model].failure, self.latest) = (load, None, Some(model));
+        let swapping = swapping.filter(|_| !has_only_weights);
+        (self.models[model].listed.load, self.models[model].failure) = (load, None);
         let least = if self.models[model].listed.is_always_resident { PINNING_DELAY } else { Duration::ZERO };
-        self.phase = Phase::Serving { model, until: now + least.max(STAY * swapping.unwrap_or_default()) };
-        self.outlook.0.occupancy = 0.0;
+        self.residents[index].phase = Phase::Serving { until: now + least.max(STAY * swapping.unwrap_or_default()) };
+        self.residents[index].occupancy = 0.0;
+        if !(self.is_standing(model) || has_only_weights && self.latest.contains(&model)) {
+            self.latest = self.group().counted().map(|member| member.model).collect();
+        }
+    }
+
+    /// Ends the turn of a resident model, if that takes requests.
+    fn admit_waiting(&mut self, model: usize) {
         let position = self.turns.iter().position(|turn| turn.model == model && self.admits(model));
         for ticket in position.and_then(|at| self.turns.remove(at)).into_iter().flat_map(|it| it.tickets.into_keys()) {
-            self.admitted.insert(ticket);
+            self.admitted.insert(ticket, model);
             self.outputs.push_back(ResidencyAction::Admit(ticket));
         }
     }
 
-    fn tick(&mut self, now: Duration, outlook: Outlook) {
-        let kept = (-(now - self.outlook.1).div_duration_f64(MEMORY)).exp();
+    fn tick(&mut self, now: Duration, outlook: &Outlook) {
+        let kept = (-(now - std::mem::replace(&mut self.ticked, now)).div_duration_f64(MEMORY)).exp();
         self.models.iter_mut().for_each(|model| model.rate *= kept);
-        let occupancy = kept * self.outlook.0.occupancy + (1.0 - kept) * outlook.occupancy;
-        if outlook.progress > self.outlook.0.progress && matches!(self.phase, Phase::Loading { .. }) {
+        if outlook.progress > self.progress && self.loading().is_some() {
             self.progressed = now;
         }
-        let lendable = outlook.lendable.filter(|_| !self.has_only_weights).or(self.outlook.0.lendable);
-        self.outlook = (Outlook { occupancy, lendable, ..outlook }, now);
+        self.progress = outlook.progress;
+        for seen in &outlook.seats {
+            self.seats.resize(self.seats.len().max(seen.seat + 1), Seat::default());
+            self.seats[seen.seat].member = seen.member;
+        }
+        for resident in &mut self.residents {
+            let seen = outlook.seats.iter().find(|seen| seen.seat == resident.seat).copied().unwrap_or_default();
+            resident.occupancy = kept * resident.occupancy + (1.0 - kept) * seen.occupancy;
+            resident.is_needed = seen.is_needed;
+            resident.is_needed_with_neighbors = seen.is_needed || seen.is_needed_with_neighbors;
+            resident.is_pinned = outlook.pinned.contains(&self.models[resident.model].listed.id);
+            if let Some(lendable) = seen.lendable.filter(|_| !resident.has_only_weights) {
+                self.seats[resident.seat].lendable = lendable;
+            }
+        }
         if let Some(&model) = outlook.missing.and_then(|position| self.list.get(position)) {
             self.preload(now, model);
         }
         self.refuse_stalled(now);
-        if self.phase == Phase::Empty && self.turns.iter().all(|turn| self.is_unresponsive(now, turn.model)) {
+        let is_empty = self.on_device().all(|model| self.is_standing(model));
+        if is_empty && self.turns.iter().all(|turn| self.is_unresponsive(now, turn.model)) {
             self.refill(now);
+        }
+        // The group has settled without these seats, so their memory is not coming back.
+        if !is_empty && self.turns.is_empty() && self.residents.iter().all(Resident::is_serving) && !self.is_asleep() {
+            for (index, seat) in self.seats.iter_mut().enumerate() {
+                if self.residents.iter().all(|resident| resident.seat != index) {
+                    seat.lendable = LendableRow::default();
+                }
+            }
         }
     }
 
@@ -447,102 +620,20 @@ impl Residency {
     }
 
     /// A failed load or a new list has left the device empty, so the node lends nothing, and it gets no requests if it is not
-    /// ready. The model that was there comes back. If all have failed, they are tried again in turn. If the files of the first
-    /// model do not respond, the node starts with another.
+    /// ready. The model that was there comes back. If that has failed too, they are all tried in turn. If the files of the
+    /// first model do not respond, the node starts with another.
     fn refill(&mut self, now: Duration) {
         let failed_until = |model: &usize| self.models[*model].failure.as_ref().map(|(until, _)| *until);
-        let retried =
-            || self.list.iter().copied().filter(|it| self.refusal(now, *it).is_none()).min_by_key(failed_until);
-        let model = if self.failure(now).is_some() || self.latest.is_none() && !self.turns.is_empty() {
-            retried()
+        let can_load = |model: &usize| !self.serves(*model) && self.refusal(now, *model).is_none();
+        let retried = || self.list.iter().copied().filter(can_load).min_by_key(failed_until);
+        let models = if self.failure(now).is_some() || self.latest.is_empty() && !self.turns.is_empty() {
+            Vec::from_iter(retried())
+        } else if self.latest.is_empty() {
+            Vec::new()
         } else {
-            self.latest
-                .map(|it| if self.list.contains(&it) { it } else { self.list[0] })
-                .filter(|it| failed_until(it).is_none())
+            let latest = self.latest().into_iter().filter(|it| !self.is_standing(*it) && failed_until(it).is_none());
+            Some(Vec::from_iter(latest)).filter(|it| !it.is_empty()).unwrap_or_else(|| Vec::from_iter(retried()))
         };
-        model.into_iter().for_each(|model| self.preload(now, model));
-    }
-
-    /// The position of the turn that is next, with the state of its model's files.
-    fn next_turn(&self, now: Duration) -> Option<(usize, Files)> {
-        let position = self.turns.iter().position(|turn| self.slow_opening(now, turn.model).is_none())?;
-        Some((position, self.models[self.turns[position].model].files))
-    }
-
-    /// Commits the node to a turn, and returns its model. A client that gives up now finds that when it tries again.
-    fn commit(&mut self, position: usize) -> usize {
-        let turn = self.turns.remove(position).expect("the turn exists");
-        self.turns.push_front(Turn { is_firm: true, ..turn });
-        self.turns[0].model
-    }
-
-    fn advance(&mut self, now: Duration) {
-        if let Some(model) = self.pinned() {
-            self.refuse(|_| true, &Refusal::Pinned(model));
-        }
-        self.is_retiring = false;
-        if let Phase::Serving { model, until } = self.phase {
-            self.close_if_due(now, model, until);
-        }
-        match (self.phase, self.next_turn(now)) {
-            (Phase::Closing(model), _) if self.admitted.is_empty() => {
-                (self.phase, self.progressed) = (Phase::Unloading(model), now);
-                self.outputs.push_back(ResidencyAction::Unload);
-            }
-            (Phase::Empty, Some((position, Files::Open))) => {
-                let model = self.commit(position);
-                (self.phase, self.progressed, self.outlook.0.progress) = (Phase::Loading { model, since: now }, now, 0);
-                (self.has_only_weights, self.outdated) =
-                    (self.is_half_awake, self.models[model].has_changed.then_some(now));
-                self.outputs.push_back(ResidencyAction::Load(model));
-            }
-            _ => {}
-        }
-        self.open_and_discard(now);
-    }
-
-    fn open_and_discard(&mut self, now: Duration) {
-        if let Some((position, Files::Closed)) = self.next_turn(now) {
-            let model = self.turns[position].model;
-            self.models[model].files = Files::Opening { since: now, progressed: now, downloaded: 0 };
-            self.models[model].has_changed = false;
-            self.outputs.push_back(ResidencyAction::Open(model));
-        }
-        for (index, model) in self.models.iter_mut().enumerate().filter(|(_, model)| model.files == Files::Open) {
-            let is_loading = matches!(self.phase, Phase::Loading { model, .. } if model == index);
-            if !is_loading && self.turns.iter().all(|turn| turn.model != index) {
-                model.files = Files::Closed;
-                self.outputs.push_back(ResidencyAction::Discard(index));
-            }
-        }
-    }
-
-    fn close_if_due(&mut self, now: Duration, model: usize, until: Duration) {
-        if self.has_only_weights && self.is_half_awake && self.turns.is_empty() && self.outdated.is_none() {
-            return;
-        }
-        // A model that has to go anyway is not declined for its loans, and does not wait for the next one.
-        let deadline = self.asleep.or(self.outdated.map(|since| since + LOAN_PATIENCE));
-        let is_due = |(_, files): &(usize, Files)| *files == Files::Open && now >= until && self.outdated.is_none();
-        let is_needed = self.outlook.0.is_needed;
-        match (self.next_turn(now).filter(is_due), deadline) {
-            (Some((position, _)), _) if is_needed => {
-                self.is_retiring = now < self.turns[position].since.max(until) + LOAN_PATIENCE;
-                if !self.is_retiring {
-                    self.refuse(|_| true, &Refusal::Needed);
-                }
-                return;
-            }
-            (Some((position, _)), _) => _ = self.commit(position),
-            (None, Some(until)) if is_needed && now < until => {
-                self.is_retiring = true;
-                return;
-            }
-            (None, Some(_)) => {}
-            (None, None) if self.has_only_weights => {}
-            (None, None) => return,
-        }
-        self.phase = Phase::Closing(model);
-        self.outputs.push_back(ResidencyAction::Close);
+        models.into_iter().for_each(|model| self.preload(now, model));
     }
 }

@@ -2,21 +2,24 @@
 //!
 //! - the request's own wait: for the turns before its own, for its model's load, and for what the node is overdue;
 //! - if no other request has asked for that load: the change in all other requests' waits, over the time of one load.
-//!   The displaced model loses a replica, and the requested one gains one.
+//!   A displaced model loses a replica, and the requested one gains one. If the node's group grows instead, the residents
+//!   that are loaded again are away for a while, and the new replica has only what its neighbors leave of the device.
 //!
 //! A busy model thus gains replicas before its requests wait as long as a load takes, and the model that gives way is
-//! the one that is missed least.
+//! the one that is missed least. A quiet model rather joins other quiet ones than takes a device from a busy one.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 
-use super::{LOAN_PATIENCE, Listed, MEMORY, Outlook, STAY};
+use super::group::{Change, Group, Member};
+use super::{LOAN_PATIENCE, Listed, MEMORY, Outlook, Residency, STAY, SeatOutlook};
 use crate::control::cost::expected_steps;
 use crate::control::ledger::Ledger;
 use crate::control::message::Role;
 use crate::control::perf::PerfModel;
-use crate::control::residency_row::{ModelId, ResidencyRow, Stage};
+use crate::control::residency_row::{LendableRow, ModelId, ResidencyRow, ResidentRow, Room, Stage};
 use crate::control::row::Row;
 use crate::policy::routing::{Load, LoadPrice};
 
@@ -25,6 +28,9 @@ use crate::policy::routing::{Load, LoadPrice};
 const STEEPNESS: i32 = 16;
 /// The time until all running requests have ended, in mean requests.
 const DRAIN: f64 = 2.0;
+/// What it costs to load a resident again, as a fraction of displacing it. A request that arrives during a load waits for
+/// half of it on average, and one that has to start the load waits for all of it.
+const RELOAD: f64 = 0.5;
 
 /// How busy an instance is.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -60,53 +66,124 @@ impl Pressure {
 /// A node that has models.
 #[derive(Clone, Debug)]
 pub struct Site {
-    pub id: InstanceId,
+    pub id: NodeId,
     pub row: ResidencyRow,
-    pub pressure: Pressure,
+    /// One for each of the row's residents.
+    pressures: Vec<Pressure>,
 }
 
-/// The row of the instance that the member `node` has at present, which may be its own.
-pub fn engine_of<'a>(node: &'a Row, ledger: &'a Ledger) -> Option<&'a Row> {
-    let children = || ledger.rows().filter(|row| row.profile.parent == Some(node.instance));
-    (node.profile.role == Role::Engine).then_some(node).or_else(|| children().min_by_key(|row| row.service as u8))
+/// A node's device at some time in the future.
+struct Future {
+    group: Group,
+    /// The seconds until the device has done its loads.
+    busy: f64,
+    /// By model: the seconds until it could be unloaded.
+    stays: Vec<f64>,
 }
 
-/// `None` unless `row` is from a node that can swap or sleep.
-pub fn site_of(row: &Row, ledger: &Ledger) -> Option<Site> {
-    let residency = row.residency.as_deref()?.clone();
-    let pressure = engine_of(row, ledger).map(Pressure::of).unwrap_or_default();
-    Some(Site { id: row.instance, row: residency, pressure })
-}
+impl Site {
+    /// `pressure` returns the [`Pressure`] of the instance in a seat.
+    pub fn new(id: NodeId, row: ResidencyRow, pressure: impl Fn(NodeId) -> Option<Pressure>) -> Self {
+        let pressures = row.residents.iter().map(|it| pressure(it.seat.unwrap_or(id)).unwrap_or_default()).collect();
+        Self { id, row, pressures }
+    }
 
-impl ResidencyRow {
-    fn load(&self, model: u8) -> f64 {
-        f64::from(self.model(model).load_ms) / 1e3
+    /// `None` unless `row` is from a node that can swap or sleep.
+    pub fn of(row: &Row, ledger: &Ledger) -> Option<Self> {
+        Some(Self::new(row.node(), row.residency.as_deref()?.clone(), |seat| ledger.node(seat).map(Pressure::of)))
+    }
+
+    fn load(&self, model: usize) -> f64 {
+        f64::from(self.row.models[model].load_ms) / 1e3
+    }
+
+    /// The device without the models that are being loaded or unloaded.
+    fn present(&self) -> Future {
+        let Self { row, pressures, .. } = self;
+        let (room, footprints) = row.group.as_ref().map_or((Room::FOR_ONE, &[][..]), |it| (it.room, &it.footprints));
+        let mut group = Group::new(room, footprints.iter().copied().enumerate());
+        let (mut busy, mut draining, mut stays) = (f64::from(row.overdue_ms) / 1e3, 0f64, vec![0.0; row.models.len()]);
+        for (resident, pressure) in row.residents.iter().zip(pressures) {
+            let ResidentRow { bytes, is_pinned, is_needed, .. } = *resident;
+            let (model, left) = (usize::from(resident.model), f64::from(resident.left_ms) / 1e3);
+            match resident.stage {
+                // Its turn is the first, and counts a whole load.
+                Stage::Loading => busy += left - self.load(model),
+                Stage::Serving => {
+                    stays[model] = left + pressure.drain + if is_needed { LOAN_PATIENCE.as_secs_f64() } else { 0.0 };
+                    let bytes = if row.group.is_some() { bytes } else { 0 };
+                    let rate = resident.hourly_requests.into();
+                    group.members.push(Member { model, bytes, is_pinned, is_needed, rate });
+                }
+                _ => draining = draining.max(pressure.drain),
+            }
+        }
+        Future { group, busy: busy + draining, stays }
+    }
+
+    /// Lets `model` take its turn. Returns what that changes, and when it is loaded; `None` if the node would refuse it.
+    fn take_turn(&self, future: &mut Future, model: usize) -> Option<(Change, f64)> {
+        let change = future.group.change_for(model).ok()?;
+        future.busy = change.unloaded().map(|other| future.stays[other]).fold(future.busy, f64::max);
+        change.unloaded().for_each(|other| future.group.remove(other));
+        let (loaded, order) =
+            (future.busy + self.load(model), || [model].into_iter().chain(change.shrunk.iter().copied()));
+        for (position, model) in order().enumerate() {
+            let (bytes, _) = future.group.divide(model, order().skip(position + 1));
+            future.group.add(model, bytes);
+            future.busy += self.load(model);
+            future.stays[model] = future.busy + f64::from(STAY) * self.load(model);
+        }
+        Some((change, loaded))
+    }
+
+    /// The predicted state of the device after the loads that are queued ahead of `model`.
+    fn before(&self, model: usize) -> Future {
+        let mut future = self.present();
+        let turns = self.row.turns.iter().take_while(|turn| usize::from(turn.model) != model);
+        turns.filter(|turn| turn.opening_s == 0).for_each(|turn| _ = self.take_turn(&mut future, turn.model.into()));
+        future
+    }
+
+    /// The group once all turns have been taken.
+    fn last(&self) -> Group {
+        let mut future = self.present();
+        self.row.turns.iter().for_each(|turn| _ = self.take_turn(&mut future, turn.model.into()));
+        future.group.members.retain(|_| !self.row.is_asleep);
+        future.group
+    }
+
+    /// The models in that group that take turns with others.
+    fn last_models(&self) -> Vec<ModelId> {
+        self.last().counted().map(|member| self.row.models[member.model].id).collect()
     }
 
     /// How long a request for `model` would wait. `None` if the node would refuse it.
-    pub fn wait(&self, model: ModelId, pressure: Pressure) -> Option<f64> {
-        if self.serving() == Some(model) {
-            return Some(pressure.wait);
+    pub fn wait(&self, model: ModelId) -> Option<f64> {
+        let row = &self.row;
+        let index = row.index_of(model).filter(|_| !row.is_asleep)?;
+        if row.serves(model) {
+            return row.residents.iter().position(|it| it.model == index).map(|at| self.pressures[at].wait);
         }
-        let index = self.index_of(model).filter(|index| !self.model(*index).has_failed && !self.is_pinned)?;
-        let left = (f64::from(self.left_ms) + f64::from(self.overdue_ms)) / 1e3;
-        let mut wait = match self.stage {
-            Stage::Asleep => return None,
-            Stage::Empty => left,
-            Stage::Loading => left - self.current.map_or(0.0, |current| self.load(current)),
-            Stage::Serving if self.is_needed => left + pressure.drain + LOAN_PATIENCE.as_secs_f64(),
-            Stage::Serving | Stage::Unloading => left + pressure.drain,
-        };
-        for turn in self.turns.iter().take_while(|turn| turn.model != index).filter(|turn| turn.opening_s == 0) {
-            wait += f64::from(1 + STAY) * self.load(turn.model);
-        }
-        wait += self.turns.iter().find(|turn| turn.model == index).map_or(0.0, |turn| turn.opening_s.into());
-        Some((wait + self.load(index)).max(0.0))
+        let opening = row.turns.iter().find(|turn| turn.model == index).map_or(0.0, |turn| turn.opening_s.into());
+        let index = Some(usize::from(index)).filter(|index| !row.models[*index].has_failed)?;
+        let (_, loaded) = self.take_turn(&mut self.before(index), index)?;
+        Some((opening + loaded).max(0.0))
     }
 
+    /// The part of the device that the other members of `group` leave to `model`.
+    fn part_for(&self, group: &Group, model: usize) -> f64 {
+        let neighbors = || group.counted().filter(|member| member.model != model && !group.is_standing(model));
+        let resident = |member: &Member| self.row.residents.iter().find(|it| usize::from(it.model) == member.model);
+        let taken: f64 = neighbors().filter_map(resident).map(|it| f64::from(it.occupancy) / 100.0).sum();
+        (1.0 - taken).max(1.0 / (1 + neighbors().count()) as f64)
+    }
+}
+
+impl ResidencyRow {
     /// True if a request for `model` would start no further load.
     pub fn expects(&self, model: ModelId) -> bool {
-        self.serving() == Some(model) || self.turns.iter().any(|turn| self.model(turn.model).id == model)
+        self.serves(model) || self.turns.iter().any(|turn| self.model(turn.model).id == model)
     }
 }
 
@@ -117,16 +194,16 @@ struct Share {
     rate: f64,
     /// The sum over its instances.
     occupancy: f64,
-    /// The nodes that have it, once they have taken their turns.
-    replicas: u32,
+    /// The devices that it has, once the nodes have taken their turns. One that it shares counts in part.
+    replicas: f64,
 }
 
 impl Share {
     /// The delay that its requests gather in each second with this many `replicas`, if it takes `load` to load.
-    fn delay(&self, replicas: u32, load: f64) -> f64 {
-        let occupancy = if replicas == 0 { 1.0 } else { (self.occupancy / f64::from(replicas)).min(1.0) };
+    fn delay(&self, replicas: f64, load: f64) -> f64 {
+        let occupancy = if replicas <= 0.0 { 1.0 } else { (self.occupancy / replicas).min(1.0) };
         // The work that no replica has room for piles up.
-        let excess = (self.occupancy - f64::from(replicas)).max(0.0);
+        let excess = (self.occupancy - replicas.max(0.0)).max(0.0);
         self.rate * load * (occupancy.powi(STEEPNESS) + excess)
     }
 }
@@ -137,54 +214,101 @@ pub struct Market(BTreeMap<ModelId, Share>);
 impl Market {
     pub fn new<'a>(sites: impl IntoIterator<Item = &'a Site>) -> Self {
         let mut shares = BTreeMap::<_, Share>::new();
-        for Site { row, .. } in sites {
-            if let Some(current) = row.current {
-                let share = shares.entry(row.model(current).id).or_default();
-                share.rate += f64::from(row.hourly_requests) / 3600.0;
-                share.occupancy += f64::from(row.occupancy) / 100.0;
+        for site @ Site { row, .. } in sites {
+            for resident in &row.residents {
+                let share = shares.entry(row.model(resident.model).id).or_default();
+                share.rate += f64::from(resident.hourly_requests) / 3600.0;
+                share.occupancy += f64::from(resident.occupancy) / 100.0;
             }
-            for turn in row.turns.iter().filter(|turn| Some(turn.model) != row.current) {
+            for turn in row.turns.iter().filter(|turn| row.residents.iter().all(|it| it.model != turn.model)) {
                 shares.entry(row.model(turn.model).id).or_default().rate +=
                     f64::from(turn.waiting) / MEMORY.as_secs_f64();
             }
-            row.last().into_iter().for_each(|model| shares.entry(model).or_default().replicas += 1);
+            let last = site.last();
+            for Member { model, .. } in &last.members {
+                shares.entry(row.models[*model].id).or_default().replicas += site.part_for(&last, *model);
+            }
         }
         Self(shares)
     }
 
     /// `None` if the node would refuse the request.
-    pub fn price(&self, Site { row, pressure, .. }: &Site, model: ModelId) -> Option<LoadPrice> {
-        let wait = row.wait(model, *pressure)?;
+    pub fn price(&self, site: &Site, model: ModelId) -> Option<LoadPrice> {
+        let (row, wait) = (&site.row, site.wait(model)?);
         if row.expects(model) {
             let is_first = row.turns.first().is_some_and(|turn| row.model(turn.model).id == model);
-            return Some(LoadPrice { wait, others: 0.0, has_begun: is_first && row.stage != Stage::Serving });
+            let is_swapping = row.residents.is_empty() || row.residents.iter().any(|it| it.stage != Stage::Serving);
+            return Some(LoadPrice { wait, others: 0.0, has_begun: is_first && is_swapping });
         }
-        let change = |model: ModelId, by: i32| {
-            let (share, load) = (self.0.get(&model)?, row.load(row.index_of(model)?));
-            Some(share.delay(share.replicas.saturating_add_signed(by), load) - share.delay(share.replicas, load))
+        let (index, before) = (usize::from(row.index_of(model)?), site.last());
+        let (change, mut after) = (before.change_for(index).ok()?, before.clone());
+        change.evicted.iter().for_each(|model| after.remove(*model));
+        let gain = |model: usize, replicas: f64| {
+            let (share, load) = (self.0.get(&row.models[model].id)?, site.load(model));
+            Some(share.delay(share.replicas + replicas, load) - share.delay(share.replicas, load))
         };
-        let per_second = change(model, 1).unwrap_or(0.0) + row.last().and_then(|it| change(it, -1)).unwrap_or(0.0);
-        Some(LoadPrice { wait, others: per_second * row.load(row.index_of(model)?), has_begun: false })
+        let loss = |model: &usize| gain(*model, -site.part_for(&before, *model));
+        let per_second = gain(index, site.part_for(&after, index)).unwrap_or(0.0)
+            + change.evicted.iter().filter_map(loss).sum::<f64>()
+            + RELOAD * change.shrunk.iter().filter_map(loss).sum::<f64>();
+        Some(LoadPrice { wait, others: per_second * site.load(index), has_begun: false })
+    }
+}
+
+/// What a node's [`Outlook`] needs of the ledger.
+pub struct Survey {
+    node: NodeId,
+    others: Vec<Site>,
+    seats: Vec<SeatOutlook>,
+}
+
+impl Survey {
+    /// `own` is the instance in the node's first seat.
+    pub fn new(own: InstanceId, ledger: &Ledger) -> Self {
+        let others = ledger.rows().filter(|row| row.instance != own).filter_map(|row| Site::of(row, ledger)).collect();
+        Self { node: own.node(), others, seats: Vec::new() }.with_seat(own, ledger)
+    }
+
+    /// Adds the node's next seat, from its own copy of the ledger.
+    pub fn with_seat(mut self, own: InstanceId, ledger: &Ledger) -> Self {
+        let resident = ledger.get(own).filter(|row| row.profile.role == Role::Engine);
+        self.seats.push(SeatOutlook {
+            seat: self.seats.len(),
+            member: Some(own.node()).filter(|member| *member != self.node),
+            is_needed: resident.is_some_and(|row| is_needed(row, ledger, |_| true)),
+            is_needed_with_neighbors: resident
+                .is_some_and(|row| is_needed(row, ledger, |it| it.process() != self.node)),
+            occupancy: resident.map_or(0.0, |row| Pressure::of(row).occupancy),
+            lendable: resident.map(LendableRow::of),
+        });
+        self
+    }
+
+    /// See [`Outlook::progress`].
+    pub fn outlook(self, now: Duration, residency: &Residency, progress: u8) -> Outlook {
+        let Self { node, others, seats } = self;
+        let own = Site::new(node, residency.row(now), |_| None);
+        Outlook { progress, seats, ..outlook(&own, residency.listed(), &others) }
     }
 }
 
 /// What the node `own`, which has these `models`, owes to the always-resident ones among them. The node that keeps
-/// such a model goes on doing so, and the lowest id decides among several or none. If no node has the model, one whose
-/// own model is also elsewhere loads it.
+/// such a model goes on doing so, and the lowest id decides among several or none. If no node has the model, one that has
+/// room for it loads it, or else one whose own model is also elsewhere.
 pub fn outlook(own: &Site, models: impl Iterator<Item = Listed>, others: &[Site]) -> Outlook {
     let (mut outlook, all) = (Outlook::default(), || others.iter().chain([own]));
-    outlook.occupancy = own.pressure.occupancy;
     for (index, Listed { id, .. }) in models.enumerate().filter(|(_, model)| model.is_always_resident) {
-        let serving = all().filter(|site| site.row.serving() == Some(id));
-        outlook.is_pinned |=
-            serving.min_by_key(|site| (!site.row.is_pinned, site.id)).is_some_and(|it| it.id == own.id);
+        let serving = all().filter(|site| site.row.serves(id));
+        let keeper = serving.min_by_key(|site| (site.row.resident(id).is_none_or(|it| !it.is_pinned), site.id));
+        outlook.pinned.extend(keeper.filter(|keeper| keeper.id == own.id).map(|_| id));
         if !all().any(|site| site.row.expects(id)) {
             // Prices differ between the nodes' views, so the order uses only what rarely changes.
             let is_spare = |site: &Site| {
-                let is_elsewhere = |model| all().any(|it| it.id < site.id && it.row.last() == Some(model));
-                site.row.last().is_none_or(is_elsewhere)
+                let is_elsewhere = |model| all().any(|it| it.id < site.id && it.last_models().contains(&model));
+                let evicted = site.row.index_of(id).and_then(|index| site.last().change_for(index.into()).ok());
+                evicted.into_iter().flat_map(|it| it.evicted).map(|index| site.row.models[index].id).all(is_elsewhere)
             };
-            let able = all().filter(|site| site.row.wait(id, site.pressure).is_some() && site.row.turns.is_empty());
+            let able = all().filter(|site| site.wait(id).is_some() && site.row.turns.is_empty());
             let loader = able.min_by_key(|site| (!is_spare(site), site.id));
             outlook.missing = outlook.missing.or(loader.filter(|site| site.id == own.id).map(|_| index));
         }
@@ -192,8 +316,9 @@ pub fn outlook(own: &Site, models: impl Iterator<Item = Listed>, others: &[Site]
     outlook
 }
 
-/// True if the blocks that `creditor` has lent would not fit in the memory of its debtors and of the other creditors.
-pub fn is_needed(creditor: &Row, ledger: &Ledger) -> bool {
+/// True if the blocks that `creditor` has lent would not fit in the memory of its debtors and of the other creditors
+/// that `stay`.
+fn is_needed(creditor: &Row, ledger: &Ledger, stay: impl Fn(&Row) -> bool) -> bool {
     let lent = u64::from(creditor.lent()) + creditor.host_pool().map_or(0, |host| u64::from(host.usage.lent));
     let Some(own) = creditor.shape.filter(|_| lent > 0) else { return false };
     let debts =
@@ -203,8 +328,10 @@ pub fn is_needed(creditor: &Row, ledger: &Ledger) -> bool {
     let does_not_fit = |shape| {
         let debts = || debts.iter().filter(move |debt| shape_of(debt.debtor) == shape);
         let room = |row: &Row| {
-            let main = if debts().any(|debt| debt.debtor == row.instance) { row.free() } else { row.lendable(&shape) };
-            u64::from(main) + row.host_pool().map_or(0, |host| u64::from(host.lendable(&shape)))
+            let lendable = |blocks: u32| if stay(row) { u64::from(blocks) } else { 0 };
+            let is_debtor = debts().any(|debt| debt.debtor == row.instance);
+            let main = if is_debtor { row.free().into() } else { lendable(row.lendable(&shape)) };
+            main + row.host_pool().map_or(0, |host| lendable(host.lendable(&shape)))
         };
         let lent = if is_mixed { debts().map(|debt| u64::from(debt.blocks)).sum() } else { lent };
         ledger.rows().filter(|row| row.instance != creditor.instance).map(room).sum::<u64>() < lent

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Model, Phase, Residency, Turn};
-use crate::control::residency_row::{KnownModel, ResidencyRow, Stage, TurnRow};
+use distkv_kv::rblock::NodeId;
+
+use super::{Model, Phase, Residency, Resident, Turn};
+use crate::control::residency_row::{GroupRow, KnownModel, ResidencyRow, ResidentRow, Room, SeatRow, Stage, TurnRow};
 
 /// A row has this many significant bits of the rate. An exact one would change, and be gossiped, at every opportunity for
 /// minutes after the last request.
@@ -12,7 +14,7 @@ const RATE_BITS: u32 = 4;
 impl Residency {
     /// By the model's latest load, unless the progress of this one shows that it takes longer.
     fn end_of_load(&self, model: usize, since: Duration) -> Duration {
-        let by_progress = ((self.progressed - since) * 100).checked_div(self.outlook.0.progress.into());
+        let by_progress = ((self.progressed - since) * 100).checked_div(self.progress.into());
         since + self.models[model].listed.load.max(by_progress.unwrap_or_default())
     }
 
@@ -25,15 +27,31 @@ impl Residency {
             has_failed: model.failure.as_ref().is_some_and(|(until, _)| now < *until)
                 || self.is_unresponsive(now, index),
         };
-        let (stage, current, until) = match self.phase {
-            Phase::Empty => (Stage::Empty, None, now),
-            Phase::Loading { model, since } => (Stage::Loading, Some(model), self.end_of_load(model, since)),
-            Phase::Serving { model, .. } if self.serving().is_none() => (Stage::Unloading, Some(model), now),
-            Phase::Serving { model, until } => (Stage::Serving, Some(model), until),
-            Phase::Closing(model) | Phase::Unloading(model) => (Stage::Unloading, Some(model), now),
+        let resident = |resident: &Resident| {
+            let (stage, until) = match resident.phase {
+                Phase::Loading { since } => (Stage::Loading, self.end_of_load(resident.model, since)),
+                Phase::Serving { until } if resident.is_serving() => (Stage::Serving, until),
+                _ => (Stage::Unloading, now),
+            };
+            Some(ResidentRow {
+                model: position(resident.model)?,
+                stage,
+                // A seat that has not been seen yet has no instance either.
+                seat: self.seats.get(resident.seat).map_or(Some(NodeId(0)), |seat| seat.member),
+                bytes: resident.bytes,
+                left_ms: ms(until.saturating_sub(now)),
+                is_pinned: self.is_pinned(resident),
+                is_needed: resident.is_needed,
+                hourly_requests: advertised_rate(self.models[resident.model].rate),
+                occupancy: (resident.occupancy * 100.0).round() as u8,
+            })
         };
-        let is_working = matches!(self.phase, Phase::Loading { .. } | Phase::Unloading(_));
-        let due = if stage == Stage::Loading { until.max(self.progressed) } else { self.progressed };
+        let due = match self.loading() {
+            Some((model, since)) => self.end_of_load(model, since).max(self.progressed),
+            None if self.residents.iter().any(|resident| resident.phase == Phase::Unloading) => self.progressed,
+            None => now,
+        };
+        let footprints = self.listed().map(|listed| listed.footprint).collect();
         let turn = |turn: &Turn| TurnRow {
             model: position(turn.model).expect("only a listed model has a turn"),
             waiting: turn.tickets.len() as u32,
@@ -41,18 +59,35 @@ impl Residency {
         };
         ResidencyRow {
             models: self.list.iter().map(|index| known((*index, &self.models[*index]))).collect(),
-            stage: if self.is_asleep() { Stage::Asleep } else { stage },
-            current: current.and_then(position),
-            left_ms: ms(until.saturating_sub(now)),
-            overdue_ms: if is_working { ms(now.saturating_sub(due)) } else { 0 },
+            group: (self.room != Room::FOR_ONE && self.can_hold_several())
+                .then_some(GroupRow { room: self.room, footprints }),
+            is_asleep: self.is_asleep(),
+            residents: self.residents.iter().filter_map(resident).collect(),
+            overdue_ms: ms(now.saturating_sub(due)),
             turns: self.turns.iter().map(turn).collect(),
-            is_pinned: self.pinned().is_some(),
-            is_needed: self.outlook.0.is_needed,
-            is_retiring: self.is_retiring,
-            lendable: self.outlook.0.lendable.unwrap_or_default(),
-            hourly_requests: current.map_or(0, |model| advertised_rate(self.models[model].rate)),
-            occupancy: (self.outlook.0.occupancy * 100.0).round() as u8,
-            progress: if stage == Stage::Loading { self.outlook.0.progress } else { 0 },
+            progress: if self.loading().is_some() { self.progress } else { 0 },
+        }
+    }
+
+    /// The resident that a request for `model` waits for, with its stage and whether it is retiring.
+    pub fn ahead_of(&self, model: usize) -> Option<(Stage, bool, usize)> {
+        let change = self.group().change_for(model).unwrap_or_default();
+        let working = self.residents.iter().find(|resident| !matches!(resident.phase, Phase::Serving { .. }));
+        let resident = working.or_else(|| self.resident(change.unloaded().next()?))?;
+        let stage = match resident.phase {
+            Phase::Loading { .. } => Stage::Loading,
+            _ if resident.is_serving() => Stage::Serving,
+            _ => Stage::Unloading,
+        };
+        Some((stage, resident.is_retiring, resident.model))
+    }
+
+    /// What the seat with this number adds to its own row, if it is a seat of `node`.
+    pub fn seat_row(&self, node: NodeId, seat: usize) -> SeatRow {
+        SeatRow {
+            of: (seat > 0).then_some(node),
+            is_retiring: self.residents.iter().any(|resident| resident.seat == seat && resident.is_retiring),
+            lendable: self.seats.get(seat).map(|seat| seat.lendable).unwrap_or_default(),
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod keeper;
 mod local;
 pub mod message;
 mod proposal;
+pub mod round;
 pub mod state;
 #[cfg(test)]
 mod tests;

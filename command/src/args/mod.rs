@@ -4,7 +4,7 @@ mod gpu;
 pub mod model;
 pub mod options;
 pub mod requests;
-mod speculation;
+pub mod speculation;
 pub mod tower;
 
 use serde_json::{Map, Value};

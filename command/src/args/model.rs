@@ -8,7 +8,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use distkv_model::hf::{GenerationDefaults, Overrides};
 use distkv_model::hub::{self, HubModel};
-use distkv_model::load::{self, ModelFiles};
+use distkv_model::load::{self, Conversion, ModelFiles};
 use distkv_model::sampler::SamplingParams;
 
 /// The model from `MODEL`, `--model` or `DISTKV_MODEL`. The command line overrides the environment.
@@ -40,6 +40,18 @@ impl ModelArg {
     /// The path or name, only if it was given on the command line.
     pub fn explicit_path(&self) -> Option<&Path> {
         self.path().filter(|_| self.explicit)
+    }
+
+    pub fn converted(&self, conversion: Conversion) -> Self {
+        Self { edition: Edition { conversion, ..self.edition.clone() }, ..self.clone() }
+    }
+
+    pub fn wants_head(&self) -> bool {
+        self.edition.prediction_head
+    }
+
+    pub fn without_head(self) -> Self {
+        Self { edition: Edition { prediction_head: false, ..self.edition }, ..self }
     }
 
     /// `None` for a local path.
@@ -94,6 +106,11 @@ pub struct Edition {
     /// Fields that replace those in the model's config.json, as a JSON object; null removes a field.
     #[arg(long, env = "DISTKV_HF_OVERRIDES", value_name = "JSON", display_order = 4, hide_short_help = true)]
     hf_overrides: Option<Overrides>,
+    /// Load the checkpoint's multi-token prediction (MTP) head, which proposes tokens for speculative decoding.
+    #[arg(long, env = "DISTKV_PREDICTION_HEAD", help_heading = "Computing")]
+    prediction_head: bool,
+    #[arg(skip)]
+    conversion: Conversion,
 }
 
 impl Edition {
@@ -105,7 +122,9 @@ impl Edition {
     }
 
     fn overrides(&self) -> Overrides {
-        self.hf_overrides.clone().unwrap_or_default()
+        let mut overrides = self.hf_overrides.clone().unwrap_or_default();
+        (overrides.conversion, overrides.wants_head) = (self.conversion, self.prediction_head);
+        overrides
     }
 }
 

@@ -15,16 +15,18 @@ use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host;
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::transports::{FabricChoice, Ports};
-use distkv_engine::node::{GpuSettings, MemorySettings, ModelParts, NodeConfig, Trust, Tuning};
+use distkv_engine::node::{EncoderParts, GpuSettings, MemorySettings, ModelParts, NodeConfig, Trust, Tuning};
 use distkv_engine::qualify;
 use distkv_fabric::ofi;
-use distkv_fabric::verbs::device::{GpuDirectLevel, Near, Pkey, VerbsConfig};
+use distkv_fabric::verbs::device::{GpuDirectLevel, Near, Pkey, SiteDefaults, VerbsConfig};
 use distkv_kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use distkv_model::config::ModelConfig;
 use distkv_model::kv_scales;
 use distkv_model::load::ModelFiles;
 use distkv_model::weights::{LayerParam, Param};
+use distkv_schedule::encoding::EncoderLimits;
 use distkv_schedule::interface::{DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_support::log::status_line;
 use distkv_support::progress_style;
 use indicatif::ProgressBar;
 
@@ -137,8 +139,8 @@ pub struct EngineOptions {
     #[arg(long, env = "DISTKV_KV_REPLICAS", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     #[arg(help_heading = "Memory")]
     pub kv_replicas: u8,
-    /// Maximum KV cache tokens migrated between nodes per step for rebalancing; fewer if that slows steps down. 0
-    /// disables planned migration.
+    /// Maximum KV cache tokens migrated between nodes per step for rebalancing; the node moves fewer unless that pays.
+    /// 0 disables planned migration.
     #[arg(long, env = "DISTKV_MOVE_TOKENS", default_value_t = DEFAULT_MOVE_TOKENS)]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=4096), help_heading = "Memory")]
     pub move_tokens: u32,
@@ -177,8 +179,12 @@ fn layers(text: &str) -> Result<usize, String> {
 
 impl EngineOptions {
     /// Number of layers whose MoE expert weights stay in host memory.
+    pub fn layers_on_host(&self) -> usize {
+        if self.cpu_moe { usize::MAX } else { self.host_experts }
+    }
+
     fn host_experts(&self, model: &ModelConfig) -> usize {
-        let layers = if self.cpu_moe { usize::MAX } else { self.host_experts };
+        let layers = self.layers_on_host();
         if layers > 0 && model.mixture.is_none() {
             tracing::warn!("this model has no MoE experts to keep in host memory");
         }
@@ -195,6 +201,23 @@ impl EngineOptions {
         self.max_model_len.filter(|len| *len > 0).unwrap_or(model.max_positions)
     }
 
+    /// The same, but never more than an encoder takes, so that it can share the option with a model that generates.
+    pub fn max_len(&self, files: &ModelFiles) -> usize {
+        let tokens = self.max_model_len(&files.config);
+        let trained = files.embedding.as_ref().and_then(|embedding| embedding.max_tokens).unwrap_or(usize::MAX);
+        if files.encoder.is_some() { tokens.min(files.config.max_positions).min(trained) } else { tokens }
+    }
+
+    /// The limits of an encoder's steps.
+    pub fn encoder_limits(&self) -> EncoderLimits {
+        let defaults = if self.device == DeviceName::Cpu { EncoderLimits::CPU } else { EncoderLimits::GPU };
+        EncoderLimits {
+            rows: self.chunk_tokens.map_or(defaults.rows, |tokens| tokens as usize),
+            inputs: self.max_sequences.map_or(defaults.inputs, |inputs| inputs as usize),
+            longest_step: self.max_inter_token_ms.map(|ms| Duration::from_millis(ms.into())).or(defaults.longest_step),
+        }
+    }
+
     /// Maximum number of sequences per step.
     pub fn max_sequences(&self) -> usize {
         self.max_sequences.map_or(self.default_schedule().max_sequences, |sequences| sequences as usize)
@@ -205,7 +228,7 @@ impl EngineOptions {
     }
 
     /// Scheduler limits for this device. `weights` is the type of the dense layers; `experts` is true for MoE models.
-    fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
+    pub fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
         let defaults = self.default_schedule();
         // On a GPU, MoE models need more tokens per step, as each expert sees few of them.
         let free_rows = defaults.free_rows * if experts && self.device != DeviceName::Cpu { 2 } else { 1 };
@@ -253,12 +276,12 @@ impl EngineOptions {
     }
 
     /// Fails if the options do not suit the model.
-    pub fn check(&self, model: &ModelConfig) -> anyhow::Result<()> {
-        let (tokens, limit) = (self.max_model_len(model), model.max_positions);
+    pub fn check(&self, files: &ModelFiles) -> anyhow::Result<()> {
+        let (tokens, limit) = (self.max_len(files), files.config.max_positions);
         if tokens > limit {
             bail!("--max-model-len {tokens} exceeds the model's maximum context length of {limit} tokens");
         }
-        Ok(())
+        self.speculation.check_head(files)
     }
 
     /// Combines these options with a model's files into the parameters of an engine node.
@@ -268,12 +291,15 @@ impl EngineOptions {
         kv_bytes: Option<usize>,
         threads: usize,
     ) -> anyhow::Result<ModelParts> {
-        let max_model_len = self.max_model_len(&files.config);
-        self.check(&files.config)?;
+        let max_model_len = self.max_len(files);
+        self.check(files)?;
         let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
-        let schedule = self.schedule(weights, files.config.mixture.is_some());
+        let mut schedule = self.schedule(weights, files.config.mixture.is_some());
+        // With a head, even a full batch has a row for a draft of each sequence.
+        let drafts = if files.config.extras.has_head { schedule.max_sequences } else { 0 };
+        (schedule.max_rows, schedule.max_logits) = (schedule.max_rows + drafts, schedule.max_logits + drafts);
         let mut config = self.with_kv_layout(&files.config).with_max_len(max_model_len);
-        if KvDtype::from(self.kv_dtype) == KvDtype::Fp8 && !self.no_kv_scales {
+        if KvDtype::from(self.kv_dtype) == KvDtype::Fp8 && !self.no_kv_scales && files.encoder.is_none() {
             config.kv_scales = kv_scales::read(&config, &*files.weights).unwrap_or_else(|reason| {
                 tracing::warn!("the checkpoint's KV cache scales are not used, because {reason}");
                 Vec::new()
@@ -301,9 +327,11 @@ impl EngineOptions {
             chunk_source: None,
             kv_dtype: self.kv_dtype.into(),
             block_tokens: self.block_tokens,
+            token_ranks: 1,
             device: self.device,
             memory: MemorySettings { kv_bytes, host_experts: self.host_experts(&files.config), ..Default::default() },
             threads,
+            shares_device: false,
             math: match self.math {
                 MathArg::Exact => Math::Exact,
                 MathArg::Fast => Math::Fast,
@@ -318,10 +346,13 @@ impl EngineOptions {
             max_model_len,
             speculation: SpeculationConfig { fixed_costs, ..self.speculation.config() },
             draft: draft.map(Box::new),
+            encoder: files.encoder.clone().map(|model| EncoderParts { model, limits: self.encoder_limits() }),
+            score_head: files.score_head.clone(),
             vision: files.vision.clone(),
             updates: None,
             max_waiting: self.max_waiting,
             tap: None,
+            draft_tap: None,
             progress: Box::new(move |done| {
                 bar.set_position(done);
                 if done >= total {
@@ -421,29 +452,29 @@ impl FabricOptions {
 /// RDMA device selection and settings.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RdmaOptions {
-    /// RDMA devices to use, e.g. `mlx5_0`, or `mlx5_0:1` for one port [default: any].
+    /// RDMA devices to use, e.g. `mlx5_0`, or `mlx5_0:1` for one port [default: NCCL_IB_HCA, or any].
     #[arg(long, env = "DISTKV_VERBS_DEVICES", value_delimiter = ',', help_heading = "RDMA")]
     pub verbs_devices: Vec<String>,
-    /// Number of RDMA ports to use. Each connection uses one and fails over to the next; cached KV is loaded over all,
-    /// and over any others on the GPU's PCI switch.
+    /// Number of RDMA ports to open at the start. Cached KV is loaded over all, and over any others on the GPU's PCI
+    /// switch. Further ports are opened when a peer is on another rail or a port fails.
     #[arg(long, env = "DISTKV_RAILS", default_value_t = 1, help_heading = "RDMA")]
     pub rails: usize,
     /// Prefer RDMA ports close to this PCI address or NUMA node (`node:N`); `serve` defaults to the model's GPU. Under
     /// a launcher, the ranks of a host spread over equally good ports.
     #[arg(long, env = "DISTKV_NEAR", value_parser = near, help_heading = "RDMA")]
     pub near: Option<Near>,
-    /// GID index to use [default: automatic, preferring RoCE v2 over IPv4].
+    /// GID index to use [default: NCCL_IB_GID_INDEX, or automatic, preferring RoCE v2 over IPv4].
     #[arg(long, env = "DISTKV_VERBS_GID_INDEX", help_heading = "RDMA")]
     pub verbs_gid_index: Option<u8>,
     /// P_Key of the InfiniBand partition, e.g. `0x8001` [default: the first in each port's table].
     #[arg(long, env = "DISTKV_VERBS_PKEY", value_name = "P_KEY", help_heading = "RDMA")]
     pub verbs_pkey: Option<Pkey>,
-    /// IP traffic class of RDMA packets; on RoCE its upper six bits are the DSCP.
-    #[arg(long, env = "DISTKV_VERBS_TRAFFIC_CLASS", default_value_t = 0, help_heading = "RDMA")]
-    pub verbs_traffic_class: u8,
-    /// InfiniBand service level, 0 to 15.
-    #[arg(long, env = "DISTKV_VERBS_SERVICE_LEVEL", default_value_t = 0, help_heading = "RDMA")]
-    pub verbs_service_level: u8,
+    /// IP traffic class of RDMA packets; on RoCE its upper six bits are the DSCP [default: NCCL_IB_TC, or 0].
+    #[arg(long, env = "DISTKV_VERBS_TRAFFIC_CLASS", help_heading = "RDMA")]
+    pub verbs_traffic_class: Option<u8>,
+    /// InfiniBand service level, 0 to 15 [default: NCCL_IB_SL, or 0].
+    #[arg(long, env = "DISTKV_VERBS_SERVICE_LEVEL", help_heading = "RDMA")]
+    pub verbs_service_level: Option<u8>,
     /// Retransmission timeout of a queue pair, 4.096 µs × 2^N; raise it on large or congested fabrics.
     #[arg(long, env = "DISTKV_VERBS_TIMEOUT", value_name = "N", help_heading = "RDMA")]
     #[arg(default_value_t = VerbsConfig::default().timeout)]
@@ -471,8 +502,8 @@ impl Default for RdmaOptions {
             near: None,
             verbs_gid_index: None,
             verbs_pkey: None,
-            verbs_traffic_class: 0,
-            verbs_service_level: 0,
+            verbs_traffic_class: None,
+            verbs_service_level: None,
             verbs_timeout: VerbsConfig::default().timeout,
             ofi_provider: None,
             ofi_domains: Vec::new(),
@@ -485,7 +516,25 @@ impl Default for RdmaOptions {
 impl RdmaOptions {
     /// The verbs configuration for this process, taking its local rank from the launcher's environment.
     pub fn config(&self) -> anyhow::Result<VerbsConfig> {
-        self.config_of(crate::rank()?.as_ref())
+        static ANNOUNCED: std::sync::Once = std::sync::Once::new();
+        let (rank, site) = (crate::rank()?, self.site_defaults(|name| std::env::var(name).ok()));
+        // The ranks of a job have the same environment, so one speaks for them.
+        if rank.as_ref().is_none_or(|rank| rank.rank == 0) {
+            ANNOUNCED.call_once(|| announce(&site));
+        }
+        self.config_of(rank.as_ref(), site)
+    }
+
+    /// NCCL's variables, except those that an option overrides.
+    fn site_defaults(&self, variable: impl Fn(&str) -> Option<String>) -> SiteDefaults {
+        let site = SiteDefaults::read(variable);
+        SiteDefaults {
+            devices: site.devices.filter(|_| self.verbs_devices.is_empty()),
+            gid_index: site.gid_index.filter(|_| self.verbs_gid_index.is_none()),
+            traffic_class: site.traffic_class.filter(|_| self.verbs_traffic_class.is_none()),
+            service_level: site.service_level.filter(|_| self.verbs_service_level.is_none()),
+            ..site
+        }
     }
 
     /// The libfabric provider and domain selection.
@@ -493,25 +542,35 @@ impl RdmaOptions {
         ofi::Selection { provider: self.ofi_provider.clone(), domains: self.ofi_domains.clone() }
     }
 
-    fn config_of(&self, rank: Option<&Rank>) -> anyhow::Result<VerbsConfig> {
+    fn config_of(&self, rank: Option<&Rank>, site: SiteDefaults) -> anyhow::Result<VerbsConfig> {
         let default_level = if self.require_gpudirect { GpuDirectLevel::Any } else { GpuDirectLevel::default() };
         let config = VerbsConfig {
             devices: self.verbs_devices.clone(),
+            site_devices: site.devices,
             max_rails: self.rails,
             near: self.near.clone().unwrap_or_default(),
             local_rank: rank.map_or(0, |rank| rank.local_rank),
             gid_index: self.verbs_gid_index,
+            site_gid_index: site.gid_index,
             pkey: self.verbs_pkey,
-            traffic_class: self.verbs_traffic_class,
-            service_level: self.verbs_service_level,
+            traffic_class: self.verbs_traffic_class.or(site.traffic_class).unwrap_or(0),
+            service_level: self.verbs_service_level.or(site.service_level).unwrap_or(0),
             timeout: self.verbs_timeout,
             require_gpu_direct: self.require_gpudirect,
             gpu_direct_level: self.gpudirect_level.unwrap_or(default_level),
-            ..VerbsConfig::default()
+            ..VerbsConfig::default().sized_for(rank.map_or(1, |rank| rank.size as usize))
         };
         config.check()?;
         Ok(config)
     }
+}
+
+fn announce(site: &SiteDefaults) {
+    let taken = site.to_string();
+    if !taken.is_empty() {
+        status_line(format_args!("RDMA takes its defaults from {taken}; the --verbs options override them"));
+    }
+    site.ignored.iter().for_each(|setting| tracing::warn!("{setting} is not valid, and is ignored"));
 }
 
 fn near(text: &str) -> Result<Near, String> {
@@ -560,7 +619,37 @@ mod tests {
     #[test]
     fn local_rank_reaches_the_rail_selection() {
         let rank = |local_rank| Rank { rank: 9, size: 16, local_rank, local_size: 8, master: None, job: None };
-        let asked = |rank: Option<&Rank>| RdmaOptions::default().config_of(rank).unwrap().local_rank;
+        let asked =
+            |rank: Option<&Rank>| RdmaOptions::default().config_of(rank, SiteDefaults::default()).unwrap().local_rank;
         assert_eq!((asked(None), asked(Some(&rank(1))), asked(Some(&rank(7)))), (0, 1, 7));
+    }
+
+    #[test]
+    fn the_limit_of_connections_grows_with_the_job() {
+        let limit = |size| {
+            let rank = Rank { rank: 0, size, local_rank: 0, local_size: 8, master: None, job: None };
+            RdmaOptions::default().config_of(Some(&rank), SiteDefaults::default()).unwrap().max_connections
+        };
+        assert_eq!([8, 400].map(limit), [256, 800]);
+    }
+
+    #[test]
+    fn options_override_the_variables_of_nccl() {
+        use distkv_fabric::verbs::device::LinkLayer;
+        let variable = |name: &str| Some(if name == "NCCL_IB_HCA" { "mlx5" } else { "3" }.to_string());
+        let settings = |options: RdmaOptions| {
+            let config = options.config_of(None, options.site_defaults(variable)).unwrap();
+            let gid_indices = [LinkLayer::Ethernet, LinkLayer::InfiniBand].map(|link| config.gid_index_for(link));
+            (config.site_devices.is_some(), gid_indices, config.traffic_class, config.service_level)
+        };
+        assert_eq!(settings(RdmaOptions::default()), (true, [Some(3), None], 3, 3));
+        let options = RdmaOptions {
+            verbs_devices: vec!["irdma0".into()],
+            verbs_gid_index: Some(1),
+            verbs_traffic_class: Some(0),
+            verbs_service_level: Some(0),
+            ..RdmaOptions::default()
+        };
+        assert_eq!(settings(options), (false, [Some(1); 2], 0, 0));
     }
 }

@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use distkv_engine::engine::speculation::{MAX_PROPOSED, SpeculationConfig};
 use distkv_model::hub::HubModel;
 use distkv_model::load::ModelFiles;
+use distkv_support::Bytes;
+use distkv_support::log::status_line;
 
 use super::model;
 
@@ -26,6 +28,10 @@ pub struct SpeculationOptions {
     /// A small model with the same tokenizer, which proposes tokens where the context suggests none.
     #[arg(long, env = "DISTKV_DRAFT_MODEL", value_name = "MODEL")]
     draft_model: Option<PathBuf>,
+    /// Most tokens that a draft model or a prediction head proposes per request and step [default: --speculative-tokens].
+    #[arg(long, env = "DISTKV_DRAFT_TOKENS", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=MAX_PROPOSED as i64))]
+    draft_tokens: Option<u8>,
 }
 
 impl SpeculationOptions {
@@ -35,12 +41,49 @@ impl SpeculationOptions {
         self.speculative_tokens.map(|tokens| tokens > 0).or(implied)
     }
 
+    pub fn has_draft(&self) -> bool {
+        self.draft_model.is_some()
+    }
+
     pub fn config(&self) -> SpeculationConfig {
+        let drafts = self.draft_tokens.map(usize::from);
         SpeculationConfig {
-            tokens: self.speculative_tokens.map_or(DEFAULT_TOKENS, usize::from),
+            tokens: self.speculative_tokens.map_or(DEFAULT_TOKENS.max(drafts.unwrap_or(0)), usize::from),
+            drafts,
             always: self.always_speculate,
             fixed_costs: None,
         }
+    }
+
+    /// The option that leaves no use for a prediction head, if there is one.
+    pub fn head_excluded_by(&self) -> Option<&'static str> {
+        let is_off = self.speculative_tokens == Some(0);
+        is_off.then_some("--speculative-tokens 0").or(self.has_draft().then_some("--draft-model"))
+    }
+
+    /// Fails if the options rule out the prediction head that `files` were opened with.
+    pub fn check_head(&self, files: &ModelFiles) -> anyhow::Result<()> {
+        match self.head_excluded_by().filter(|_| files.config.extras.has_head) {
+            Some(option) => bail!("--prediction-head and {option} exclude each other; leave one out"),
+            None => Ok(()),
+        }
+    }
+
+    /// Tells whether a prediction head is used, and what one that `files` have would cost.
+    pub fn report_head(&self, files: &ModelFiles) {
+        let (name, bytes, config) = (&files.name, files.weights.unused_head_bytes(), &files.config);
+        let could_help = bytes > 0 && self.head_excluded_by().is_none() && files.check_generates().is_ok();
+        if config.extras.has_head {
+            tracing::info!(model = name, "loading the prediction head");
+        } else if let Some(with_head) = config.with_head().filter(|_| could_help) {
+            let more_kv = 100.0 / (with_head.attention_layers().count() - 1) as f64;
+            status_line(format_args!(
+                "`{name}` has a prediction head, which can speed up decoding; --prediction-head loads it, for {} of \
+                 weights and {more_kv:.0}% more KV memory per token",
+                Bytes(bytes as usize)
+            ));
+        }
+        warn_of_missing_head(files);
     }
 
     /// Opens the draft model for `target`, if one is given.
@@ -49,8 +92,8 @@ impl SpeculationOptions {
     }
 
     /// Like [`open_draft`](Self::open_draft), but downloads no weights.
-    pub fn check_draft(&self, target: &ModelFiles) -> anyhow::Result<()> {
-        self.draft(target, model::preview).map(drop)
+    pub fn preview_draft(&self, target: &ModelFiles) -> anyhow::Result<Option<ModelFiles>> {
+        self.draft(target, model::preview)
     }
 
     /// The draft model, if it is given by its name on the Hub.
@@ -63,9 +106,10 @@ impl SpeculationOptions {
         target: &ModelFiles,
         open: fn(&Path, &model::Edition) -> anyhow::Result<ModelFiles>,
     ) -> anyhow::Result<Option<ModelFiles>> {
-        let Some(path) = &self.draft_model else { return Ok(None) };
+        let Some(path) = &self.draft_model.as_ref().filter(|_| target.encoder.is_none()) else { return Ok(None) };
         ensure!(self.speculative_tokens != Some(0), "--draft-model has no use with --speculative-tokens 0");
         let draft = open(path, &model::Edition::default()).context("--draft-model")?;
+        draft.check_generates().context("--draft-model")?;
         if let Some((ours, theirs)) = target.tokenizer.as_ref().zip(draft.tokenizer.as_ref()) {
             // Relatives often differ in a few special tokens.
             let shared = ours.vocab_size().min(theirs.vocab_size());
@@ -78,5 +122,16 @@ impl SpeculationOptions {
             );
         }
         Ok(Some(draft))
+    }
+}
+
+/// Warns if `files` were opened for a prediction head, and have none.
+pub fn warn_of_missing_head(ModelFiles { name, config, overrides, .. }: &ModelFiles) {
+    match config.with_head() {
+        _ if config.extras.has_head || !overrides.wants_head => {}
+        Some(_) => tracing::warn!("--prediction-head has no effect: the files of `{name}` have no head"),
+        None => {
+            tracing::warn!("--prediction-head has no effect: no head is supported for the architecture of `{name}`")
+        }
     }
 }

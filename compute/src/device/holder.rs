@@ -7,6 +7,7 @@ use distkv_kv::exchange::{Joins, QueryDtype};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
 
+use super::gpudirect::GpuDirectBuffer;
 use super::inbox::{InboxAllocator, PeerInbox};
 use super::mailbox::{Geometry, LaneWords};
 use super::{AttnSeq, DeviceError, LayerAttention, Result};
@@ -130,6 +131,37 @@ pub trait HolderKernel: Send {
     fn enqueue_step(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
         let _ = (pool, step);
         Err(DeviceError::System(format!("lane {lane} has no direct device connection")))
+    }
+
+    /// True if a lane to `pool` with queries of `dtype` may be [relayed](Self::join_relayed).
+    fn launches_ahead(&self, pool: &KvPool, dtype: QueryDtype) -> bool {
+        let _ = (pool, dtype);
+        false
+    }
+
+    /// Like [`join`](Self::join), for a lane whose exchanges the hosts relay. The caller takes the place of the debtor's
+    /// device: it opens the gates, and `peer_inbox` is its outbox. If there is a `gpudirect` buffer, the rows are there.
+    fn join_relayed(
+        &mut self,
+        lane: u64,
+        endpoints: DirectEndpoints,
+        gpudirect: Option<Arc<GpuDirectBuffer>>,
+    ) -> Result<()> {
+        let _ = (endpoints, gpudirect);
+        Err(DeviceError::Unsupported(format!("lane {lane}: this backend cannot wait at a gate")))
+    }
+
+    /// Like [`enqueue_step`](Self::enqueue_step), for one layer of a relayed lane. Its previous layer must have finished.
+    fn enqueue_layer(&mut self, lane: u64, layer: usize, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
+        let _ = (pool, step);
+        Err(DeviceError::System(format!("lane {lane} is not relayed (layer {layer})")))
+    }
+
+    /// Waits for an [enqueued layer](Self::enqueue_layer) whose gate has been opened. `done` holds the gates of the
+    /// lane's `peer_inbox`.
+    fn await_layer(&mut self, lane: u64, layer: usize, done: &LaneWords) -> Result<()> {
+        let _ = done;
+        Err(DeviceError::System(format!("lane {lane} is not relayed (layer {layer})")))
     }
 
     /// Undoes [`join`](Self::join). The caller has set all of the lane's ready flags, so that enqueued work can finish.

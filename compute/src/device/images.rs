@@ -21,7 +21,7 @@ pub trait ImageKernels: Storage {
     fn place_images(&mut self, images: &StepImages, level: usize, residual: &mut Self::Buffer);
 
     /// Makes attention among the rows of `span` bidirectional: merges each row's attention to the later rows into the
-    /// result of [`attention`](super::MixerKernels::attention).
+    /// result of [`attention`](super::MixerKernels::attention). Rows that other ranks store are left to those.
     fn attend_ahead(
         &mut self,
         shape: &AttentionShape,

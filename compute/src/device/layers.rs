@@ -19,6 +19,15 @@ impl<V> Clone for Norm<'_, V> {
 
 impl<V> Copy for Norm<'_, V> {}
 
+/// How a buffer stores rows that consist of one part for each of several ranks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PartOrder {
+    /// `[rows, parts, width]`, which kernels compute on.
+    ByRow,
+    /// `[parts, rows, width]`, which collectives send.
+    ByPart,
+}
+
 pub trait LayerKernels: Storage {
     /// `out[r] = table[tokens[r]]` for the step's tokens.
     fn embed(&mut self, table: &Self::Matrix, out: &mut Self::Buffer);
@@ -119,6 +128,10 @@ pub trait LayerKernels: Storage {
     /// Copies the columns from `first` on out of a wider `x`, or into a wider `out` with zeros around them. Both have one
     /// dtype.
     fn copy_slice(&mut self, x: &Self::Buffer, rows: usize, first: usize, out: &mut Self::Buffer);
+
+    /// Copies `rows` rows, each of `parts` equal parts, into the `order` from the other one. Both buffers have one width
+    /// and dtype.
+    fn reorder_parts(&mut self, x: &Self::Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Self::Buffer);
 
     /// `x[r] *= factor`. A factor of 0 zeroes `x`, even if it held NaN.
     fn scale(&mut self, x: &mut Self::Buffer, rows: usize, factor: f32);

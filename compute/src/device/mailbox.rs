@@ -314,6 +314,17 @@ impl LaneWords {
         self.word(Self::GATES + layer * 4).store(1, Ordering::Release);
     }
 
+    /// Closes a gate at which the host waits. Returns true if the device had opened it.
+    pub fn pass(&self, layer: usize) -> bool {
+        assert!(layer < self.layers, "gate {layer} is out of range for {} layers", self.layers);
+        let gate = self.word(Self::gate_at(layer));
+        let is_open = gate.load(Ordering::Acquire) != 0;
+        if is_open {
+            gate.store(0, Ordering::Release);
+        }
+        is_open
+    }
+
     /// Sets every layer's ready flag, so that the device stops waiting for a lost or closed lane's partials.
     pub fn open_all_gates(&self) {
         (0..self.layers).for_each(|layer| self.open(layer));

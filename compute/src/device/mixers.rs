@@ -262,8 +262,8 @@ pub trait MixerKernels: Storage {
     );
 
     /// On the step's fused QKV rows: applies `norms`, applies the step's RoPE with index `rope` to Q and K and its query
-    /// scaling to Q, in place, and appends each row's K and V to `layer` of `pool`. If `shape` has no KV heads, only the
-    /// queries are processed.
+    /// scaling to Q, in place, and appends each row's K and V to `layer` of `pool`, unless the row is
+    /// [not stored](distkv_kv::step::NOT_STORED). If `shape` has no KV heads, only the queries are processed.
     fn rope_append(
         &mut self,
         shape: &AttentionShape,
@@ -294,7 +294,15 @@ pub trait MixerKernels: Storage {
 
     /// Scales each head of `o`, the partial over the tokens of `part`, so that the partials of all parts add up to the
     /// attention over all tokens. `lse` is `[parts, heads]`. A head without keys becomes zero, whatever it held.
-    fn weigh_partial(&mut self, lse: &Self::Buffer, rows: usize, part: TokenPart, o: &mut Self::Buffer);
+    /// `sinks` take the place of [`apply_sinks`](Self::apply_sinks).
+    fn weigh_partial(
+        &mut self,
+        lse: &Self::Buffer,
+        rows: usize,
+        part: TokenPart,
+        sinks: Option<&Self::Vector>,
+        o: &mut Self::Buffer,
+    );
 
     /// The counterpart of [`rope_append`](Self::rope_append) for latent attention. Rotates and scales the queries `q`,
     /// `[heads, nope_dim + rope_dim]`, in place. Normalizes the latent and rotates the key of `kv`, `[rank + rope_dim]`,

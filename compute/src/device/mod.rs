@@ -9,8 +9,11 @@
 //! | [`SparseKernels`] | the indexer of sparse attention, and attention to the keys that it selects |
 //! | [`ImageKernels`] | the kernels that only images need |
 //! | [`AdapterKernels`] | LoRA adapters: their slots, and the updates that they add to linear layers |
+//! | [`HeadKernels`] | the kernels that only a prediction head needs |
 //! | [`Exchange`] | queries to creditors, and their partials |
 //! | [`Sampling`] | the next tokens |
+//!
+//! Both devices also have the [`EncoderKernels`], for models without a KV pool.
 //!
 //! A step calls [`Steps::begin_step`], the kernels in order, [`Steps::end_step`], and then either [`Sampling::sample`]
 //! and [`Sampling::read_sampled`], or [`Storage::download`]. On a GPU the kernels are asynchronous; `read_sampled` and
@@ -24,10 +27,12 @@ pub mod adapters;
 pub mod cpu;
 pub mod cuda;
 pub mod disk;
+mod encoders;
 mod exchange;
 pub mod experts;
 pub mod fp8;
 pub mod gpudirect;
+mod head;
 mod holder;
 mod images;
 pub mod inbox;
@@ -41,17 +46,23 @@ mod sparse;
 mod steps;
 mod storage;
 pub mod tensor;
+mod turns;
 
 use distkv_kv::error::MemoryError;
 
 pub use adapters::AdapterKernels;
 pub use distkv_kv::groups::KvLayer;
 pub use distkv_kv::heads::{AttentionShape, LayerAttention};
-pub use distkv_kv::step::{AttnSeq, RowSlot, StepImages, StepInput};
+pub use distkv_kv::step::{AttnSeq, HeadRows, RowSlot, StepImages, StepInput, StepKind};
+pub use encoders::{
+    Activation, EmbeddingTables, EncoderKernels, Mlp, PackedBatch, PackedInput, PackedRow, PoolingMode, Projection,
+    Visibility,
+};
 pub use exchange::{Exchange, LaneRows, LayerCopier};
+pub use head::{HeadKernels, MAX_DRAFTS};
 pub use holder::{DirectEndpoints, HeldStep, HolderKernel, SlotBody};
 pub use images::{Gelu, ImageKernels};
-pub use layers::{LayerKernels, Norm};
+pub use layers::{LayerKernels, Norm, PartOrder};
 pub use mixers::{
     DeltaBuffers, DeltaNet, DeltaShape, HeadNorms, Latent, LatentBuffers, LatentOf, LatentShape, MixerKernels,
     StateLayer, UpdateRule,
@@ -109,18 +120,28 @@ pub type Result<T> = std::result::Result<T, DeviceError>;
 
 /// A CPU or a GPU that runs a model.
 pub trait Device:
-    Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + AdapterKernels + Exchange + Sampling
+    Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + AdapterKernels + HeadKernels + Exchange + Sampling
 {
 }
 
-impl<D: Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + AdapterKernels + Exchange + Sampling>
-    Device for D
+impl<
+    D: Steps
+        + LayerKernels
+        + MixerKernels
+        + SparseKernels
+        + ImageKernels
+        + AdapterKernels
+        + HeadKernels
+        + Exchange
+        + Sampling,
+> Device for D
 {
 }
 
 /// The traits of a [`Device`], for code that calls a particular one.
 pub mod prelude {
     pub use super::{
-        AdapterKernels, Exchange, ImageKernels, LayerKernels, MixerKernels, Sampling, SparseKernels, Steps, Storage,
+        AdapterKernels, Exchange, HeadKernels, ImageKernels, LayerKernels, MixerKernels, Sampling, SparseKernels,
+        Steps, Storage,
     };
 }

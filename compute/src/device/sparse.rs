@@ -4,8 +4,8 @@
 //! keys with the highest scores, and among equal scores to the earliest.
 //!
 //! A *selection* is an f32 buffer `[2 · top_k]` per row: the scores, and then the positions plus 1 in ascending order.
-//! Unused entries are 0 in both parts. Positions are floats so that tensor-parallel ranks can exchange their selections
-//! with an all-reduce. While a row has no more keys than it may select, their scores are not computed, and are 0.
+//! Unused entries are 0 in both parts. Positions are floats so that one buffer holds a whole
+//! selection. While a row has no more keys than it may select, their scores are not computed, and are 0.
 
 use distkv_kv::index::IndexLayer;
 use distkv_kv::pool::KvPool;

@@ -68,6 +68,11 @@ pub trait Steps: Storage {
         Ok(())
     }
 
+    /// True if another model has wanted the device since this one's latest step began.
+    fn has_busy_neighbor(&self) -> bool {
+        false
+    }
+
     /// The most rows of one sequence that attention over a long context computes about as fast as one row; at least 1.
     fn max_decode_rows(&self, shape: &AttentionShape) -> usize {
         let _ = shape;

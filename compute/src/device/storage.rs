@@ -42,6 +42,9 @@ pub trait Storage: Send {
         self.buffer(rows, cols)
     }
 
+    /// Bytes of one row of `x`.
+    fn row_bytes(x: &Self::Buffer) -> usize;
+
     /// Allocates the scratch space that [`experts`](super::LayerKernels::experts) needs for up to `rows` rows of `layer`.
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Self::Matrix, Self::Vector>) -> Result<()>;
 

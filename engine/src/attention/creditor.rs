@@ -2,13 +2,15 @@
 //!
 //! A creditor is one thread with one transport, so a node that listens on shm and tcp runs two. It sleeps until a
 //! [debtor](super::debtor) writes a query into a lane's inbox. It validates the query, attends to the rBlocks that it
-//! has lent, and writes the partial into the debtor's inbox.
+//! has lent, and writes the partial into the debtor's inbox. On a GPU, the kernels may have been enqueued [`ahead`].
 //!
 //! It shares only the lock-free rBlock table and the list of loans with the node's engine, so a query never waits for
 //! the engine's thread.
 
+mod ahead;
 mod check;
 mod connect;
+mod gate_timer;
 mod stores;
 #[cfg(test)]
 mod tests;
@@ -26,6 +28,7 @@ use distkv_compute::device::{self, DeviceError, HeldStep, HolderKernel, SlotBody
 use distkv_fabric::{Notify, PeerId, RegionId, RemoteKey, Transport};
 use distkv_kv::exchange::SLOTS;
 
+use self::ahead::Ahead;
 pub(crate) use self::connect::ring_slots;
 use self::connect::{DirectPath, Ring};
 use self::stores::Stores;
@@ -55,6 +58,7 @@ pub struct Creditor {
     /// Serves the connections that only measure a path.
     echo: Echo,
     stores: Stores,
+    ahead: Ahead,
     stats: Arc<CreditorStats>,
     /// Reused by each poll.
     events: Vec<OwnedEvent>,
@@ -78,11 +82,13 @@ struct CreditorEnd {
 }
 
 impl Creditor {
+    /// A layer that is enqueued ahead waits for its query for at most `gate_timeout`.
     pub fn new(
         transport: Box<dyn Transport>,
         loans: Arc<LentPool>,
         kernel: Box<dyn HolderKernel>,
         stats: Arc<CreditorStats>,
+        gate_timeout: Duration,
     ) -> Self {
         let (lanes, (offered, mapping, echo, stores, events)) = (creditor::Creditor::new(loans), Default::default());
         Self {
@@ -96,6 +102,7 @@ impl Creditor {
             mapping,
             echo,
             stores,
+            ahead: Ahead::new(gate_timeout),
             stats,
             events,
         }
@@ -125,8 +132,9 @@ impl Creditor {
         }
     }
 
-    /// Handles the events that have arrived, in order. Returns false if there were none.
-    fn poll(&mut self) -> distkv_fabric::Result<bool> {
+    /// Handles the events that have arrived, in order, or else enqueues a layer ahead. Returns false if there was nothing
+    /// to do.
+    pub fn poll(&mut self) -> distkv_fabric::Result<bool> {
         self.acknowledge_stores();
         let (mut events, mut is_busy) = (std::mem::take(&mut self.events), false);
         events.append(&mut self.stores.deferred);
@@ -148,7 +156,7 @@ impl Creditor {
         self.events = events;
         self.check_claims();
         std::mem::take(&mut self.mapping).into_iter().for_each(|peer| self.map_debtor_inbox(peer));
-        Ok(is_busy)
+        Ok(is_busy || self.enqueue_due_layer())
     }
 
     /// A step begins with a plan. The other messages concern the debtor's KV and the set-up of the lane.
@@ -162,6 +170,8 @@ impl Creditor {
                 lane.link.plan_id = self.plans;
                 if lane.plan().direct {
                     self.enqueue_direct_step(peer);
+                } else {
+                    self.expect_first_layer(peer);
                 }
             }
             Verdict::Refused { step, refusal } => self.refuse_step(peer, step, &refusal),
@@ -203,9 +213,15 @@ impl Creditor {
         slot: u8,
         header: SlotHeader,
     ) -> Result<distkv_fabric::Result<()>, Refusal> {
+        let is_computed = self.serve_ahead(peer, slot, &header);
         let lane = self.lanes.lane(peer).expect("the query arrived on a lane");
         let query = lane.admit(&header)?;
-        let len = attend(&mut *self.kernel, query, slot, &header).map_err(Refusal::io)?;
+        let len = if is_computed {
+            self.stats.launched_ahead.fetch_add(1, Relaxed);
+            query.link.inbox.geometry().row_layout(query.layer.heads.head_dim).partial_bytes(query.plan.rows)
+        } else {
+            attend(&mut *self.kernel, query, slot, &header).map_err(Refusal::io)?
+        };
         // The blocks were read without a lock, so their loans may have ended meanwhile.
         lane.confirm(&header)?;
 
@@ -219,6 +235,9 @@ impl Creditor {
     /// In a direct step no query reaches this thread. The GPU is given all layers at once, and runs each when the
     /// debtor's GPU has written its queries.
     fn enqueue_direct_step(&mut self, peer: PeerId) {
+        if self.ahead.is_relayed(peer) {
+            return self.close(peer, &Refusal::Violation("a direct step on a lane that is not mapped"));
+        }
         let Some(lane) = self.lanes.lane(peer) else { return };
         let (plan, layers) = (lane.plan(), lane.layers().len() as u64);
         let step = HeldStep { id: lane.link.plan_id, seqs: &plan.seqs, runs: &plan.runs };
@@ -231,6 +250,7 @@ impl Creditor {
     }
 
     fn refuse_step(&mut self, peer: PeerId, step: u64, refusal: &Refusal) {
+        self.run_enqueued_layer(peer);
         self.stats.refused.fetch_add(1, Relaxed);
         tracing::warn!(step, reason = %refusal, "refused a step");
         self.reply(peer, &LaneMessage::StepRefused { step, reason: LaneMessage::reason(refusal) });
@@ -307,6 +327,10 @@ pub struct CreditorStats {
     pub answered: AtomicU64,
     /// The rows of those queries.
     pub rows: AtomicU64,
+    /// The queries whose kernels were waiting at a gate that this node's thread then opened.
+    pub launched_ahead: AtomicU64,
+    /// Layers that were enqueued ahead, and whose query did not arrive in time.
+    pub gate_timeouts: AtomicU64,
     /// Nanoseconds spent in MicroAttention.
     pub attention_ns: AtomicU64,
     /// Hellos, plans and queries that were refused.

@@ -39,6 +39,7 @@ use self::full_queue::post_with_patience;
 use self::sparse::Sparse;
 use self::writes::Writes;
 use super::fallback::Fallback;
+use super::paths::FastestExchange;
 use super::slots::SlotWriter;
 use super::stats::{ExchangeStats, Stage, monotonic_ns};
 use crate::event::OwnedEvent;
@@ -72,6 +73,8 @@ pub struct Debtor {
     events: Vec<OwnedEvent>,
     /// The events that arrived while a send queue was full, each with its transport.
     deferred: Vec<(usize, OwnedEvent)>,
+    /// When this thread last polled its transports, or woke from a sleep on one.
+    watched_ns: u64,
 }
 
 /// The number of reads of a GPU's flag between two checks of the device's health.
@@ -99,6 +102,7 @@ pub struct DebtorEnd {
     relayed: u32,
     /// How long the last reply took.
     round_trip_ns: u64,
+    fastest: FastestExchange,
     gather_choice: GatherChoice,
     mapping: PeerMapping,
     /// The address of the creditor's staging ring, if this GPU has mapped it.
@@ -172,6 +176,13 @@ impl<D: Device> LayerHook<D> for Debtor {
         }
     }
 
+    fn stored(&mut self, layer: usize) {
+        // A GPU's layers that have not left are written when the step is finished.
+        if !D::IS_ASYNC {
+            self.write_completed_layer(layer);
+        }
+    }
+
     fn launched(&mut self, whole: bool) {
         if D::IS_ASYNC {
             self.handle_launched(whole);
@@ -202,8 +213,8 @@ impl Debtor {
     }
 
     /// Tells each creditor which of its blocks the step attends to, unless it knows. True on the step's first call.
-    fn send_plans(&mut self, may_be_direct: bool) -> bool {
-        let is_first = self.lanes.send_plans(may_be_direct, |link, bytes| {
+    fn send_plans(&mut self, is_graph: bool) -> bool {
+        let is_first = self.lanes.send_plans(is_graph, |link, bytes| {
             let (transport, defer) = (link.transport, |event| self.deferred.push((link.transport, event)));
             let send = |transport: &mut dyn Transport| transport.send(link.writer.peer, bytes);
             post_with_patience(&mut *self.transports[transport], self.config.deadline, defer, send)
@@ -267,6 +278,8 @@ impl Debtor {
             std::thread::yield_now();
         } else if let Err(error) = self.transports[transport].wait(sleep) {
             tracing::warn!(%error, "waiting on a transport failed");
+        } else {
+            self.watched_ns = monotonic_ns();
         }
         self.poll_transports();
     }
@@ -283,7 +296,7 @@ impl Debtor {
                 }
             }
         }
-        self.events = events;
+        (self.events, self.watched_ns) = (events, monotonic_ns());
         self.lanes.tick(self.now());
         self.execute_actions();
     }
@@ -325,6 +338,15 @@ impl Debtor {
         }
         lane.link.round_trip_ns = arrived_ns.saturating_sub(posted_ns);
         lane.record_reply(lane.link.round_trip_ns);
+        let travel_ns = lane.link.round_trip_ns.saturating_sub(header.replied_ns.saturating_sub(header.received_ns));
+        // A partial that has waited while this thread computed says nothing about the lane.
+        let was_awaited = arrived_ns.saturating_sub(self.watched_ns) <= travel_ns / 2;
+        if was_awaited
+            && !header.gathers
+            && let Some(time) = lane.link.fastest.record(header.rows, Duration::from_nanos(travel_ns))
+        {
+            self.stats.paths.set_round_trip(creditor, self.transports[lane.link.transport].name(), time);
+        }
         self.stats.record_round_trip(posted_ns, &header, arrived_ns, lane.same_host());
     }
 

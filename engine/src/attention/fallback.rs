@@ -85,7 +85,7 @@ impl Cause {
                 "run `distkv doctor`; a container needs the RDMA libraries, --device /dev/infiniband and --ulimit \
                  memlock=-1"
             }
-            Self::NotConnected(_) => "run `distkv doctor` on both hosts, and allow --fabric-ports through firewalls",
+            Self::NotConnected(_) => "`distkv doctor --cluster` shows which ports reach each other, and what to change",
             Self::NoGpuDirect(_) => "`distkv doctor` shows what GPUDirect RDMA lacks",
         }
     }
@@ -123,7 +123,7 @@ impl fmt::Display for Cause {
             Self::NotStarted(name) => {
                 write!(f, "{name} is present but failed to start, so lanes use a slower transport")
             }
-            Self::NotConnected(name) => write!(f, "{name} does not reach a peer, so lanes use a slower transport"),
+            Self::NotConnected(name) => write!(f, "{name} does not reach a peer, so a slower transport is used"),
             Self::NoGpuDirect(name) => write!(f, "{name} cannot use GPU memory, so lanes copy through host memory"),
         }
     }

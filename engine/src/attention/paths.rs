@@ -18,6 +18,36 @@ pub struct PathEntry {
     pub cost: Result<PathCost, LaneError>,
 }
 
+impl PathEntry {
+    /// True if the transport has refused or lost the probe. A timeout may only mean that the creditor was busy.
+    pub fn has_failed(&self) -> bool {
+        matches!(self.cost, Err(LaneError::Io(_)))
+    }
+}
+
+/// Finds a lane's round trip without the attention: the shortest among every [`WINDOW`] exchanges. The longer ones
+/// include waits for the creditor's other work, which the cost model counts separately.
+#[derive(Default)]
+pub struct FastestExchange {
+    count: u32,
+    shortest: Option<Duration>,
+}
+
+const WINDOW: u32 = 256;
+/// Larger exchanges depend on the bandwidth, which the cost model also counts separately.
+const MAX_ROWS: u32 = 4;
+
+impl FastestExchange {
+    /// Returns the round trip at the end of a window.
+    pub fn record(&mut self, rows: u32, time: Duration) -> Option<Duration> {
+        if rows > MAX_ROWS {
+            return None;
+        }
+        (self.count, self.shortest) = (self.count + 1, Some(self.shortest.map_or(time, |shortest| shortest.min(time))));
+        (self.count == WINDOW).then(|| std::mem::take(self).shortest).flatten()
+    }
+}
+
 /// The path of the lane to a creditor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneEntry {
@@ -46,6 +76,8 @@ pub struct PathTable(Arc<Mutex<Known>>);
 struct Known {
     paths: BTreeMap<InstanceId, Measured>,
     lanes: BTreeMap<InstanceId, LaneEntry>,
+    /// What the latest lane has measured, with its transport.
+    round_trips: BTreeMap<InstanceId, (&'static str, Duration)>,
     /// The latest occurrence of each cause.
     fallbacks: BTreeMap<InstanceId, Vec<Fallback>>,
 }
@@ -91,9 +123,10 @@ impl PathTable {
     /// Forgets all creditors but `here`, and returns the first of them whose paths are due to be measured. `now` is on
     /// the caller's clock.
     pub fn next_due<T>(&self, here: Vec<(InstanceId, T)>, now: Duration) -> Option<(InstanceId, T)> {
-        let Known { paths, lanes, fallbacks } = &mut *self.known();
+        let Known { paths, lanes, round_trips, fallbacks } = &mut *self.known();
         let is_here = |creditor: &InstanceId| here.iter().any(|(of, _)| of == creditor);
         paths.retain(|creditor, _| is_here(creditor));
+        round_trips.retain(|creditor, _| is_here(creditor));
         fallbacks.retain(|creditor, _| is_here(creditor) || lanes.contains_key(creditor));
         here.into_iter().find(|(creditor, _)| {
             paths.get(creditor).is_none_or(|measured| measured.again.is_some_and(|(then, _)| then <= now))
@@ -109,9 +142,30 @@ impl PathTable {
         known.insert(creditor, Measured { paths, again });
     }
 
+    /// Records the result of a lane's [`FastestExchange`].
+    pub fn set_round_trip(&self, creditor: InstanceId, transport: &'static str, time: Duration) {
+        self.known().round_trips.insert(creditor, (transport, time));
+    }
+
+    /// The cost of the path that each creditor's lane uses, or without a lane of the fastest path. A lane's own round
+    /// trip replaces the probe's, which knows neither its ports nor its GPU memory.
+    pub fn prices(&self) -> BTreeMap<InstanceId, PathCost> {
+        let known = self.known();
+        let price = |(creditor, measured): (&InstanceId, &Measured)| {
+            let is_unused = |name| known.lanes.get(creditor).is_some_and(|lane| lane.transport != name);
+            let costs = measured.paths.iter().filter_map(|path| Some((path.transport, *path.cost.as_ref().ok()?)));
+            let (transport, cost) = costs.min_by_key(|(transport, cost)| (is_unused(*transport), cost.exchange))?;
+            let own = known.round_trips.get(creditor).filter(|(measured_on, _)| *measured_on == transport);
+            Some((*creditor, PathCost { exchange: own.map_or(cost.exchange, |(_, time)| *time), ..cost }))
+        };
+        known.paths.iter().filter_map(price).collect()
+    }
+
     /// Records the path of the lane to a creditor, or with `None` that it is closed.
     pub fn set_lane(&self, creditor: InstanceId, lane: Option<LaneEntry>) {
-        let lanes = &mut self.known().lanes;
+        let Known { lanes, round_trips, .. } = &mut *self.known();
+        // The next lane may have other ports, and a creditor that looks slow would never get one.
+        round_trips.retain(|measured, _| lane.is_some() || *measured != creditor);
         match lane {
             Some(lane) => lanes.insert(creditor, lane),
             None => lanes.remove(&creditor),
@@ -125,6 +179,28 @@ mod tests {
 
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_creditor_is_priced_by_the_path_that_its_lane_has() {
+        let (table, one, us) = (PathTable::default(), InstanceId(1), Duration::from_micros);
+        let path =
+            |transport, time| PathEntry { transport, cost: Ok(PathCost { exchange: us(time), bytes_per_s: 1e9 }) };
+        let lane = |transport| Some(LaneEntry { transport, direct: false, device_memory: false });
+        let price = || table.prices()[&one].exchange;
+        table.set_paths(one, vec![path("verbs", 9), path("tcp", 60)], at(0));
+        assert_eq!(price(), us(9));
+        let mut fastest = FastestExchange::default();
+        assert_eq!(fastest.record(64, us(1)), None);
+        let results: Vec<_> = (0..2 * WINDOW).filter_map(|i| fastest.record(1, us(30 + u64::from(i)))).collect();
+        assert_eq!(results, [us(30), us(30 + u64::from(WINDOW))]);
+        table.set_lane(one, lane("verbs"));
+        table.set_round_trip(one, "verbs", results[0]);
+        assert_eq!(price(), us(30));
+        table.set_lane(one, None);
+        assert_eq!(price(), us(9));
+        table.set_lane(one, lane("tcp"));
+        assert_eq!(price(), us(60));
     }
 
     #[test]

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, SampledToken, StepImages, StepInput};
+use distkv_compute::device::{
+    AttnSeq, Device, HeadRows, Result, RowSlot, SampleRequest, SampledToken, StepImages, StepInput, StepKind,
+};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 use distkv_model::hook::LocalOnly;
@@ -79,6 +81,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &[],
+            head: HeadRows::NONE,
         })
     }
 
@@ -113,7 +116,37 @@ impl<'a, D: Device> ByHand<'a, D> {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &self.adapter.map_or_else(Vec::new, |slot| vec![slot; rows]),
+            head: HeadRows::NONE,
         })
+    }
+
+    /// Runs a step of the prediction head for `rows` sequences, at their first position.
+    pub fn head(&mut self, rows: usize, kind: StepKind) -> Result<()> {
+        let (slots, mut runs) = (Vec::from_iter((0..rows).map(|row| self.slot(row, 0))), Vec::new());
+        let seq = |row: usize| {
+            let (run, runs) = self.runs(row, usize::from(kind == StepKind::Draft), &mut runs);
+            AttnSeq { row: row as u32, rows: 1, position: 0, run, runs }
+        };
+        let seqs: Vec<_> = (0..rows).map(seq).collect();
+        let input = StepInput {
+            tokens: &vec![0; rows],
+            slots: &slots,
+            seqs: &seqs,
+            runs: &runs,
+            decoding: rows as u32,
+            eager: false,
+            logit_rows: &Vec::from_iter((0..rows as u32).filter(|_| kind == StepKind::Draft)),
+            local_groups: &[],
+            images: StepImages::NONE,
+            adapters: &[],
+            head: &HeadRows { kind, next_tokens: Vec::new(), saved: vec![0; rows] },
+        };
+        // The local groups follow the runs of group 0.
+        let first_runs: Vec<_> = slots.iter().map(|slot| KvRun { block: slot.block, position: 0, tokens: 1 }).collect();
+        let whole: Vec<_> = seqs.iter().map(|seq| AttnSeq { run: seq.row, runs: 1, ..*seq }).collect();
+        let whole = StepInput { seqs: &whole, runs: &first_runs, ..input };
+        let local_groups = &self.model.local_groups(self.pool.shape()).unscheduled(&whole, self.pool.blocks(), 0..);
+        self.model.forward(self.device, self.pool, &StepInput { local_groups, ..input }, &mut LocalOnly)
     }
 
     /// Runs a step with greedy sampling, or up to the logits if the device leaves sampling to the host.
@@ -124,7 +157,9 @@ impl<'a, D: Device> ByHand<'a, D> {
         let requests: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..greedy }).collect();
         let (logits, sampled) = (&mut self.logits[..rows * vocab], &mut self.sampled);
         let local_groups = &self.model.local_groups(self.pool.shape()).unscheduled(input, self.pool.blocks(), 0..);
-        let input = &StepInput { local_groups, ..*input };
+        let feeds_head = self.model.config().extras.has_head && input.seqs.len() < input.tokens.len();
+        let next_tokens = if feeds_head { input.tokens.to_vec() } else { Vec::new() };
+        let input = &StepInput { local_groups, head: &HeadRows { next_tokens, ..HeadRows::default() }, ..*input };
         let started = Instant::now();
         let _step = range(c"step");
         let pass = range(if input.decoding > 0 { c"decode" } else { c"prefill" });

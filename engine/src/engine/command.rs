@@ -171,6 +171,7 @@ mod tests {
     fn a_request_that_was_accepted_as_the_device_was_lost_gets_the_cause() {
         let request = Request {
             prompt: vec![1],
+            inputs: Vec::new(),
             images: Vec::new(),
             sampling: Default::default(),
             max_tokens: 1,

@@ -8,12 +8,14 @@ use distkv_cluster::control::row::Backlog;
 use distkv_cluster::policy::routing::Load;
 use distkv_kv::name::{Salt, Variant};
 use distkv_model::adapter::Adapter;
+use distkv_model::encoder::Input;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::vision::PromptImage;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::fairness::Flow;
 use distkv_schedule::interface::Counters;
 use distkv_schedule::waits::Waiter;
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 /// A tokenized request. Detokenization, stop strings and templates are up to the caller.
@@ -21,6 +23,8 @@ use tokio::sync::mpsc;
 pub struct Request {
     /// Prompt, at least one token.
     pub prompt: Vec<u32>,
+    /// For an encoder: divides the prompt into inputs. Without any, the prompt is one text.
+    pub inputs: Vec<InputSpan>,
     /// The prompt's images, as [located](distkv_model::vision::Vision::locate) with this node's tower.
     pub images: Vec<PromptImage>,
     /// Sampling parameters.
@@ -41,7 +45,41 @@ pub struct Request {
     pub adapter: Option<Arc<Adapter>>,
 }
 
+/// An [`Input`] whose tokens are the next ones of a request's prompt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InputSpan {
+    pub tokens: u32,
+    pub second_segment: Option<u32>,
+    pub prompt_tokens: u32,
+}
+
+impl InputSpan {
+    pub fn of(Input { tokens, second_segment, prompt_tokens }: &Input) -> Self {
+        let second_segment = second_segment.map(|at| at as u32);
+        Self { tokens: tokens.len() as u32, second_segment, prompt_tokens: *prompt_tokens as u32 }
+    }
+
+    /// The tokens of the longest of `inputs`, or without any, of the `prompt`.
+    pub fn longest(inputs: &[Self], prompt: &[u32]) -> usize {
+        inputs.iter().map(|input| input.tokens as usize).max().unwrap_or(prompt.len())
+    }
+}
+
 impl Request {
+    /// `None` unless the inputs cover the prompt exactly.
+    pub(super) fn encoder_inputs(&self) -> Option<Vec<Input>> {
+        if self.inputs.is_empty() {
+            return Some(vec![Input { tokens: self.prompt.clone(), ..Input::default() }]);
+        }
+        let mut rest = &self.prompt[..];
+        let input = |span: &InputSpan| {
+            let (tokens, second_segment) = (rest.split_off(..span.tokens as usize)?, span.second_segment);
+            let second_segment = second_segment.map(|at| at as usize);
+            Some(Input { tokens: tokens.into(), second_segment, prompt_tokens: span.prompt_tokens as usize })
+        };
+        self.inputs.iter().map(input).collect::<Option<_>>().filter(|_| rest.is_empty())
+    }
+
     /// What computes the request on an engine with these [weights](Variant::weights).
     pub fn variant(&self, weights: Option<[u8; 32]>) -> Variant {
         Variant { weights, adapter: self.adapter.as_ref().map(|adapter| adapter.id()) }
@@ -65,7 +103,7 @@ pub enum Output {
     /// The next part of the [rows of experts](distkv_model::routing) that the request asks for, from the element `offset`
     /// on. A token's row precedes the token after it. A resumed request may repeat elements.
     Routing { offset: usize, experts: Vec<u16> },
-    /// The prompt's embedding: the last token's normalized hidden state. `Finished` follows.
+    /// The prompt's embedding, or a classifier's logits; from an encoder, those of each input in turn. `Finished` follows.
     Embedding(Vec<f32>),
     /// One token.
     Token {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::{DeviceError, StepImages};
+use distkv_compute::device::{DeviceError, StepImages, StepKind};
 use distkv_kv::name::Salt;
 use distkv_model::error::{ModelError, Result as ModelResult};
 use distkv_model::vision::{Encoder, ImageFile, Pixels, PromptImage, Vision};
@@ -184,7 +184,12 @@ impl Images {
             }
             let embeddings = prompt.held.as_ref().map_or(&[][..], |(_, embeddings)| embeddings);
             let tokens = item.position..item.position + item.rows.len() as u32;
-            self.vision.add_rows(&mut step, (item.rows.start, tokens), &prompt.images, embeddings);
+            match batch.head.kind {
+                StepKind::Model => {
+                    self.vision.add_rows(&mut step, (item.rows.start, tokens), &prompt.images, embeddings)
+                }
+                _ => self.vision.add_positions(&mut step, (item.rows.start, tokens), &prompt.images),
+            }
         }
         // Gemma 4 looks up the per-layer inputs of an image's rows with its padding token.
         step.rows.iter().for_each(|&row| batch.tokens[row as usize] = 0);

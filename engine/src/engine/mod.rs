@@ -1,9 +1,11 @@
 //! The engine: the handle through which requests reach it, and the thread that runs the step loop.
 
-mod backend;
+pub(crate) mod backend;
 pub mod by_hand;
 mod command;
+pub mod encoder;
 pub mod handle;
+mod head_steps;
 mod host_loads;
 mod images;
 mod lost;
@@ -24,7 +26,8 @@ pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, Upda
 pub use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 pub use distkv_schedule::fairness::Flow;
 pub use distkv_schedule::interface::Counters;
-pub use handle::{BlockStats, EngineHandle, EngineStats, Output, Request, Stream, Submission, Submit};
+pub use handle::{BlockStats, EngineHandle, EngineStats, InputSpan, Output, Request, Stream, Submission, Submit};
+pub use head_steps::DraftTap;
 pub use images::ImageParts;
 pub use lost::Lost;
 pub use requests::LogitTap;

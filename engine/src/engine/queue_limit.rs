@@ -1,8 +1,11 @@
 //! The limit on waiting requests, applied so that a tenant that fills the queue does not lock the others out.
 
 use std::collections::VecDeque;
+use std::sync::mpsc::SyncSender;
 
 use distkv_schedule::fairness::has_share;
+
+use super::{Command, Rejected, Submission};
 
 /// Counts the waiting requests by tenant.
 #[derive(Default)]
@@ -19,7 +22,7 @@ impl QueueLimit {
         Self { limit, ..Self::default() }
     }
 
-    pub fn waiting(&self) -> usize {
+    fn waiting(&self) -> usize {
         self.scheduled.iter().map(|(_, count)| count).sum::<usize>() + self.submitted.len()
     }
 
@@ -28,13 +31,29 @@ impl QueueLimit {
         self.submitted.len()
     }
 
-    pub fn admits(&self, tenant: u64) -> bool {
+    /// Sends a request to the engine's `inbox`, unless the queue is full. One that `is_resumed` is exempt from the limit.
+    pub fn send(
+        &mut self,
+        inbox: &SyncSender<Command>,
+        submission: Submission,
+        is_resumed: bool,
+    ) -> Result<(), Rejected> {
+        let tenant = submission.request.flow.tenant;
+        let is_admitted = is_resumed || self.admits(tenant);
+        if !is_admitted || inbox.try_send(Command::Submit(submission)).is_err() {
+            return Err(Rejected::Overloaded { waiting: self.waiting() });
+        }
+        self.add(tenant);
+        Ok(())
+    }
+
+    fn admits(&self, tenant: u64) -> bool {
         let waiting = self.scheduled.iter().copied().chain(self.submitted.iter().map(|tenant| (*tenant, 1)));
         has_share(self.limit, waiting, tenant)
     }
 
     /// Must be called in the order in which the engine receives the requests.
-    pub fn add(&mut self, tenant: u64) {
+    fn add(&mut self, tenant: u64) {
         self.submitted.push_back(tenant);
     }
 

@@ -400,10 +400,10 @@ impl Clients {
         self.by_seq.get(&seq).is_some_and(|client| client.max_tokens == 0)
     }
 
-    /// Handles the prompt's last row.
-    pub(super) fn embedded(&mut self, seq: SeqId, row: &[f32]) -> Verdict {
+    /// Ends a request with the `vector` of its prompt's last row.
+    pub(super) fn embedded(&mut self, seq: SeqId, vector: Vec<f32>) -> Verdict {
         if let Some(client) = self.by_seq.get(&seq) {
-            client.send(Output::Embedding(row.to_vec()));
+            client.send(Output::Embedding(vector));
         }
         self.finish(seq, FinishReason::Stop)
     }

@@ -75,13 +75,7 @@ impl Shared {
         }
         let request = &submission.request;
         self.check_fits(request.prompt.len() + request.resume.len() + 1, request.resume.is_empty())?;
-        let (mut queue, tenant) = (self.lock_queue(), request.flow.tenant);
-        let is_admitted = is_resumed || queue.admits(tenant);
-        if !is_admitted || self.inbox.try_send(Command::Submit(submission)).is_err() {
-            return Err(Rejected::Overloaded { waiting: queue.waiting() });
-        }
-        queue.add(tenant);
-        Ok(())
+        self.lock_queue().send(&self.inbox, submission, is_resumed)
     }
 }
 

@@ -12,11 +12,10 @@ use std::time::{Duration, Instant};
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::row::Backlog;
 use distkv_cluster::step_loop::{Ended, Executor, StepLoop};
-use distkv_compute::device::{Device, DeviceError, LayerAttention};
-use distkv_kv::pool::KvPool;
+use distkv_compute::device::{DeviceError, LayerAttention, Steps};
 use distkv_kv::tiers::Tiers;
+use distkv_model::load::ScoreHead;
 use distkv_model::routing::RoutingShape;
-use distkv_model::transformer::Transformer;
 use distkv_schedule::cooperative::RingAction;
 use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::{Action, Event, Mode, SchedulerConfig};
@@ -25,7 +24,7 @@ use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::SeqId;
 use distkv_schedule::waits::Watchdog;
 
-use super::backend::Backend;
+use super::backend::{Backend, Own, Properties};
 use super::command::{Command, ControlPlane, serve_lost_inbox};
 use super::handle::EngineHandle;
 use super::host_loads::HostLoads;
@@ -36,19 +35,17 @@ use super::requests::{Clients, LogitTap};
 use super::routing::RoutingCache;
 use super::shared::Shared;
 use super::slots::AdapterSlots;
-use super::speculation::{Drafter, Speculation, SpeculationConfig};
+use super::speculation::{Drafter, Source, Speculation, SpeculationConfig};
 use super::timing::Timing;
 use super::worker::{Ticket, Worker};
-use crate::attention::debtor::Debtor;
 use crate::attention::stats::ExchangeStats;
-use crate::parallel::Leader;
 use crate::transfer::TransferService;
 use crate::unused;
 
 pub use self::intake::Intake;
 
 /// Capacity of the command queue.
-const INBOX: usize = 4096;
+pub(super) const INBOX: usize = 4096;
 
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
@@ -59,14 +56,15 @@ pub struct EngineConfig {
     pub max_waiting: usize,
     /// Output must not depend on other requests, which holds only while all of a request's KV is local.
     pub batch_invariant: bool,
+    pub shares_device: bool,
     pub speculation: SpeculationConfig,
     /// Identifies the model in block names.
     pub fingerprint: [u8; 32],
 }
 
-pub struct Engine<D: Device> {
+pub struct Engine<B> {
     steps: StepLoop<Ticket>,
-    worker: Worker<D>,
+    worker: Worker<B>,
     config: EngineConfig,
     inbox: Receiver<Command>,
     watchdog: Watchdog,
@@ -92,37 +90,29 @@ pub struct Running {
     pub thread: JoinHandle<()>,
 }
 
-pub struct Parts<D: Device> {
-    pub device: D,
-    pub model: Transformer<D>,
-    /// The pool that `model` computes on. With several ranks, the main tier also has the layers of the others.
-    pub pool: Arc<KvPool>,
+pub struct Parts {
     pub tiers: Tiers,
     /// The cost model that decides where cached blocks come from.
     pub locator: Box<dyn Locator>,
     pub transfers: TransferService,
-    pub debtor: Debtor,
     pub exchange: Arc<ExchangeStats>,
     pub control: Box<dyn ControlPlane>,
     pub tap: Option<LogitTap>,
+    pub draft_tap: Option<super::DraftTap>,
     pub drafter: Option<Box<dyn Drafter>>,
     pub images: Option<ImageParts>,
     pub intake: Option<Intake>,
-    /// Set if `model` is the first share of an instance with several ranks.
-    pub leader: Option<Leader<D>>,
+    /// Set for a classifier, whose embeddings it turns into logits.
+    pub score_head: Option<Arc<ScoreHead>>,
 }
 
-impl<D: Device + 'static> Engine<D>
-where
-    D::Matrix: 'static,
-    D::Vector: 'static,
-    D::Buffer: 'static,
-{
+impl<B: Backend> Engine<B> {
     /// Starts the engine's thread.
-    pub fn start(config: EngineConfig, parts: Parts<D>) -> Result<Running, DeviceError> {
+    pub fn start(config: EngineConfig, backend: B, parts: Parts) -> Result<Running, DeviceError> {
         let (commands, inbox) = sync_channel(INBOX);
-        let (pool, draining, lost) = (parts.pool, Arc::new(AtomicBool::new(false)), Lost::default());
-        let local_groups = parts.leader.as_ref().map_or(parts.model.groups().local(pool.shape()), |it| it.local_groups);
+        let (draining, lost) = (Arc::new(AtomicBool::new(false)), Lost::default());
+        let (Own { device, model, pool, .. }, properties) = (backend.own(), backend.properties());
+        let Properties { local_groups, stages, is_pooled, .. } = properties;
         let shared = Arc::new(Shared {
             inbox: commands.clone(),
             stats: Mutex::default(),
@@ -136,32 +126,27 @@ where
             lost: lost.clone(),
         });
         let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
-        if host_loads.is_some() && parts.leader.is_some() {
-            unused::report("loading cached KV during a step", "there are several ranks");
+        if let Some(reason) = properties.why_no_overlapped_loads.filter(|_| host_loads.is_some()) {
+            unused::report("loading cached KV during a step", reason);
         }
         // A message that finds the queue full is lost, which cooperative prefill tolerates.
         let queue = commands.clone();
         parts.transfers.listen(Box::new(move |message| drop(queue.try_send(Command::Ring(message)))));
-        let (stages, local_only) =
-            parts.leader.as_ref().map_or((1, false), |leader| (leader.stages(), !leader.is_pooled));
         let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
-        let decode_rows = |layer: LayerAttention| parts.device.max_decode_rows(&layer.heads);
-        let most = parts.model.config().attention_layers().map(decode_rows).min().unwrap_or(1) - 1;
+        let decode_rows = |layer: LayerAttention| device.max_decode_rows(&layer.heads);
+        let most = model.config().attention_layers().map(decode_rows).min().unwrap_or(1) - 1;
         let speculation = SpeculationConfig { tokens: most.min(config.speculation.tokens), ..config.speculation };
         let no_thread = |error| DeviceError::System(format!("cannot start a thread of the engine: {error}"));
-        let (vocab, batch_invariant) = (parts.model.config().vocab, config.batch_invariant);
-        let routing = RoutingShape::of(parts.model.config()).filter(|_| parts.model.records_routing());
+        let (vocab, batch_invariant) = (model.config().vocab, config.batch_invariant);
+        let routing = RoutingShape::of(model.config()).filter(|_| model.records_routing());
         let routing = routing.map(|shape| RoutingCache::new(shape.width(), pool.shape().block_tokens as usize));
+        let has_head = model.share().model().extras.has_head;
+        let source = if has_head { Some(Source::Head) } else { parts.drafter.map(Source::Model) };
         let worker = Worker {
             images: parts.images.map(|parts| Images::start(parts, commands.clone())).transpose().map_err(no_thread)?,
-            speculation: Speculation::new(speculation, parts.drafter, vocab, config.schedule.max_logits),
-            backend: Backend {
-                device: parts.device,
-                model: parts.model,
-                pool,
-                debtor: parts.debtor,
-                leader: parts.leader,
-            },
+            speculation: Speculation::new(speculation, source, vocab, config.schedule.max_logits),
+            backend,
+            properties,
             start: Instant::now(),
             control: parts.control,
             transfers: parts.transfers,
@@ -172,11 +157,20 @@ where
             slots: AdapterSlots::new(parts.intake.as_ref().map_or(0, |intake| intake.slots)),
             logits: vec![0.0; config.schedule.max_logits * vocab],
             hidden: Vec::new(),
+            score_head: parts.score_head,
             tap: parts.tap,
+            draft_tap: parts.draft_tap,
+            shares_device: config.shares_device,
             error: None,
         };
         let engine = Self {
-            steps: StepLoop::new(scheduler.with_mode(Mode { local_groups, batch_invariant, stages, local_only })),
+            steps: StepLoop::new(scheduler.with_mode(Mode {
+                local_groups,
+                batch_invariant,
+                stages,
+                local_only: !is_pooled,
+                has_head,
+            })),
             worker,
             config,
             inbox,
@@ -226,13 +220,10 @@ where
         (!self.was_told_to_stop).then_some((self.inbox, self.worker.control))
     }
 
-    /// Calls the step loop, within the time limit that ranks have for a step. An error ends the engine.
-    fn drive<T: Default>(&mut self, call: impl FnOnce(&mut StepLoop<Ticket>, &mut Worker<D>) -> Result<T, Ended>) -> T {
+    /// Calls the step loop, within the time limit of a step. An error ends the engine.
+    fn drive<T: Default>(&mut self, call: impl FnOnce(&mut StepLoop<Ticket>, &mut Worker<B>) -> Result<T, Ended>) -> T {
         let Self { steps, worker, stopped: false, .. } = self else { return T::default() };
-        let result = match worker.backend.leader.as_ref().map(|leader| (leader.watch().clone(), leader.step_timeout)) {
-            Some((watch, limit)) => watch.within(limit, "a step", || call(steps, worker)),
-            None => call(steps, worker),
-        };
+        let result = B::within_limit(worker, |worker| &worker.backend, |worker| call(steps, worker));
         result.map_err(|Ended(reason)| self.lose_device(&reason)).unwrap_or_default()
     }
 
@@ -266,13 +257,13 @@ where
                 iteration.creditor_lost(&mut worker.backend, creditor);
             }
             Command::LoansLost { loans } => iteration.loans_lost(loans),
-            Command::Slack(_) if worker.backend.leader.as_ref().is_some_and(|leader| !leader.is_pooled) => {}
+            Command::Slack(_) if !worker.properties.is_pooled => {}
             Command::Slack(latest) => {
                 let Some(slack) = latest.take() else { return };
                 worker.shared.lock_lendable().clone_from(&slack);
                 iteration.scheduler.handle(Event::Lendable(slack));
             }
-            Command::LeaseUntil { creditor, until } => worker.backend.debtor.set_lease(creditor, until),
+            Command::LeaseUntil { creditor, until } => worker.backend.own_mut().debtor.set_lease(creditor, until),
             Command::Scheduler(event) => iteration.scheduler.handle(event),
             Command::Ring(message) => self.on_ring_message(message),
             Command::Wake => {}

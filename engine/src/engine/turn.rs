@@ -15,7 +15,7 @@ use crate::attention::debtor::Debtor;
 use crate::transfer::{TransferError, TransferService};
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TurnError {
+pub enum TurnError {
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]

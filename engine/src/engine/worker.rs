@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use distkv_cluster::lane::iteration::{Failure, Iteration};
 use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{Device, SampledToken};
+use distkv_compute::device::{SampledToken, Sampling, Steps};
 use distkv_kv::error::MemoryError;
 use distkv_kv::tiers::{Load, Loaded, Source};
+use distkv_model::load::ScoreHead;
 use distkv_schedule::batch::{Batch, BatchItem};
 use distkv_schedule::cooperative::helper::HELPED;
 use distkv_schedule::cooperative::wire::Score;
@@ -19,8 +20,9 @@ use distkv_schedule::interface::{Action, Event};
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::{SeqId, Sequence};
 
-use super::backend::Backend;
+use super::backend::{Backend, Properties};
 use super::command::{Command, ControlPlane};
+use super::head_steps::DraftTap;
 use super::host_loads::HostLoads;
 use super::images::Images;
 use super::requests::{Clients, Computed, LogitTap};
@@ -31,8 +33,10 @@ use super::speculation::Speculation;
 use super::timing::{Timing, Work};
 use crate::transfer::{Done, TransferService};
 
-pub(super) struct Worker<D: Device> {
-    pub backend: Backend<D>,
+pub(super) struct Worker<B> {
+    pub backend: B,
+    /// Of `backend`.
+    pub properties: Properties,
     /// Origin of the step loop's clock.
     pub start: Instant,
     pub control: Box<dyn ControlPlane>,
@@ -48,7 +52,11 @@ pub(super) struct Worker<D: Device> {
     pub logits: Vec<f32>,
     /// Final hidden states, for embeddings.
     pub hidden: Vec<f32>,
+    pub score_head: Option<Arc<ScoreHead>>,
     pub tap: Option<LogitTap>,
+    pub draft_tap: Option<DraftTap>,
+    /// See [`ModelParts::shares_device`](crate::node::ModelParts::shares_device).
+    pub shares_device: bool,
     /// The error of the submitted step.
     pub error: Option<StepError>,
 }
@@ -77,37 +85,41 @@ enum Results {
     Sampled(BTreeMap<SeqId, Vec<SampledToken>>),
 }
 
-impl<D: Device> Executor for Worker<D> {
-    type Lanes = Backend<D>;
+impl<B: Backend> Executor for Worker<B> {
+    type Lanes = B;
     type Ticket = Ticket;
 
     fn now(&self) -> Duration {
         self.start.elapsed()
     }
 
-    fn lanes(&mut self) -> &mut Backend<D> {
+    fn lanes(&mut self) -> &mut B {
         &mut self.backend
     }
 
     fn depth(&self) -> usize {
-        self.backend.stages()
+        self.properties.stages
     }
 
     fn may_run_ahead(&self, scheduler: &Scheduler, batch: Option<&Batch>) -> bool {
         // The next step would overwrite the selected experts.
-        if self.backend.model.records_routing() {
+        if self.backend.own().model.records_routing() {
             return false;
         }
         let Some(batch) = batch else {
-            return !self.backend.device.needs_drain() && !self.speculation.needs_tokens(scheduler);
+            return !self.backend.own().device.needs_drain() && !self.speculation.needs_tokens(scheduler);
         };
         // Other steps are enqueued layer by layer, which would delay the previous tokens.
-        let is_one_graph = scheduler.is_local() || batch.is_decode() && self.backend.leader.is_none();
-        is_one_graph && batch.turn.is_none() && batch.halves.is_none()
+        let is_one_graph = scheduler.is_local() || batch.is_decode() && self.properties.captures_remote_steps;
+        // Choosing drafts would overwrite the tokens that the device is sampling.
+        is_one_graph && batch.turn.is_none() && batch.halves.is_none() && batch.draft_steps().is_empty()
     }
 
     fn before_step(&mut self, iteration: &mut Iteration) -> Result<(), Ended> {
         self.backend.poll()?;
+        if self.shares_device {
+            iteration.scheduler.handle(Event::BusyNeighbor(self.backend.own().device.has_busy_neighbor()));
+        }
         if iteration.needs_polling() || !iteration.scheduler.is_local() {
             // Blocks may be written to a creditor before the next step, so they must have arrived.
             self.with_host_loads(HostLoads::wait)?;
@@ -155,34 +167,40 @@ impl<D: Device> Executor for Worker<D> {
         has_loaded
     }
 
+    fn run_head(&mut self, iteration: &mut Iteration) {
+        self.error = self.run_head_steps(iteration).err();
+    }
+
     fn submit(&mut self, iteration: &mut Iteration) {
-        for seq in iteration.batch.main_sequences(self.backend.pool.shape().block_tokens as usize) {
+        for seq in iteration.batch.main_sequences(self.shared.pool.shape().block_tokens as usize) {
             self.clients.start(seq, || iteration.scheduler.get(seq));
         }
-        self.error = self.forward(iteration).err();
+        self.error = self.error.take().or_else(|| self.forward(iteration).err());
     }
 
     fn poll_layers(&mut self, _: &mut Iteration) -> Option<Result<(), StepError>> {
-        self.backend.debtor.finish(&mut self.backend.device);
+        let own = self.backend.own_mut();
+        own.debtor.finish(&mut own.device);
         Some(self.error.take().map_or(Ok(()), Err))
     }
 
     fn request_results(&mut self, iteration: &Iteration) -> Result<Launched<Ticket>, StepError> {
         let _sample = range(c"choose");
-        let (Self { backend, clients, tap, .. }, Batch { items, logit_rows, .. }) = (&mut *self, &iteration.batch);
+        let (Self { backend, properties, clients, tap, .. }, Batch { items, logit_rows, .. }) =
+            (&mut *self, &iteration.batch);
         let mut sampled = None;
-        if D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
-            let (indices, requests) = clients.sample_requests(items, backend.model.config().vocab);
+        if B::Device::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
+            let (indices, requests) = clients.sample_requests(items, backend.own().model.config().vocab);
             sampled = backend.sample(&requests)?.then(|| indices.iter().map(|&index| items[index].seq).collect());
         }
-        let is_sampling = sampled.is_some() && backend.stages() == 1;
+        let is_sampling = sampled.is_some() && properties.stages == 1;
         let with_hidden = items.iter().any(|item| clients.embeds(item.seq));
         if sampled.is_none() {
             backend.request_logits(with_hidden)?;
         }
         let results = sampled.map_or(Results::Logits { rows: logit_rows.len(), with_hidden }, Results::Sampling);
-        // The steps of several ranks overlap, so the cost of a migration cannot be told from their times.
-        let work = self.timing.work(&iteration.batch, iteration.has_migrated() && self.backend.leader.is_none());
+        // The cost of a migration cannot be told from the times of steps that overlap.
+        let work = self.timing.work(&iteration.batch, iteration.has_migrated() && self.properties.times_steps);
         let wants_routing = items.iter().any(|item| self.clients.wants_routing(item));
         let routed_rows = iteration.batch.half_rows().map(|rows| rows.len()).filter(|_| wants_routing).collect();
         let (scores, routing) = (None, Vec::new());
@@ -205,7 +223,10 @@ impl<D: Device> Executor for Worker<D> {
             }
             Results::Sampled(_) => Ok(()),
         };
-        Some(read.and_then(|()| self.backend.read_routing(&ticket.routed_rows)).map(|routing| ticket.routing = routing))
+        Some(
+            read.and_then(|()| self.backend.own_mut().read_routing(&ticket.routed_rows))
+                .map(|routing| ticket.routing = routing),
+        )
     }
 
     fn deliver(
@@ -215,7 +236,7 @@ impl<D: Device> Executor for Worker<D> {
         sequence: &Sequence,
         tokens: &mut Vec<u32>,
     ) -> Verdict {
-        let (vocab, width) = (self.backend.model.config().vocab, self.backend.model.config().hidden);
+        let (vocab, width) = (self.backend.own().model.config().vocab, self.backend.own().model.config().hidden);
         let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
         if item.seq == HELPED {
             // After an error, the runner computes these rows itself, and tells its client.
@@ -237,7 +258,9 @@ impl<D: Device> Executor for Worker<D> {
             _ => Computed::Logits(logits),
         };
         let verdict = if item.ends && self.clients.embeds(item.seq) {
-            self.clients.embedded(item.seq, &self.hidden[(item.logits.end as usize - 1) * width..][..width])
+            let row = &self.hidden[(item.logits.end as usize - 1) * width..][..width];
+            self.clients
+                .embedded(item.seq, self.score_head.as_ref().map_or_else(|| row.into(), |head| head.logits(row)))
         } else {
             let width = ticket.routing.len() / ticket.routed_rows.iter().sum::<usize>().max(1);
             let routing = &ticket.routing[item.rows.start as usize * width..item.rows.end as usize * width];
@@ -264,7 +287,7 @@ impl<D: Device> Executor for Worker<D> {
     }
 }
 
-impl<D: Device> Worker<D> {
+impl<B: Backend> Worker<B> {
     fn forward(&mut self, Iteration { batch, scheduler, .. }: &mut Iteration) -> Result<(), StepError> {
         self.with_host_loads(HostLoads::order_step)?;
         self.timing.begin_step();
@@ -293,7 +316,7 @@ impl<D: Device> Worker<D> {
         let mut sampled = BTreeMap::<_, Vec<_>>::new();
         let tokens = self.backend.read_tokens(sequences.len())?;
         sequences.iter().zip(tokens).for_each(|(seq, token)| sampled.entry(*seq).or_default().push(token));
-        match self.backend.leader.is_none().then(|| self.backend.device.step_time()) {
+        match self.properties.times_steps.then(|| self.backend.own_mut().device.step_time()) {
             Some(Ok(Some(time))) => self.timing.observe_device(work, time.computed, time.idle),
             Some(Err(error)) => tracing::debug!(%error, "cannot read the time of a step"),
             _ => {}
@@ -314,7 +337,7 @@ impl<D: Device> Worker<D> {
 
     /// Returns true if the load has been reported as done.
     fn start_host_load(&mut self, load: Load, scheduler: &mut Scheduler) -> Result<bool, Ended> {
-        let overlap = scheduler.may_overlap(load.ticket) && self.backend.leader.is_none();
+        let overlap = scheduler.may_overlap(load.ticket) && self.properties.why_no_overlapped_loads.is_none();
         let Some(loaded) = self.with_host_loads(|loads| loads.start(load, overlap))? else { return Ok(false) };
         scheduler.handle(Event::Loaded(self.now(), loaded));
         Ok(true)

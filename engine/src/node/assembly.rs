@@ -1,46 +1,41 @@
-//! The parts that engine and lender nodes have in common, and the start of their threads.
+//! The parts that engine and lender instances have in common, and the start of their threads.
 
-use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use distkv_cluster::control::controller::{Config, Controller, LocalStats};
+use distkv_cluster::control::controller::{Config, LocalStats};
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::rmanager::{LentPool, PoolSource, RManager};
 use distkv_cluster::control::row::Profile;
 use distkv_compute::device::HolderKernel;
-use distkv_fabric::{Transport, Waker};
+use distkv_fabric::Waker;
 use distkv_kv::groups::LocalGroups;
-use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{InstanceId, KvShape};
+use distkv_kv::rblock::KvShape;
 use tokio::sync::watch;
 
 use super::cache::Cache;
 use super::clear::{ClearDisk, start_disk_clearer};
-use super::config::NodeConfig;
-use super::control_loop::{ClusterView, ControlLoop, NodeCommand, NodeLink};
-use super::datagrams::Datagrams;
-use super::identity::{host_id, machine_tag};
-use super::listen::parse;
+use super::config::{NodeConfig, Tuning};
+use super::control_loop::{Hooks, NodeCommand, NodeLink, Occupant};
+use super::identity::machine_tag;
 use super::measure::PathProber;
 use super::running::ModelInfo;
 use super::sockets::Sockets;
 use super::start::NodeError;
 use super::transports::Transports;
-use super::{Node, Snapshot};
+use super::{Instance, Node, Snapshot};
 use crate::attention::creditor::{Creditor, CreditorStats};
 use crate::attention::stats::ExchangeStats;
 use crate::engine::{EngineHandle, Running};
 
-/// A node during startup.
+/// An instance during startup.
 pub(super) struct Assembly {
-    control: Box<dyn Transport>,
-    gossip: UdpSocket,
+    node: Node,
     /// The main pool's lane listeners.
     pub(super) creditors: Transports,
     /// How long their threads spin before they sleep.
@@ -66,7 +61,7 @@ pub(super) struct HostTierParts {
     pub(super) spin: Duration,
 }
 
-/// A node's threads other than the engine's.
+/// A node's threads, or an instance's threads except for the engine thread.
 #[derive(Default)]
 pub(super) struct Threads {
     pub(super) stop: Arc<AtomicBool>,
@@ -92,13 +87,13 @@ impl Threads {
         loans: &Arc<LentPool>,
         listeners: Transports,
         holders: Vec<Box<dyn HolderKernel>>,
-        spin: Duration,
+        Tuning { spin, gate_timeout, .. }: Tuning,
     ) -> std::io::Result<Arc<CreditorStats>> {
         let stats = Arc::new(CreditorStats::default());
         for (transport, kernel) in listeners.into_iter().zip(holders) {
             self.wakers.push(transport.waker());
             let name = format!("{prefix}-{}", transport.name());
-            let creditor = Creditor::new(transport, loans.clone(), kernel, stats.clone());
+            let creditor = Creditor::new(transport, loans.clone(), kernel, stats.clone(), gate_timeout);
             let stop = self.stop.clone();
             self.handles.push(std::thread::Builder::new().name(name).spawn(move || creditor.run(&stop, spin))?);
         }
@@ -117,45 +112,16 @@ impl Assembly {
         config: &NodeConfig,
         sockets: Sockets,
         source: PoolSource,
-        (instance, role): (InstanceId, Role),
+        role: Role,
     ) -> Result<Self, NodeError> {
-        let Sockets { control, gossip, creditors, .. } = sockets;
-        let (cluster, key) = config.credentials();
-        let (commands, inbox) = mpsc::channel();
-        let profile = Profile {
-            role,
-            model: None,
-            host: host_id(),
-            rank: config.rank,
-            layout: Default::default(),
-            control: vec![control.address().0],
-            creditor: addresses(&creditors),
-            cache: Vec::new(),
-            http: config.http.clone(),
-            peers: config.peers.map(|address| address.to_string()),
-            updates: None,
-            parent: config.parent,
-        };
-        let join = config.join.iter().map(|address| parse(address)).collect::<Result<_, _>>()?;
-        let control_config = Config {
-            job: config.job.map(|job| job.id),
-            key,
-            authority: config.authority(),
-            join,
-            is_isolated: config.is_isolated && role == Role::Engine,
-            heartbeat: config.tuning.heartbeat,
-            lost_after: config.tuning.lost_after,
-            suspicion: config.tuning.suspicion,
-            // A peer that may be silent for this long may also be that slow to reply.
-            ask_timeout: config.tuning.suspicion,
-            hello_timeout: 2 * config.tuning.suspicion,
-            ..Config::new(instance, cluster, profile, gossip.local_addr()?)
-        };
+        let Sockets { node, instance, creditors, .. } = sockets;
+        let (mut control_config, (link, inbox)) = (node.control_config(instance, role)?, node.new_link());
+        control_config.profile.creditor = addresses(&creditors);
+        control_config.is_isolated = config.is_isolated && role == Role::Engine;
         Ok(Self {
             creditor_spin: config.tuning.spin,
-            link: NodeLink { commands, waker: control.waker(), leases: Leases::default() },
-            control: Box::new(control),
-            gossip,
+            link,
+            node,
             creditors,
             rmanager: RManager::new(source, config.lend, config.tuning.lease),
             host_tier: None,
@@ -183,46 +149,31 @@ impl Assembly {
         holders: Vec<Box<dyn HolderKernel>>,
         exchange: Arc<ExchangeStats>,
         describe: String,
-    ) -> Result<Node, NodeError> {
+    ) -> Result<Instance, NodeError> {
         let mut threads = self.threads;
         let rmanager_pool = self.rmanager.lent_pool().clone();
+        let tuning = |spin| Tuning { spin, ..config.tuning };
         let creditor_stats =
-            threads.start_creditors("creditor", &rmanager_pool, self.creditors, holders, self.creditor_spin)?;
+            threads.start_creditors("creditor", &rmanager_pool, self.creditors, holders, tuning(self.creditor_spin))?;
         let (instance, Profile { model, updates, .. }) = (self.config.instance, &self.config.profile);
         let model = updates.as_ref().map(|group| group.runs).or(*model);
-        let control_address = self.config.profile.control[0].clone();
-        let (host, directory) = (self.config.profile.host, self.config.directory.clone());
-        let mut controller = Controller::new(self.config, self.rmanager, rand::random())?;
-        let mut host_creditor_stats = Arc::default();
+        let (host, mut host_tier, mut host_creditor_stats) = (self.config.profile.host, None, Arc::default());
         if let Some(HostTierParts { rmanager, listeners, holders, spin, .. }) = self.host_tier {
             let addresses = addresses(&listeners);
-            host_creditor_stats = threads.start_creditors("host", rmanager.lent_pool(), listeners, holders, spin)?;
-            controller = controller.with_host_tier(rmanager, addresses)?;
+            host_creditor_stats =
+                threads.start_creditors("host", rmanager.lent_pool(), listeners, holders, tuning(spin))?;
+            host_tier = Some((rmanager, addresses));
         }
-        let (datagrams, thread) = Datagrams::start(self.gossip, self.control.waker(), threads.stop.clone())?;
-        threads.handles.push(thread);
-        let view = ClusterView::new(instance);
         let handle = engine.as_ref().map(|engine| engine.handle.clone());
-        let control = ControlLoop {
-            transport: self.control,
-            datagrams,
-            controller,
+        let stats = local_stats(handle, self.updates, creditor_stats.clone(), host_creditor_stats.clone());
+        let hooks = Hooks {
             inbox: self.inbox,
             leases: self.link.leases.clone(),
             engine: engine.as_ref().map(|engine| engine.commands.clone()),
             clear_disk: self.clear_disk.map(|clear| start_disk_clearer(clear, self.link.clone())).transpose()?,
-            local_stats: Box::new(local_stats(
-                handle,
-                self.updates,
-                creditor_stats.clone(),
-                host_creditor_stats.clone(),
-            )),
-            host,
-            view: view.clone(),
-            // A parent logs the same, and better knows which members have left.
-            is_transient: config.is_transient || config.parent.is_some(),
+            local_stats: Box::new(stats),
         };
-        threads.handles.push(control.start()?);
+        self.node.attach(Occupant { config: self.config, rmanager: self.rmanager, host_tier, hooks })?;
         if engine.is_some() {
             let (fabric, at, options) =
                 (config.fabric, config.fabric_listen.ip(), config.fabric_options(config.security()));
@@ -230,14 +181,14 @@ impl Assembly {
             let open =
                 move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);
             let (table, link, stop) = (exchange.paths.clone(), self.link.clone(), threads.stop.clone());
-            let thread = PathProber { table, view: view.clone(), host, link, open, stop }.start()?;
+            let thread = PathProber { table, view: self.node.view().clone(), host, link, open, stop }.start()?;
             let paths = thread.thread().clone();
             threads.wakers.push(Waker::new(move || paths.unpark()));
             threads.handles.push(thread);
         }
-        Ok(Node {
-            instance,
-            control_address,
+        Ok(Instance {
+            id: instance,
+            node: self.node,
             engine,
             pool: None,
             host_pool: None,
@@ -246,8 +197,6 @@ impl Assembly {
             exchange,
             creditor_stats,
             host_creditor_stats,
-            directory,
-            view,
             link: self.link,
             threads,
             describe,

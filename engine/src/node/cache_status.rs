@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use serde_json::{Value, json};
 
-use super::Node;
+use super::Observed;
 use crate::engine::EngineStats;
 
 /// Bytes of cached KV in a tier, and the tier's size.
@@ -61,8 +61,7 @@ impl Snapshot {
 pub struct CacheMetrics(Arc<dyn Fn() -> Snapshot + Send + Sync>);
 
 impl CacheMetrics {
-    pub fn of(node: &Node) -> Self {
-        let (view, stats, disk) = (node.view().clone(), node.stats_source(), node.cache().disk.clone());
+    pub fn of(Observed { view, stats, disk, .. }: Observed) -> Self {
         Self(Arc::new(move || {
             let disk = disk.as_ref().map(|disk| disk.stats()).filter(|disk| disk.enabled);
             let (disk, stats) = (disk.map(|disk| Usage { used: disk.used_bytes, capacity: disk.limit_bytes }), stats());

@@ -7,6 +7,7 @@ use distkv_cluster::control::directory::Directory;
 use distkv_kv::rblock::InstanceId;
 
 use super::control_loop::{NodeCommand, NodeLink};
+use crate::transfer::disk::DiskConfig;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -64,4 +65,10 @@ pub(super) fn start_disk_clearer(clear: ClearDisk, link: NodeLink) -> std::io::R
         }
     })?;
     Ok(requests)
+}
+
+/// Clears a disk tier that no instance of the node has open.
+pub(super) fn unused_disk(disk: DiskConfig) -> ClearDisk {
+    let failed = |error: &_| tracing::error!(%error, "cannot clear the disk cache");
+    Arc::new(move |at_ms| disk.clear(at_ms).inspect_err(failed).is_ok())
 }

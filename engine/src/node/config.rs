@@ -9,11 +9,10 @@ use distkv_fabric::ofi;
 use distkv_fabric::secure::Security;
 use distkv_fabric::select::Options;
 use distkv_fabric::verbs::device::VerbsConfig;
-use distkv_kv::rblock::InstanceId;
 
 use super::identity::derive;
-use super::parent::Retained;
 use super::transports::{FabricChoice, Ports, Transports, security};
+use super::{Node, Retained};
 use crate::transfer::disk::DiskConfig;
 
 /// Timing parameters that rarely need changing.
@@ -31,6 +30,9 @@ pub struct Tuning {
     pub deadline: Duration,
     /// How long a thread spins for a reply before it sleeps.
     pub spin: Duration,
+    /// How long a creditor's GPU waits at a gate for a query from another host. It must be well below the second for
+    /// which the loading of a kernel waits for all gates.
+    pub gate_timeout: Duration,
 }
 
 impl Default for Tuning {
@@ -42,6 +44,7 @@ impl Default for Tuning {
             suspicion: Duration::from_secs(1),
             deadline: Duration::from_secs(5),
             spin: Duration::from_micros(50),
+            gate_timeout: Duration::from_millis(100),
         }
     }
 }
@@ -133,6 +136,8 @@ pub struct NodeConfig {
     pub is_isolated: bool,
     /// Number of threads that compute attention over lent memory.
     pub creditor_threads: usize,
+    /// They are the threads that the node's resident models share.
+    pub shares_threads: bool,
     pub host_tier: HostTierConfig,
     /// Whether cached blocks are copied to and from other nodes.
     pub shares_cache: bool,
@@ -142,8 +147,9 @@ pub struct NodeConfig {
     /// Pin threads to cores.
     pub pin: bool,
     pub tuning: Tuning,
-    /// Set for an instance of a [parent](super::parent).
-    pub parent: Option<InstanceId>,
+    /// The node at which an instance starts. Without one, the instance gets a node of its own.
+    pub node: Option<Node>,
+    /// What the node has kept of the model's previous instance.
     pub retained: Option<Retained>,
 }
 
@@ -167,13 +173,14 @@ impl NodeConfig {
             lend: 1.0,
             is_isolated: false,
             creditor_threads: 1,
+            shares_threads: false,
             host_tier: HostTierConfig::default(),
             shares_cache: true,
             is_transient: false,
             disk: None,
             pin: false,
             tuning: Tuning::default(),
-            parent: None,
+            node: None,
             retained: None,
         }
     }

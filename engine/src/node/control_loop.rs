@@ -3,17 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::mpsc::{Receiver, Sender, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::controller::{
-    ControlAction, ControlStats, Controller, Input, Loan, LocalStats, Note, Report,
+    Config, ConfigError, ControlAction, Controller, Input, Loan, LocalStats, Note, Report,
 };
-use distkv_cluster::control::ledger::Ledger;
-use distkv_cluster::control::row::Row;
-use distkv_cluster::control::view::LedgerView;
+use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::lane::iteration::with_control_input;
 use distkv_fabric::{Address, PeerId, Transport, Waker};
 use distkv_kv::leases::Leases;
@@ -21,6 +18,7 @@ use distkv_kv::rblock::InstanceId;
 use distkv_schedule::block_table::HeldLoan;
 use distkv_schedule::interface::{Action, Event};
 
+use super::ClusterView;
 use super::datagrams::Datagrams;
 use crate::engine::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};
 use crate::event::OwnedEvent;
@@ -42,6 +40,11 @@ pub(super) enum NodeCommand {
     DiskCleared {
         at_ms: u64,
     },
+    /// Ends the node's instance, and starts another one or none.
+    Replace {
+        occupant: Box<Occupant>,
+        reply: Sender<Result<(), ConfigError>>,
+    },
     Leave,
     /// Stop without notifying peers.
     Vanish,
@@ -57,6 +60,11 @@ pub(super) struct NodeLink {
 }
 
 impl NodeLink {
+    pub(super) fn new(waker: Waker) -> (Self, Receiver<NodeCommand>) {
+        let (commands, inbox) = mpsc::channel();
+        (Self { commands, waker, leases: Leases::default() }, inbox)
+    }
+
     pub(super) fn send(&self, command: NodeCommand) {
         // Sending fails if the control loop has already stopped.
         if self.commands.send(command).is_ok() {
@@ -79,79 +87,35 @@ impl ControlPlane for NodeLink {
     }
 }
 
-/// Snapshot of the control plane's state, readable from other threads.
-#[derive(Clone)]
-pub struct ClusterView(Arc<Mutex<Snapshot>>);
-
-/// The control plane state that the control loop republishes about every 50 ms.
-struct Snapshot {
-    own: InstanceId,
-    ledger: Ledger,
-    /// The ledger with further details, for `/cluster`.
-    view: LedgerView,
-    drained: bool,
+/// What the control plane gets from an instance, or from a node that has none.
+pub(super) struct Occupant {
+    pub config: Config,
+    pub rmanager: RManager,
+    /// With the addresses at which debtors open lanes to it.
+    pub host_tier: Option<(RManager, Vec<String>)>,
+    pub hooks: Hooks,
 }
 
-impl ClusterView {
-    pub(super) fn new(own: InstanceId) -> Self {
-        let (ledger, view) = (Ledger::default(), LedgerView::default());
-        Self(Arc::new(Mutex::new(Snapshot { own, ledger, view, drained: false })))
-    }
+/// How the control loop and an instance reach each other.
+pub(super) struct Hooks {
+    pub inbox: Receiver<NodeCommand>,
+    pub leases: Leases,
+    /// The engine's command queue, if there is an engine.
+    pub engine: Option<SyncSender<Command>>,
+    /// Queue of the thread that clears the disk tier, if there is one.
+    pub clear_disk: Option<Sender<u64>>,
+    /// Collects the load statistics that the node publishes to the cluster.
+    pub local_stats: Box<dyn FnMut() -> LocalStats + Send>,
+}
 
-    pub fn ledger(&self) -> LedgerView {
-        self.snapshot().view.clone()
-    }
-
-    /// Calls `read` with this instance's ID and the ledger of live instances.
-    pub fn read<R>(&self, read: impl FnOnce(InstanceId, &Ledger) -> R) -> R {
-        let snapshot = self.snapshot();
-        read(snapshot.own, &snapshot.ledger)
-    }
-
-    pub fn control(&self) -> ControlStats {
-        self.snapshot().view.control
-    }
-
-    /// Number of other live nodes that have published their status. A parent and its instance count as one.
-    pub fn members(&self) -> usize {
-        self.read(|own, ledger| ledger.rows().filter(|row| row.instance != own && row.profile.parent.is_none()).count())
-    }
-
-    /// Number of live nodes that have a model or can load one, including this one.
-    pub fn nodes_with_models(&self) -> usize {
-        let has_models =
-            |row: &&Row| row.residency.is_some() || row.profile.model.is_some() && row.profile.parent.is_none();
-        self.read(|own, ledger| 1 + ledger.rows().filter(|row| row.instance != own).filter(has_models).count())
-    }
-
-    /// Whether `blocks`, the memory that the engine counts on, already includes all that the ledger shows as lendable.
-    pub fn covers_lendable_memory(&self, blocks: usize) -> bool {
-        self.read(|own, ledger| {
-            let Some((own_row, shape)) = ledger.get(own).and_then(|row| Some((row, row.shape?))) else { return true };
-            let lent = ledger.pools_for(own).map(|pool| pool.capacity(&shape) as usize);
-            blocks >= own_row.total() as usize + lent.sum::<usize>()
-        })
-    }
-
-    /// True while a member has yet to say whether it lends to this instance's KV shape.
-    pub fn awaits_creditors(&self) -> bool {
-        let Snapshot { own, ledger, view, .. } = &*self.snapshot();
-        view.instances.iter().any(|instance| instance.row.is_none())
-            || ledger.get(*own).is_some_and(|own| ledger.rows().any(|row| row.will_answer(own)))
-    }
-
-    /// True once the node is shutting down and has no KV memory lent or borrowed.
-    pub fn drained(&self) -> bool {
-        self.snapshot().drained
-    }
-
-    fn publish(&self, now: Duration, controller: &Controller, drained: bool) {
-        let (own, ledger, view) = (controller.own(), controller.ledger().clone(), controller.view(now));
-        *self.snapshot() = Snapshot { own, ledger, view, drained };
-    }
-
-    fn snapshot(&self) -> MutexGuard<'_, Snapshot> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+impl Occupant {
+    /// For the first one of a node.
+    pub fn into_controller(self) -> Result<(Controller, Hooks), ConfigError> {
+        let controller = Controller::new(self.config, self.rmanager, rand::random())?;
+        match self.host_tier {
+            Some((rmanager, addresses)) => Ok((controller.with_host_tier(rmanager, addresses)?, self.hooks)),
+            None => Ok((controller, self.hooks)),
+        }
     }
 }
 
@@ -165,14 +129,9 @@ pub(super) struct ControlLoop {
     pub(super) transport: Box<dyn Transport>,
     pub(super) datagrams: Datagrams,
     pub(super) controller: Controller,
+    /// The commands of the node.
     pub(super) inbox: Receiver<NodeCommand>,
-    pub(super) leases: Leases,
-    /// The engine's command queue; `None` on a node that only lends memory.
-    pub(super) engine: Option<SyncSender<Command>>,
-    /// Queue of the thread that clears the disk tier, if there is one.
-    pub(super) clear_disk: Option<Sender<u64>>,
-    /// Collects the load statistics that this node publishes to the cluster.
-    pub(super) local_stats: Box<dyn FnMut() -> LocalStats + Send>,
+    pub(super) hooks: Hooks,
     pub(super) host: u64,
     pub(super) view: ClusterView,
     /// See [`NodeConfig::is_transient`](super::NodeConfig::is_transient).
@@ -184,7 +143,7 @@ impl ControlLoop {
     pub(super) fn start(mut self) -> io::Result<JoinHandle<()>> {
         let mut state = State::new(Instant::now());
         self.feed(Duration::ZERO, &mut state, Input::Tick);
-        self.view.publish(Duration::ZERO, &self.controller, state.drained);
+        self.view.publish(Duration::ZERO, &self.controller);
         thread::Builder::new().name("fabric".into()).spawn(move || self.run(state))
     }
 
@@ -192,7 +151,7 @@ impl ControlLoop {
     fn run(mut self, mut state: State) {
         let start = state.start;
         let (mut published, mut advertise_at) = (Duration::ZERO, Duration::ZERO);
-        let mut reached = (0, false);
+        let mut reached = (0, 0, false);
         while !state.left {
             self.take_commands(&mut state);
             self.take_events(&mut state);
@@ -201,7 +160,7 @@ impl ControlLoop {
             }
             let now = start.elapsed();
             if self.controller.deadline().is_some_and(|d| d <= now) {
-                let local_stats = (self.local_stats)();
+                let local_stats = (self.hooks.local_stats)();
                 self.feed(now, &mut state, Input::LocalRow(local_stats));
                 self.feed(now, &mut state, Input::Tick);
             }
@@ -211,9 +170,10 @@ impl ControlLoop {
             }
             self.report_memory(now, &mut state);
             // A start and an unload wait for these changes.
-            let milestones = (self.controller.ledger().len(), state.drained);
+            let milestones =
+                (self.controller.ledger().len(), self.controller.instances_met(), self.controller.is_drained());
             if std::mem::replace(&mut reached, milestones) != milestones || now >= published {
-                self.view.publish(now, &self.controller, state.drained);
+                self.view.publish(now, &self.controller);
                 published = now + Duration::from_millis(50);
             }
             let until = self.controller.deadline().unwrap_or(now).max(now) - now;
@@ -223,11 +183,12 @@ impl ControlLoop {
                 break;
             }
         }
-        self.view.publish(start.elapsed(), &self.controller, state.drained);
+        self.view.publish(start.elapsed(), &self.controller);
     }
 
     fn take_commands(&mut self, state: &mut State) {
-        while let Ok(command) = self.inbox.try_recv() {
+        // An instance's last commands, such as its repayments, precede the node's command that ends it.
+        while let Some(command) = self.next_command(state) {
             let now = state.start.elapsed();
             match command {
                 NodeCommand::Engine(action) => with_control_input(action, |input| self.feed(now, state, input)),
@@ -243,6 +204,7 @@ impl ControlLoop {
                     self.clear_pools();
                     self.feed(now, state, Input::CacheCleared { at_ms });
                 }
+                NodeCommand::Replace { occupant, reply } => _ = reply.send(self.replace(now, state, *occupant)),
                 NodeCommand::Leave => {
                     self.feed(now, state, Input::Leave);
                     state.left = true;
@@ -250,6 +212,21 @@ impl ControlLoop {
                 NodeCommand::Vanish => state.left = true,
             }
         }
+    }
+
+    fn next_command(&self, state: &mut State) -> Option<NodeCommand> {
+        state.next_of_node = state.next_of_node.take().or_else(|| self.inbox.try_recv().ok());
+        self.hooks.inbox.try_recv().ok().or_else(|| state.next_of_node.take())
+    }
+
+    fn replace(&mut self, now: Duration, state: &mut State, occupant: Occupant) -> Result<(), ConfigError> {
+        let Occupant { config, rmanager, host_tier, hooks } = occupant;
+        self.controller.replace_instance(now, config, (rmanager, host_tier))?;
+        self.hooks = hooks;
+        (state.creditors, state.slack, state.lent) = Default::default();
+        self.feed(now, state, Input::Tick);
+        self.view.publish(now, &self.controller);
+        Ok(())
     }
 
     fn take_events(&mut self, state: &mut State) {
@@ -322,7 +299,7 @@ impl ControlLoop {
                 self.send_to_engine(Command::Refused { seq: request, reason: reason.to_string() });
             }
             ControlAction::LeaseUntil { creditor, until } => {
-                self.leases.renew(creditor, state.start + until);
+                self.hooks.leases.renew(creditor, state.start + until);
                 self.send_to_engine(Command::LeaseUntil { creditor, until: state.start + until });
             }
             ControlAction::CreditorLeaves { creditor } => {
@@ -344,14 +321,14 @@ impl ControlLoop {
             }
             ControlAction::CreditorDown { instance } => {
                 state.creditors.remove(&instance);
-                self.leases.forget(instance);
+                self.hooks.leases.forget(instance);
                 let reason = "the creditor left the cluster or stopped responding".to_string();
                 self.send_to_engine(Command::CreditorLost { creditor: instance, reason });
             }
             ControlAction::ClearCache { at_ms } => {
                 tracing::info!("clearing the prefix cache");
                 self.clear_pools();
-                match &self.clear_disk {
+                match &self.hooks.clear_disk {
                     None => self.controller.handle(now, Input::CacheCleared { at_ms }),
                     Some(disk) if disk.send(at_ms).is_ok() => {}
                     Some(_) => tracing::error!("cannot clear the disk tier: the thread for that has panicked"),
@@ -359,7 +336,6 @@ impl ControlLoop {
             }
             ControlAction::Note(Note::Down(_)) if self.is_transient => {}
             ControlAction::Note(note) => log(&note),
-            ControlAction::Drained => state.drained = true,
         }
     }
 
@@ -380,7 +356,7 @@ impl ControlLoop {
 
     /// Notifies the engine of changes in borrowable capacity, and when lent memory is returned.
     fn report_memory(&mut self, now: Duration, state: &mut State) {
-        if self.engine.is_none() {
+        if self.hooks.engine.is_none() {
             return;
         }
         let lent = self.controller.rmanager().withheld();
@@ -394,7 +370,7 @@ impl ControlLoop {
     }
 
     fn send_to_engine(&self, command: Command) {
-        if let Some(engine) = &self.engine {
+        if let Some(engine) = &self.hooks.engine {
             // Sending fails if the engine has already stopped.
             let _ = engine.send(command);
         }
@@ -407,9 +383,10 @@ struct State {
     creditors: BTreeMap<InstanceId, Creditor>,
     dialing: BTreeMap<u64, String>,
     events: Vec<OwnedEvent>,
+    /// A node command that waits for the instance's commands.
+    next_of_node: Option<NodeCommand>,
     slack: LatestSlack,
     lent: u32,
-    drained: bool,
     left: bool,
 }
 
@@ -420,9 +397,9 @@ impl State {
             creditors: BTreeMap::new(),
             dialing: BTreeMap::new(),
             events: Vec::new(),
+            next_of_node: None,
             slack: LatestSlack::default(),
             lent: 0,
-            drained: false,
             left: false,
         }
     }
@@ -430,19 +407,20 @@ impl State {
 
 fn log(note: &Note) {
     match note {
-        Note::Up(instance) => tracing::info!(%instance, "a member joined"),
-        Note::Down(instance) => tracing::warn!(%instance, "a member is down"),
+        Note::Up(node) => tracing::info!(instance = %node, "a member joined"),
+        Note::Down(node) => tracing::warn!(instance = %node, "a member is down"),
         Note::OtherShape(instance) => tracing::warn!(
             %instance,
             "this member and this instance share no cached KV, and one with several ranks lends nothing to the other, \
-             because its rBlocks have another shape; compare --tensor-parallel-size and --block-tokens"
+             because its rBlocks have another shape; compare --tensor-parallel-size, \
+             --decode-context-parallel-size and --block-tokens"
         ),
         Note::OtherStages(instance) => tracing::warn!(
             %instance,
             "this member and this instance cannot both lend to each other, because a debtor's stage must not \
              span several of the creditor's; compare --pipeline-parallel-size"
         ),
-        Note::Left(instance) => tracing::info!(%instance, "a member has left"),
+        Note::Left(node) => tracing::info!(instance = %node, "a member has left"),
         Note::Rejoined(incarnation) => tracing::warn!(incarnation, "this node was declared dead and has rejoined"),
         Note::DatagramsRejected { from, reason } => {
             tracing::warn!(%from, reason, "ignoring datagrams from another node")

@@ -10,7 +10,7 @@ use std::time::Duration;
 use distkv_fabric::Waker;
 
 /// Maximum datagram size in bytes; longer ones are truncated and then fail authentication.
-const MAX_DATAGRAM: usize = 2048;
+const MAX_DATAGRAM: usize = 16_384;
 /// Capacity of the queue to the control loop; further datagrams are dropped, like any packet loss.
 const QUEUE: usize = 4096;
 /// Datagrams that the control loop handles before it turns to its connections and commands. A starved node misses

@@ -188,7 +188,10 @@ where
 /// Creates the CPU kernel for attention over lent rBlocks in host memory.
 pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
     let options = CpuOptions { threads: config.creditor_threads, pin: config.pin, ..CpuOptions::default() };
-    Ok(Box::new(CpuHolder::with_spin(options, config.tuning.spin)?))
+    Ok(Box::new(match config.shares_threads {
+        true => CpuHolder::shared(options)?,
+        false => CpuHolder::with_spin(options, config.tuning.spin)?,
+    }))
 }
 
 /// Minimum KV pool size, in blocks.
@@ -213,7 +216,7 @@ impl EngineDevice for CpuDevice {
             max_rows: model.schedule.max_rows,
             isa: None,
         };
-        Ok(Self::new(options)?)
+        Ok(if model.shares_device { Self::shared(options)? } else { Self::new(options)? })
     }
 
     fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, NodeError> {

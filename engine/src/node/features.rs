@@ -47,7 +47,7 @@ impl ModelParts {
             max_rows: self.schedule.max_rows,
             adapters: self.adapter_limits(),
             reloads: self.updates.as_ref().is_some_and(|updates| updates.checkpoint.is_some()),
-            ..Subject::of_model(&self.config, &*self.weights, layout)?
+            ..Subject::of_model(&self.config, &*self.weights, layout, self.division())?
         })
     }
 
@@ -69,6 +69,15 @@ impl ModelParts {
         tracing::info!(features = %on, "the GPU's features are decided");
         if !on.has(Feature::Speculation) {
             (self.speculation.tokens, self.draft) = (0, None);
+        }
+        if self.config.extras.has_head && !(on.has(Feature::Speculation) && on.has(Feature::PredictionHead)) {
+            tracing::warn!(
+                "the prediction head is not loaded, because it needs the GPU features `speculation` and `prediction-head`"
+            );
+            self.config = self.config.without_head();
+            if let Some(checkpoint) = self.updates.as_mut().and_then(|updates| updates.checkpoint.as_mut()) {
+                (checkpoint.config, checkpoint.overrides.wants_head) = (checkpoint.config.without_head(), false);
+            }
         }
         self.vision.take_if(|_| !on.has(Feature::Images));
         if !on.has(Feature::Copies) {

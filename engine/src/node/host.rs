@@ -14,6 +14,15 @@ pub fn raise_file_limit() {
     }
 }
 
+/// Raises the soft limit on locked memory to the hard one. Slurm copies the soft limit from the login node, where it is
+/// usually too low for RDMA.
+pub fn raise_locked_memory_limit() {
+    let limit = getrlimit(Resource::Memlock);
+    if let Err(error) = setrlimit(Resource::Memlock, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::debug!(%error, "cannot raise the limit on locked memory");
+    }
+}
+
 pub fn name() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").map_or("unknown".into(), |name| name.trim().into())
 }

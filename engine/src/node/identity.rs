@@ -1,14 +1,22 @@
 //! Identifiers of a node's host, cluster and model.
 
+use std::sync::Arc;
+
 use distkv_compute::device::cpu::Math;
-use distkv_kv::rblock::{InstanceId, KvDtype};
+use distkv_kv::rblock::{InstanceId, KvDtype, NodeId};
 use distkv_model::fingerprint::hash_config;
+use distkv_model::load::ScoreHead;
 
 use super::ModelParts;
 use super::device::DeviceName;
 
-pub(super) fn new_instance() -> InstanceId {
-    InstanceId::from_bits(rand::random())
+/// The last release that changed the bits of `--batch-invariant`. KV that was rounded differently would break that mode's
+/// promise of bitwise equal output, so raise this when `tests/invariant_bits.rs` needs new values, or when a GPU kernel
+/// of that mode rounds differently. Doing so makes the mode's disk caches cold.
+const INVARIANT_RELEASE: &str = "0.2.0";
+
+pub(super) fn new_node() -> NodeId {
+    InstanceId::from_bits(rand::random()).node()
 }
 
 /// Host ID, equal for processes that can share memory. Random if the host cannot be identified, which disables shm.
@@ -34,8 +42,7 @@ pub(super) fn derive<const N: usize>(purpose: &str, name: &str) -> [u8; N] {
 /// Hashes everything that affects the KV of given tokens: configuration, hash of the weights, KV dtype and arithmetic. The disk
 /// tier relies on it to reject other models' blocks, so it must be the same in every process.
 pub(super) fn fingerprint(model: &ModelParts, weights: [u8; 32]) -> [u8; 32] {
-    // Releases may round differently, so another release's KV would break the promise of bitwise equal output.
-    let invariant_release = model.batch_invariant.then_some(env!("CARGO_PKG_VERSION"));
+    let invariant_release = model.batch_invariant.then_some(INVARIANT_RELEASE);
     combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release)
 }
 
@@ -46,6 +53,9 @@ pub(super) fn source(model: &ModelParts, hash: [u8; 32], trained: Option<u64>) -
         Some(group) => blake3::derive_key("distkv trained weights v1", &group.to_le_bytes()),
         None => blake3::derive_key("distkv checkpoint v1", &[hash_config(&model.config), hash].concat()),
     };
+    let with_head =
+        |head: &Arc<ScoreHead>| blake3::derive_key("distkv classifier v1", &[weights, head.hash()].concat());
+    let weights = model.score_head.as_ref().map_or(weights, with_head);
     [weights, if model.batch_invariant { fingerprint(model, weights) } else { weights }]
 }
 

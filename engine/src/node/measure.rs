@@ -1,6 +1,7 @@
 //! The thread that measures latency and bandwidth to each new creditor, and retries paths that failed. It has its own
 //! transports because an engine in the middle of a step would poll for replies too late.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -12,12 +13,13 @@ use distkv_cluster::lane::error::LaneError;
 use distkv_fabric::Address;
 use distkv_kv::rblock::InstanceId;
 
-use super::control_loop::{ClusterView, NodeCommand, NodeLink};
+use super::ClusterView;
+use super::control_loop::{NodeCommand, NodeLink};
 use super::identity::machine_tag;
 use super::transports::Transports;
 use crate::attention::fallback::{Cause, Fallback};
 use crate::attention::paths::{PathEntry, PathTable};
-use crate::attention::probe::measure;
+use crate::attention::probe::{PathCost, measure};
 
 /// Time limit for measuring latency and bandwidth to one memory lender over one transport.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +32,7 @@ pub(super) struct PathProber<F> {
     pub table: PathTable,
     pub view: ClusterView,
     pub host: u64,
-    /// Reports the measurements of the fastest transport to each creditor to the control loop.
+    /// Reports the price of the path to each creditor to the control loop.
     pub link: NodeLink,
     /// Opens the transports; called when the first creditor appears.
     pub open: F,
@@ -46,8 +48,11 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
     fn run(self) {
         let Self { table, view, host, link, open, stop } = self;
         let (mut open, mut transports, start) = (Some(open), Transports::new(), Instant::now());
-        let machine = machine_tag().map(Address);
+        let (machine, mut published) = (machine_tag().map(Address), BTreeMap::new());
         while !stop.load(Ordering::Acquire) {
+            for row in changed_prices(&mut published, &table.prices()) {
+                link.send(NodeCommand::Input(Input::LaneMeasured(row)));
+            }
             let Some((creditor, addresses)) = table.next_due(creditors(&view, host), start.elapsed()) else {
                 std::thread::park_timeout(POLL_INTERVAL);
                 continue;
@@ -77,26 +82,40 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
                     Fallback::new(Cause::NotConnected(name), format!("instance {creditor}: {error}")),
                 );
             }
-            let costs = paths.iter().filter_map(|path| path.cost.as_ref().ok());
-            if let Some(best) = costs.min_by_key(|cost| cost.exchange) {
-                let rtt_us = (best.exchange.as_micros() as u32).max(1);
-                let mb_s = (best.bytes_per_s / 1e6) as u32;
-                link.send(NodeCommand::Input(Input::LaneMeasured(LinkRow { peer: creditor, rtt_us, mb_s })));
-            }
             table.set_paths(creditor, paths, start.elapsed());
         }
     }
 }
 
-/// The transports that are preferred to the first working one in `paths` but failed, with their errors. A single
-/// failure can be a timeout on a busy peer, so they must also have failed in the `previous` measurement.
+/// The rows for the `prices` that differ by more than a fifth from the `published` ones, which it updates. Smaller
+/// changes are noise, and each one would be gossiped.
+fn changed_prices(
+    published: &mut BTreeMap<InstanceId, PathCost>,
+    prices: &BTreeMap<InstanceId, PathCost>,
+) -> Vec<LinkRow> {
+    published.retain(|creditor, _| prices.contains_key(creditor));
+    let changed = |(&peer, cost): (&InstanceId, &PathCost)| {
+        let is_close = |old: &PathCost| {
+            old.bytes_per_s == cost.bytes_per_s && old.exchange.abs_diff(cost.exchange) <= old.exchange / 5
+        };
+        if published.get(&peer).is_some_and(is_close) {
+            return None;
+        }
+        published.insert(peer, *cost);
+        Some(LinkRow { peer, rtt_us: (cost.exchange.as_micros() as u32).max(1), mb_s: (cost.bytes_per_s / 1e6) as u32 })
+    };
+    prices.iter().filter_map(changed).collect()
+}
+
+/// The transports that are preferred to the first working one in `paths` but failed, with their errors. A timeout
+/// can come from a busy peer, so it counts only if the transport has also failed in the `previous` measurement.
 fn bypassed<'a>(
     previous: &'a [PathEntry],
     paths: &'a [PathEntry],
 ) -> impl Iterator<Item = (&'static str, &'a LaneError)> {
     let preferred = &paths[..paths.iter().position(|path| path.cost.is_ok()).unwrap_or(0)];
     let failed_before = |name| previous.iter().any(|path| path.transport == name && path.cost.is_err());
-    let repeated = preferred.iter().filter(move |path| failed_before(path.transport));
+    let repeated = preferred.iter().filter(move |path| path.has_failed() || failed_before(path.transport));
     repeated.filter_map(|path| Some((path.transport, path.cost.as_ref().err()?)))
 }
 
@@ -115,7 +134,16 @@ fn creditors(view: &ClusterView, host: u64) -> Vec<(InstanceId, Vec<Address>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attention::probe::PathCost;
+
+    #[test]
+    fn a_price_is_published_again_when_it_has_changed_by_more_than_noise() {
+        let mut published = BTreeMap::new();
+        let changed = [100, 115, 125, 120].map(|us| {
+            let cost = PathCost { exchange: Duration::from_micros(us), bytes_per_s: 1e9 };
+            changed_prices(&mut published, &[(InstanceId(1), cost)].into()).pop().map(|row| row.rtt_us)
+        });
+        assert_eq!(changed, [Some(100), None, Some(125), None]);
+    }
 
     #[test]
     fn a_transport_is_bypassed_if_it_fails_twice_and_a_slower_one_works() {
@@ -123,7 +151,7 @@ mod tests {
             let cost = PathCost { exchange: Duration::from_micros(9), bytes_per_s: 1e9 };
             let path = |(transport, works)| PathEntry {
                 transport,
-                cost: if works { Ok(cost) } else { Err(LaneError::io("down")) },
+                cost: if works { Ok(cost) } else { Err(LaneError::TimedOut("a probe")) },
             };
             ["shm", "verbs", "tcp"].into_iter().zip(works).map(path).collect()
         };
@@ -131,7 +159,10 @@ mod tests {
             |previous: &[PathEntry], now| bypassed(previous, &paths(now)).map(|(name, _)| name).collect::<Vec<_>>();
         let all_down = paths([false; 3]);
         assert_eq!(names(&all_down, [false, false, true]), ["shm", "verbs"]);
-        assert!(names(&[], [false, false, true]).is_empty(), "the first failure");
+        assert!(names(&[], [false, false, true]).is_empty(), "the first timeout");
+        let mut refused = paths([true; 3]).split_off(1);
+        refused[0].cost = Err(LaneError::io("no common rail"));
+        assert_eq!(bypassed(&[], &refused).count(), 1);
         assert!(names(&all_down, [true, false, true]).is_empty(), "a faster transport works");
         assert!(names(&all_down, [false; 3]).is_empty(), "the peer is gone");
     }

@@ -6,17 +6,17 @@
 
 use std::fmt;
 
-use distkv_compute::device::cuda::{MAX_GRAPHS, driver, memory_reserve};
+use distkv_compute::device::cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, matrix_bytes, memory_reserve};
 use distkv_compute::device::gpudirect::GpuDirectLayout;
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
-use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
-use distkv_model::config::ModelConfig;
+use distkv_model::config::{Mixer, ModelConfig};
 use distkv_model::params::possible_params;
 use distkv_model::share::Share;
-use distkv_model::weights::{Param, WeightSource};
+use distkv_model::weights::{LayerParam, Param, WeightSource};
+use distkv_schedule::head::SAVED_PER_SEQUENCE;
 use distkv_schedule::interface::SchedulerConfig;
 use distkv_support::Bytes;
 use distkv_support::log::status_line;
@@ -34,10 +34,10 @@ const CONTEXT_BYTES: usize = 512 << 20;
 const PAGE_TABLE_DIVISOR: usize = 512;
 /// Scratch space that does not depend on the model: cuBLASLt's, attention's, and the rounding to whole pages.
 const SCRATCH_BYTES: usize = 256 << 20;
-/// What a layer adds to a CUDA graph.
-const GRAPH_LAYER_BYTES: usize = 48 << 10;
-/// A creditor's scratch space for the attention of one direct lane.
-const RESPONDER_BYTES: usize = 64 << 20;
+/// What a launch adds to a CUDA graph.
+const GRAPH_NODE_BYTES: usize = 8 << 10;
+/// Activations have room for a multiple of this many rows.
+const ROW_MULTIPLE: usize = 512;
 /// Lanes get at most the memory that is left for KV divided by this. Those that do not fit use host memory.
 const MAX_LANES_DIVISOR: usize = 10;
 /// Lanes to other hosts are planned for at most this many peers, because creditors on the same host are preferred.
@@ -68,9 +68,14 @@ impl Peers {
 }
 
 impl HostMemory {
+    /// What this process and its control group can still allocate.
+    pub fn usable(self) -> usize {
+        self.available.min(self.cgroup.unwrap_or(usize::MAX))
+    }
+
     /// The default share of one of `ranks` processes on this host, for KV in host memory.
     pub fn share(self, ranks: usize) -> usize {
-        self.available.min(self.cgroup.unwrap_or(usize::MAX)) / FREE_MEMORY_DIVISOR / ranks.max(1)
+        self.usable() / FREE_MEMORY_DIVISOR / ranks.max(1)
     }
 
     /// The limit of a host tier that nobody has asked for; 0 for none. Other servers may be starting on the host's other
@@ -121,9 +126,14 @@ pub struct MemoryPlan {
 impl MemoryPlan {
     /// The plan for a GPU with `gpu` bytes.
     pub fn new(gpu: usize, needs: &Needs<'_>) -> Self {
+        Self::within(gpu, gpu, needs)
+    }
+
+    /// The same if other models leave only `usable` bytes of it.
+    fn within(gpu: usize, usable: usize, needs: &Needs<'_>) -> Self {
         let (weights, working, reserve) = (needs.weights, working_bytes(needs), memory_reserve(gpu));
         let reserve = reserve.max(needs.spare_bytes);
-        let left = gpu.saturating_sub(CONTEXT_BYTES + weights + working + reserve);
+        let left = usable.saturating_sub(CONTEXT_BYTES + weights + working + reserve);
         let lanes = lane_bytes(needs).min(left / MAX_LANES_DIVISOR);
         let most_pools = MAX_DEFAULT_TIER_POOLS * needs.ranks * needs.kv_bytes.unwrap_or(left - lanes);
         let host_tier = if needs.is_default_tier { needs.host_tier.min(most_pools) } else { needs.host_tier };
@@ -144,6 +154,13 @@ impl MemoryPlan {
             pool_tokens,
             host_tier,
         }
+    }
+
+    /// For a model that shares its device, and has a `pool` of at least this size: all that it needs besides its weights and
+    /// its pool, and the part of that which it may allocate long after its load.
+    pub fn working_memory(needs: &Needs<'_>, pool: usize) -> (usize, usize) {
+        let lanes = lane_bytes(needs).min(pool / MAX_LANES_DIVISOR);
+        (working_bytes(needs) + lanes, graph_bytes(needs.share) + lanes)
     }
 
     /// The GPU memory that must be free once the pool is allocated.
@@ -170,14 +187,58 @@ impl fmt::Display for MemoryPlan {
     }
 }
 
+/// What the models on a GPU with `gpu` bytes can divide, if `spare` bytes are for other programs.
+pub fn bytes_for_models(gpu: usize, spare: usize) -> usize {
+    gpu.saturating_sub(CONTEXT_BYTES + memory_reserve(gpu).max(spare))
+}
+
+fn graph_bytes(share: &Share) -> usize {
+    MAX_GRAPHS * share.config.layers * launches_per_layer(share) * GRAPH_NODE_BYTES
+}
+
 fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
     let ModelConfig { hidden, attention, ffn, mixture, layers, vocab, .. } = &share.config;
-    let ffn = mixture.as_ref().map_or(0, |mixture| mixture.ffn * mixture.routing.chosen).max(*ffn);
+    let dense = if (0..*layers).any(|layer| share.config.experts(layer).is_none()) { 3 * ffn } else { 0 };
+    let experts = mixture.as_ref().map_or(0, |it| 3 * it.shared + it.routing.chosen * (3 * it.ffn + hidden));
     let heads = (2 * attention.heads + 2 * attention.kv_heads) * attention.head_dim;
     // The residual stream is f32. The normalized row, the heads, and the gate, up and down rows have 16 bits.
-    let row = 4 * hidden + 2 * (hidden + heads + 3 * ffn);
-    let logits = if share.is_last_stage() { 4 * schedule.max_logits * vocab } else { 0 };
-    SCRATCH_BYTES + schedule.max_rows * row + logits + MAX_GRAPHS * layers * GRAPH_LAYER_BYTES
+    let row = 4 * hidden + 2 * (hidden + heads + dense + experts) + further_attention_bytes(share);
+    // Ranks gather their logits, and then reorder them.
+    let columns = share.vocab.len() + if share.vocab.len() < *vocab { 2 * vocab } else { 0 };
+    let logits = if share.is_last_stage() { 4 * schedule.max_logits * columns } else { 0 };
+    let rows = schedule.max_rows.next_multiple_of(ROW_MULTIPLE);
+    // A prediction head has its own residual stream, its two inputs side by side, and its saved rows.
+    let head =
+        share.config.head_layer().map_or(0, |_| hidden * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
+    SCRATCH_BYTES + rows * row + logits + head + graph_bytes(share)
+}
+
+/// Roughly, in a decode step.
+fn launches_per_layer(share: &Share) -> usize {
+    let further = [
+        (share.config.mixture.is_some(), 3),
+        (share.config.attention.latent.is_some(), 7),
+        (share.config.index_shape().is_some(), 8),
+        (share.vocab.len() < share.config.vocab, 4),
+        (share.token_part().count > 1, 4),
+    ];
+    6 + further.into_iter().filter(|(applies, _)| *applies).map(|(_, launches)| launches).sum::<usize>()
+}
+
+/// What a row needs for latent and sparse attention, and for merging the partials of ranks.
+fn further_attention_bytes(share: &Share) -> usize {
+    let (config, ranks) = (&share.config, share.token_part().count as usize);
+    let latent =
+        config.mixers.iter().find_map(|it| if let Mixer::Latent { shape, .. } = it { Some(shape) } else { None });
+    let Some(shape) = latent else { return if ranks > 1 { 3 * config.attention.q_width() } else { 0 } };
+    let [queries, values] = [shape.qk_dim(), shape.value_dim].map(|dim| shape.heads * dim);
+    let form = match config.index_shape() {
+        // The indexer's queries, and the selections of all ranks in both orders.
+        Some(index) => 2 * index.heads * index.dim + 4 * (1 + 2 * ranks) * index.selection_width(),
+        // The expanded keys and values, and the f32 sums of their slabs.
+        None => 4 * (queries + values) + 4 * values,
+    };
+    2 * (queries + values) * (1 + usize::from(ranks > 1)) + form
 }
 
 /// An instance may be both debtor and creditor of each peer. A host tier that lends is one more of both.
@@ -189,27 +250,26 @@ fn lane_bytes(needs: &Needs<'_>) -> usize {
     let inboxes: usize = rings.map(|ring| InboxSize { layers: layers.len(), geometry, ring }.bytes()).iter().sum();
     let gpudirect: usize = rings.map(|incoming_kv| GpuDirectLayout { geometry, incoming_kv }.bytes()).iter().sum();
     let local = needs.peers.local + 2 * usize::from(needs.host_tier > 0 && !needs.is_default_tier);
-    local * (inboxes + RESPONDER_BYTES) + needs.peers.remote.min(MAX_REMOTE_PEERS) * gpudirect
+    local * (inboxes + RESPONDER_BYTES) + needs.peers.remote.min(MAX_REMOTE_PEERS) * (gpudirect + RESPONDER_BYTES)
 }
 
 /// An estimate of what `share` of `weights` takes on a GPU, if the experts of the first `host_experts` layers stay in host
 /// memory.
 pub fn weight_bytes(share: &Share, weights: &dyn WeightSource, host_experts: usize) -> usize {
-    let is_on_host = |param| matches!(param, Param::Layer(layer, it) if layer < host_experts && it.expert().is_some());
-    let bytes = |tensor: RawTensor<'_>| {
-        let elements = tensor.rows * tensor.cols;
-        match tensor.dtype {
-            DType::F32 | DType::F16 | DType::Bf16 => 2 * elements,
-            DType::F8E4m3 => elements,
-            // Quantized weights are repacked to 5 or 6 bits, or to 9 or 10.
-            _ if 8 * tensor.bytes.len() <= 5 * elements => elements * 11 / 16,
-            _ => elements * 19 / 16,
-        }
+    let bytes = |param| {
+        let (tensor, of_layer) =
+            (share.part_of(weights, param)?, if let Param::Layer(at, it) = param { Some((at, it)) } else { None });
+        Some(match of_layer {
+            Some((layer, it)) if it.expert().is_some() => {
+                matrix_bytes(tensor, true) * usize::from(layer >= host_experts)
+            }
+            // Latent attention keeps a second copy, in 16 bits and divided by heads.
+            Some((_, LayerParam::KvUp)) => matrix_bytes(tensor, false) + 2 * tensor.rows * tensor.cols,
+            Some((_, LayerParam::KeyUp | LayerParam::ValueUp)) => 4 * tensor.rows * tensor.cols,
+            _ => matrix_bytes(tensor, false),
+        })
     };
-    let params = possible_params(share.model()).filter(|param| !is_on_host(*param));
-    let all: usize = params.filter_map(|param| weights.get(param)).map(bytes).sum();
-    let whole = Share::whole(share.model()).weight_bytes(weights).max(1);
-    (all as f64 * share.weight_bytes(weights) as f64 / whole as f64) as usize
+    possible_params(share.model()).filter_map(bytes).sum()
 }
 
 impl ModelParts {
@@ -230,14 +290,15 @@ impl ModelParts {
             ranks: leads,
             peers: self.memory.peers,
         };
-        let plan = MemoryPlan::new(driver::describe(ordinal)?.memory, &needs);
+        let gpu = driver::describe(ordinal)?.memory;
+        let plan = MemoryPlan::within(gpu, gpu.saturating_sub(self.memory.neighbors_part), &needs);
         // The miniatures of checks capture no graphs in advance, and the nodes of one process are alike.
-        if leads > 0 && self.gpu.captures_graphs {
+        if leads > 0 && self.gpu.captures_graphs && !self.shares_device {
             static PRINTED: std::sync::Once = std::sync::Once::new();
             PRINTED.call_once(|| status_line(format_args!("memory plan for {}: {plan}", self.device)));
         }
         if self.memory.kv_bytes.is_none() {
-            self.memory.spare_bytes = plan.left_free();
+            self.memory.spare_bytes = plan.left_free() + self.memory.neighbor_bytes;
         }
         Ok(())
     }

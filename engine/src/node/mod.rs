@@ -1,4 +1,5 @@
-//! A node: the engine, creditors and control plane of one process.
+//! A [`Node`], which is a member of the cluster with a control plane, and the [`Instance`] on its device, which has an
+//! engine, or only lends memory.
 //!
 //! Threads: *engine* (the step loop, plus the device's workers), *fabric* (the I/O loop around the sans-IO controller),
 //! one *creditor* per pool and transport, *paths* (measures the connections to other nodes), and those of the
@@ -13,6 +14,7 @@ mod control_loop;
 mod datagrams;
 pub mod device;
 mod draft;
+mod encoder;
 mod features;
 mod gpudirect;
 pub mod host;
@@ -20,11 +22,12 @@ mod host_tier;
 mod identity;
 mod listen;
 mod measure;
+mod member;
 pub mod memory_plan;
 mod model_parts;
+mod neighbors;
 pub mod numa;
 pub mod parallel;
-pub mod parent;
 pub mod rank;
 mod running;
 mod sockets;
@@ -32,7 +35,9 @@ mod start;
 mod status;
 mod tower;
 pub mod transports;
+mod unload;
 mod updates;
+mod view;
 mod warm_up;
 pub mod weights;
 
@@ -40,9 +45,12 @@ pub use cache::Cache;
 pub use cache_status::CacheMetrics;
 pub use clear::ClearReport;
 pub use config::{ApiKeys, HostTierConfig, Job, NodeConfig, Trust, Tuning};
-pub use control_loop::ClusterView;
+pub use encoder::EncoderParts;
+pub use member::Node;
 pub use model_parts::{GpuSettings, MemorySettings, ModelParts};
-pub use running::{ModelIdentity, Node};
+pub use running::{Instance, ModelIdentity};
 pub use start::NodeError;
-pub use status::{ControlMetrics, RankMetrics, cluster_json};
+pub use status::{ControlMetrics, Observed, RankMetrics, cluster_json};
+pub use unload::{NotReleased, Retained, await_release};
 pub use updates::{Snapshot, Updates};
+pub use view::ClusterView;

@@ -10,18 +10,20 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_model::adapter::Targets;
 use distkv_model::config::ModelConfig;
-use distkv_model::share::Share;
+use distkv_model::load::ScoreHead;
+use distkv_model::share::{Division, Share};
 use distkv_model::stream::{ChunkSource, WeightStream};
 use distkv_model::transformer::{LoadError, Transformer};
 use distkv_model::vision::Vision;
 use distkv_model::weights::WeightSource;
+use distkv_schedule::head::SAVED_PER_SEQUENCE;
 use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks};
 use super::memory_plan::Peers;
-use super::{NodeConfig, NodeError};
-use crate::engine::LogitTap;
+use super::{EncoderParts, NodeConfig, NodeError};
 use crate::engine::speculation::SpeculationConfig;
+use crate::engine::{DraftTap, LogitTap};
 use crate::qualify::{self, Qualified};
 use crate::updates::UpdateConfig;
 
@@ -34,11 +36,15 @@ pub struct ModelParts {
     pub kv_dtype: KvDtype,
     /// Tokens per rBlock.
     pub block_tokens: usize,
+    /// With tensor parallelism: [`Division::token_ranks`].
+    pub token_ranks: usize,
     pub device: DeviceName,
     pub memory: MemorySettings,
     pub gpu: GpuSettings,
     /// Number of CPU compute threads.
     pub threads: usize,
+    /// Other models may be resident on the device too.
+    pub shares_device: bool,
     /// Precision of activations in matrix multiplications.
     pub math: Math,
     /// Makes logits independent of the rest of the batch.
@@ -47,6 +53,10 @@ pub struct ModelParts {
     pub speculation: SpeculationConfig,
     /// A smaller model that proposes tokens.
     pub draft: Option<Box<ModelParts>>,
+    /// Set for an encoder, which has no use for the settings of KV, speculation and updates.
+    pub encoder: Option<EncoderParts>,
+    /// Set for a decoder that classifies.
+    pub score_head: Option<Arc<ScoreHead>>,
     /// Without it, the node takes no images.
     pub vision: Option<Arc<Vision>>,
     /// Without it, the node takes neither adapters nor new weights.
@@ -57,6 +67,8 @@ pub struct ModelParts {
     pub max_waiting: usize,
     /// Optional callback that observes all logits.
     pub tap: Option<LogitTap>,
+    /// The same for the logits of a prediction head.
+    pub draft_tap: Option<DraftTap>,
     /// Called with the bytes of weights loaded so far.
     pub progress: Box<dyn FnMut(u64) + Send>,
 }
@@ -72,6 +84,11 @@ pub struct MemorySettings {
     pub host_experts: usize,
     /// Bytes of GPU memory to leave free when `kv_bytes` is `None`.
     pub spare_bytes: usize,
+    /// The bytes of the GPU that are for other models, and the part of those that they have yet to allocate.
+    pub neighbors_part: usize,
+    pub neighbor_bytes: usize,
+    /// If the GPU is shared: the bytes that no other model holds.
+    pub allowed_bytes: Option<usize>,
     /// The instances whose lanes get GPU memory.
     pub peers: Peers,
 }
@@ -93,6 +110,12 @@ impl GpuSettings {
 }
 
 impl ModelParts {
+    /// How tensor-parallel ranks divide attention.
+    pub fn division(&self) -> Division {
+        let of_device = if self.device == DeviceName::Cpu { Division::CPU } else { Division::GPU };
+        Division { token_ranks: self.token_ranks, ..of_device }
+    }
+
     /// Settings for a small test model that runs one request at a time, in steps of up to `chunk_rows` prompt tokens. The
     /// caller sizes the pool.
     pub fn small(
@@ -122,19 +145,24 @@ impl ModelParts {
             chunk_source: None,
             kv_dtype,
             block_tokens: 16,
+            token_ranks: 1,
             device,
             memory: MemorySettings::default(),
             threads: 1,
+            shares_device: false,
             math: Math::Exact,
             batch_invariant: false,
             gpu: GpuSettings::new(qualify::Request::unchecked(Features::BASIC)),
             schedule,
             speculation: SpeculationConfig::default(),
             draft: None,
+            encoder: None,
+            score_head: None,
             vision: None,
             updates: None,
             max_waiting: 1,
             tap: None,
+            draft_tap: None,
             progress: Box::new(drop),
         }
     }
@@ -160,6 +188,7 @@ impl ModelParts {
             Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
         let mut transformer = loaded.map_err(|error| super::parallel::with_advice(error, self))?;
         self.adapter_limits().map_or(Ok(()), |limits| transformer.reserve_adapters(device, limits))?;
+        transformer.reserve_head(device, self.saved_rows())?;
         if self.records_routing() {
             transformer.record_routing(device)?;
         }
@@ -183,14 +212,14 @@ impl ModelParts {
     }
 
     /// `kv_bytes`, raised if necessary to hold what cannot be borrowed: one sliding window or recurrent state, and an
-    /// image that is computed in one step.
-    pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups) -> Option<usize> {
-        let given = self.memory.kv_bytes?;
+    /// image that is computed in one step. `token_ranks` ranks divide the tokens of a block, each into a pool of `shape`.
+    pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups, token_ranks: usize) -> Option<usize> {
+        let (given, block_tokens) = (self.memory.kv_bytes?, self.block_tokens * token_ranks);
         let image =
-            self.image_step_tokens().map_or(0, |tokens| groups.scheduled_blocks(shape.blocks_for(tokens) + 1, 0));
+            self.image_step_tokens().map_or(0, |tokens| groups.scheduled_blocks(tokens.div_ceil(block_tokens) + 1, 0));
         // Index keys grow with the context, so a small pool only limits its length.
         let longest = if matches!(groups, LocalGroups::Index { .. }) { 0 } else { self.max_model_len + 1 };
-        let local = groups.min_blocks(shape.blocks_for(longest), self.block_tokens);
+        let local = groups.min_blocks(longest.div_ceil(block_tokens), block_tokens);
         let minimum = (local + image.max(MIN_BLOCKS)) * shape.block_bytes();
         if local + image == 0 || given >= minimum {
             return Some(given);
@@ -223,6 +252,11 @@ impl ModelParts {
     /// Set if the node takes adapters.
     pub(super) fn adapter_targets(&self) -> Option<&Arc<Targets>> {
         Some(self.updates.as_ref()?.adapters.as_ref()?.targets())
+    }
+
+    /// The hidden states that a prediction head keeps between steps.
+    pub(super) fn saved_rows(&self) -> usize {
+        usize::from(self.config.extras.has_head) * self.schedule.max_sequences * SAVED_PER_SEQUENCE
     }
 
     pub(super) fn records_routing(&self) -> bool {

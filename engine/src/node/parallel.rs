@@ -26,11 +26,11 @@ use super::ModelParts;
 use super::assembly::Threads;
 use super::config::NodeConfig;
 use super::device::DeviceName;
-use super::identity::{block_fingerprint, host_id, new_instance};
+use super::identity::{block_fingerprint, host_id};
 use super::sockets::Sockets;
 use super::start::{Loaded, NodeError, debtor_config};
 use super::transports::{self, FabricChoice, Transports};
-use super::{Node, host, rank};
+use super::{Instance, host, rank};
 use crate::attention::debtor::{Debtor, DebtorConfig};
 use crate::parallel::formation::{Listeners, Member};
 use crate::parallel::{Ending, Follower, Group, Leader, Limits, Rank};
@@ -69,10 +69,18 @@ pub fn listen(
 ) -> Result<(Listeners, Member), NodeError> {
     let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
     let all_reduce = (layout.tensor > 1).then(|| transports::bind(Kind::Shm, ip, None, &options)).transpose()?;
-    let listeners = Listeners { links: open_links(config)?, all_reduce };
+    let mut links = open_links(config)?;
+    let position = |links: &Transports, kind: Kind| links.iter().position(|transport| transport.name() == kind.name());
+    let management = match position(&links, Kind::Tcp) {
+        Some(tcp) => config.require_rdma.then(|| links.remove(tcp)),
+        None if position(&links, Kind::Shm).is_some() => None,
+        None => Some(transports::bind(Kind::Tcp, ip, config.ports, &options)?),
+    };
+    let listeners = Listeners { links, management, all_reduce };
     let member = Member {
         memory: fit::memory_of(device, rank.local_size)?,
         links: listeners.link_addresses(),
+        management: listeners.management.as_ref().map(|tcp| tcp.address().0),
         all_reduce: listeners.all_reduce.as_ref().map(|shm| shm.address().0),
         ..member(rank, layout)
     };
@@ -101,7 +109,7 @@ pub fn member(rank: &rank::Rank, layout: Layout) -> Member {
     }
 }
 
-impl Node {
+impl Instance {
     /// Like [`engine`](Self::engine), for the leader of an instance.
     pub fn leader(config: &NodeConfig, model: ModelParts, rank: RankParts) -> Result<Self, NodeError> {
         let mut config = config.clone();
@@ -113,7 +121,7 @@ impl Node {
     }
 }
 
-fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Node, NodeError> {
+fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Instance, NodeError> {
     let RankParts { mut group, kv_tokens, step_timeout } = rank;
     let (has_stages, schedule) = (group.layout.pipeline > 1, &mut model.schedule);
     let mut unused = Vec::new();
@@ -127,10 +135,10 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         agree_on_settings(&mut config, &mut model, &group)?;
         let sockets = Sockets::open(&config, model.lends_host_tier(&config))?;
         let loaded = load::<D>(&config, &mut model, &mut group, (kv_tokens, step_timeout))?;
-        let (instance, others) = exchange_addresses(&group, Vec::new())?;
-        Ok((sockets, loaded, instance, others))
+        let (_, others) = exchange_addresses(&group, Vec::new(), Some(sockets.instance))?;
+        Ok((sockets, loaded, others))
     };
-    let (mut sockets, loaded, instance, addresses) = prepare().map_err(|error: NodeError| group.watch().fail(error))?;
+    let (mut sockets, loaded, addresses) = prepare().map_err(|error: NodeError| group.watch().fail(error))?;
     let LoadedShare {
         device,
         transformer,
@@ -167,7 +175,6 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         pool,
         fingerprint,
         weights_hash,
-        instance,
         block_fingerprint,
         whole,
         drafter,
@@ -179,7 +186,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     for (feature, reason) in unused.into_iter().filter(|_| model.device == DeviceName::Cpu) {
         crate::unused::report(feature, reason);
     }
-    let mut node = Node::start_engine(&config, model, sockets, loaded)?;
+    let mut node = Instance::start_engine(&config, model, sockets, loaded)?;
     node.model.ranks = info;
     Ok(node)
 }
@@ -192,13 +199,17 @@ fn own_pool(pool: &KvPool, share: &Share, layers: &[Range<u32>], index: usize) -
     (RankPools { whole, own, others: Vec::new(), propagate: None }, part)
 }
 
-/// Tells the leader where this rank accepts lanes, once it is ready for steps. Returns the instance's id and, on the
-/// leader, the addresses of all ranks as a debtor that has reached the leader may use them.
-fn exchange_addresses(group: &Group, own: Vec<String>) -> Result<(InstanceId, Vec<Vec<String>>), Ending> {
+/// Tells the leader where this rank accepts lanes, once it is ready for steps. Returns the instance's `id`, which the
+/// leader gives. On the leader, also returns the addresses of all ranks as a debtor that has reached it may use them.
+fn exchange_addresses(
+    group: &Group,
+    own: Vec<String>,
+    id: Option<InstanceId>,
+) -> Result<(InstanceId, Vec<Vec<String>>), Ending> {
     let mut addresses = Vec::new();
     let instance = group.agree(own, |all| {
         addresses = all;
-        Ok(new_instance().0)
+        Ok(id.expect("only the leader decides").0)
     })?;
     for (addresses, member) in addresses.iter_mut().zip(&group.members) {
         addresses.retain(|address| !address.starts_with("shm://") || member.host_id == group.members[0].host_id);
@@ -229,10 +240,10 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             (transports, part) = (config.open_transports(config.fabric, None)?, Some(own));
             let loans = group.mirror_loans(pool.clone(), pools)?;
             let holders = listeners.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
-            threads.start_creditors("creditor", &loans, listeners, holders, config.tuning.spin)?;
+            threads.start_creditors("creditor", &loans, listeners, holders, config.tuning)?;
             group.serve_blocks(pool.clone())?;
         }
-        let (leases, (instance, _)) = (group.follow_leases()?, exchange_addresses(&group, addresses)?);
+        let (leases, (instance, _)) = (group.follow_leases()?, exchange_addresses(&group, addresses, None)?);
         let debtor = debtor_config(config, (device, transformer, &model), instance, leases.leases.clone())?;
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, Arc::default())?;
         Ok((loaded, debtor, leases))
@@ -247,6 +258,8 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             vocab: model.config.vocab,
             hidden: model.config.hidden,
             placeholders: D::SAMPLES_ON_DEVICE && rank.group.layout.pipeline == 1,
+            draft_placeholders: D::SAMPLES_ON_DEVICE,
+            saved_rows: model.saved_rows(),
             positions: model.max_model_len,
             blocks: pool.blocks(),
             block_tokens: pool.shape().block_tokens * share.token_part().count,

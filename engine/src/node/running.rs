@@ -1,6 +1,5 @@
-//! A running node: what other threads can read from it, and how it stops.
+//! A running instance: what other threads can read from it, and how it stops.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -8,32 +7,29 @@ use std::time::{Duration, Instant};
 use distkv_cluster::control::controller::Input;
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::directory::Directory;
+use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::rmanager::LentPool;
-use distkv_cluster::control::row::{ListingRow, Row};
+use distkv_cluster::residency::LoanWait;
 use distkv_fabric::Pages;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_model::vision::Vision;
 use serde::{Deserialize, Serialize};
 
-use super::Updates;
 use super::assembly::Threads;
 use super::cache::Cache;
-use super::clear::{self, ClearReport};
-use super::control_loop::{ClusterView, NodeCommand, NodeLink};
+use super::control_loop::{NodeCommand, NodeLink};
 use super::parallel::RankInfo;
+use super::{ClusterView, Node, Updates};
 use crate::attention::creditor::CreditorStats;
 use crate::attention::stats::ExchangeStats;
 use crate::engine::{BlockStats, Command, EngineHandle, EngineStats, Lost, Running};
 use crate::qualify::FeatureStatus;
 
-/// A node that is shutting down stops waiting when its lent and borrowed KV blocks have not decreased for this long.
-const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A running node.
-pub struct Node {
-    pub(super) instance: InstanceId,
-    pub(super) control_address: String,
+/// What runs on a node's device: an engine with its pools, or only memory to lend.
+pub struct Instance {
+    pub(super) id: InstanceId,
+    pub(super) node: Node,
     pub(super) engine: Option<Running>,
     pub(super) pool: Option<Arc<KvPool>>,
     pub(super) host_pool: Option<Arc<KvPool>>,
@@ -42,8 +38,6 @@ pub struct Node {
     pub(super) exchange: Arc<ExchangeStats>,
     pub(super) creditor_stats: Arc<CreditorStats>,
     pub(super) host_creditor_stats: Arc<CreditorStats>,
-    pub(super) directory: Directory,
-    pub(super) view: ClusterView,
     pub(super) link: NodeLink,
     pub(super) threads: Threads,
     pub(super) describe: String,
@@ -64,10 +58,12 @@ pub struct ModelIdentity {
     pub fingerprint: [u8; 32],
     /// What the names of its blocks are derived from.
     pub blocks: [u8; 32],
+    /// It runs a prediction head, so a block's name [covers the next token](distkv_kv::name::Chain::with_head).
+    pub has_head: bool,
     pub sizes: Sizes,
 }
 
-/// What a node tells of its model; empty on a lender.
+/// What an instance tells of its model; empty on a lender.
 #[derive(Default)]
 pub(super) struct ModelInfo {
     pub fingerprint: Option<[u8; 32]>,
@@ -77,9 +73,13 @@ pub(super) struct ModelInfo {
     pub vision: Option<Arc<Vision>>,
 }
 
-impl Node {
-    pub fn instance(&self) -> InstanceId {
-        self.instance
+impl Instance {
+    pub fn id(&self) -> InstanceId {
+        self.id
+    }
+
+    pub fn node(&self) -> &Node {
+        &self.node
     }
 
     pub fn cache(&self) -> &Cache {
@@ -88,7 +88,7 @@ impl Node {
 
     /// Address that other nodes join.
     pub fn control_address(&self) -> &str {
-        &self.control_address
+        self.node.control_address()
     }
 
     /// Handle for submitting requests; `None` on a lender.
@@ -129,7 +129,7 @@ impl Node {
     }
 
     pub fn view(&self) -> &ClusterView {
-        &self.view
+        self.node.view()
     }
 
     /// The local KV pool; `None` on a lender.
@@ -144,7 +144,7 @@ impl Node {
 
     /// The ledger, and who has cached which prefix.
     pub fn directory(&self) -> &Directory {
-        &self.directory
+        self.node.directory()
     }
 
     /// The KV pool from which this node lends blocks to other nodes.
@@ -176,12 +176,6 @@ impl Node {
         self.model.identity
     }
 
-    /// Returns a function that names the node's listing in its ledger row.
-    pub fn listing_publisher(&self) -> impl Fn(ListingRow) + Send + Sync + use<> {
-        let link = self.link.clone();
-        move |row| link.send(NodeCommand::Input(Input::Listing(row)))
-    }
-
     /// The page type backing the KV cache, if it is in host memory.
     pub fn pages(&self) -> Option<&Pages> {
         self.pages.as_ref()
@@ -202,30 +196,25 @@ impl Node {
         &self.model.gpu_features
     }
 
-    /// Returns a function, callable from any thread, that joins a further seed address.
-    pub fn joiner(&self) -> impl Fn(SocketAddr) + Send + 'static + use<> {
-        let link = self.link.clone();
-        move |address| link.send(NodeCommand::Input(Input::Join(address)))
+    /// Stops granting loans, and makes debtors migrate their blocks away. The node stays in the cluster.
+    pub fn retire(&self) {
+        self.link.send(NodeCommand::Input(Input::Retire));
     }
 
-    /// Stops accepting requests and granting loans. Running requests continue, and debtors migrate their blocks away.
+    /// Stops accepting requests. Running ones continue.
+    pub fn close(&self) {
+        self.engine.iter().for_each(|engine| engine.draining.store(true, Ordering::Release));
+    }
+
+    /// [Closes](Self::close) the instance, and [drains](Node::drain) its node.
     pub fn drain(&self) {
-        if let Some(engine) = &self.engine {
-            engine.draining.store(true, Ordering::Release);
-        }
-        self.link.send(NodeCommand::Input(Input::Drain));
+        self.close();
+        self.node.drain();
     }
 
     /// Signals loss of the engine's device, after which the node must exit. Never fires on a lender.
     pub fn lost(&self) -> Lost {
         self.engine.as_ref().map(|engine| engine.lost.clone()).unwrap_or_default()
-    }
-
-    /// Returns a function that clears the cache of all nodes. It blocks until all have confirmed, or for at most the
-    /// given time.
-    pub fn cache_clearer(&self) -> impl Fn(Duration) -> ClearReport + Send + Sync + 'static + use<> {
-        let (link, directory) = (self.link.clone(), self.directory.clone());
-        move |timeout| clear::clear(&link, &directory, timeout)
     }
 
     /// Waits up to a second for the engine to learn what other nodes lend; until then it would reject long prompts.
@@ -237,26 +226,32 @@ impl Node {
         }
     }
 
-    /// Stops a draining node once no KV memory is on loan and its cache is handed over, or at `deadline`.
+    /// Stops a draining instance once no KV memory is on loan and its cache is handed over, or at `deadline`. Its node
+    /// then leaves the cluster.
     pub fn shut_down(self, deadline: Instant) {
-        wait_until_drained(self.view(), deadline);
-        if self.lost().reason().is_none() {
-            self.cache.hand_over(deadline);
-        }
+        self.hand_over(deadline);
         self.stop();
     }
 
     /// Stops the engine, failing any running requests, and then leaves the cluster.
     pub fn stop(self) {
-        self.end(NodeCommand::Leave);
+        self.end(Node::leave);
     }
 
-    /// Stops the node without notifying its peers, simulating a crash. Lent blocks are lost.
+    /// Stops the instance and its node without notifying their peers, simulating a crash. Lent blocks are lost.
     pub fn vanish(self) {
-        self.end(NodeCommand::Vanish);
+        self.end(|node| node.end(NodeCommand::Vanish));
     }
 
-    fn end(mut self, last: NodeCommand) {
+    pub(super) fn hand_over(&self, deadline: Instant) {
+        wait_until_drained(self.view(), deadline);
+        if self.lost().reason().is_none() {
+            self.cache.hand_over(deadline);
+        }
+    }
+
+    /// Stops the instance's threads. `tell` is to tell the peers, before their lanes close.
+    pub(super) fn end<T>(mut self, tell: impl FnOnce(&Node) -> T) -> T {
         if let Some(engine) = self.engine.take() {
             // Sending fails if the engine has already stopped.
             let _ = engine.commands.send(Command::Stop);
@@ -265,21 +260,20 @@ impl Node {
             }
         }
         self.cache.stop();
-        self.link.send(last);
+        let told = tell(&self.node);
         self.threads.stop();
+        told
     }
 }
 
 /// Waits until no rBlocks are lent or borrowed. After a timeout, debtors lose the remaining rBlocks and recompute them.
 fn wait_until_drained(view: &ClusterView, deadline: Instant) {
-    let (mut least, mut since) = (u32::MAX, Instant::now());
+    let start = Instant::now();
+    let mut wait = LoanWait::new(Duration::ZERO, deadline.saturating_duration_since(start));
     while !view.drained() {
-        let on_loan = |row: &Row| row.lent() + row.host_pool().map_or(0, |host| host.usage.lent) + row.borrowed;
-        let left = view.read(|own, ledger| ledger.get(own).map_or(0, on_loan));
-        if left < least {
-            (least, since) = (left, Instant::now());
-        }
-        if since.elapsed() > DRAIN_STALL_TIMEOUT || Instant::now() > deadline {
+        let gives_up =
+            |own, ledger: &Ledger| wait.gives_up(start.elapsed(), ledger.get(own).expect("a view has its row"));
+        if let Some(left) = view.read(gives_up) {
             tracing::warn!(blocks = left, "drain timed out; leaving with rBlocks still lent or borrowed");
             return;
         }

@@ -1,20 +1,19 @@
-//! Opens a node's listeners. This happens before loading weights, so a port in use or a broken transport fails early.
-
-use std::net::{SocketAddr, UdpSocket};
+//! Opens an instance's listeners. This happens before loading weights, so a port in use or a broken transport fails early.
 
 use distkv_fabric::ofi::Adapters;
-use distkv_fabric::tcp::TcpTransport;
+use distkv_kv::rblock::InstanceId;
 
+use super::Node;
 use super::config::NodeConfig;
-use super::listen::listen;
 use super::start::NodeError;
-use super::transports::{FabricChoice, Ports, Transports, add_bulk_adapters};
+use super::transports::{FabricChoice, Transports, add_bulk_adapters};
 use crate::attention::fallback::Fallback;
 
-/// A node's listeners.
+/// An instance's listeners.
 pub(super) struct Sockets {
-    pub control: TcpTransport,
-    pub gossip: UdpSocket,
+    /// It has the sockets of the control plane.
+    pub node: Node,
+    pub instance: InstanceId,
     /// Transports on which nodes that borrow this node's memory (debtors) connect.
     pub creditors: Transports,
     /// The same for the host tier, if the node has one.
@@ -24,20 +23,8 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Binds only the sockets of the control plane.
-    pub fn for_control(config: &NodeConfig) -> Result<Self, NodeError> {
-        let security = config.security();
-        let (control, gossip) = match config.ports {
-            Some(Ports(first, last)) if config.fabric_listen.port() == 0 => {
-                listen(SocketAddr::new(config.fabric_listen.ip(), first), last - first + 1, &security)?
-            }
-            _ => listen(config.fabric_listen, config.job.map_or(1, |job| job.ports), &security)?,
-        };
-        Ok(Self { control, gossip, creditors: Vec::new(), host_creditors: None, cache: Vec::new() })
-    }
-
     pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, NodeError> {
-        let Self { control, gossip, .. } = Self::for_control(config)?;
+        let node = config.node.clone().map_or_else(|| Node::bind(config), Ok)?;
         let options = config.fabric_options(config.security());
         let (creditors, skipped) =
             config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma)?;
@@ -60,6 +47,6 @@ impl Sockets {
             }
         };
         add_bulk_adapters(&mut cache, config.fabric_listen.ip(), config.ports, &options);
-        Ok(Self { control, gossip, creditors, host_creditors, cache })
+        Ok(Self { instance: node.next_instance(), node, creditors, host_creditors, cache })
     }
 }

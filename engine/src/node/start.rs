@@ -1,4 +1,4 @@
-//! How engine and lender nodes start.
+//! How engine and lender instances start.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,13 +27,14 @@ use super::assembly::Assembly;
 use super::cache::Cache;
 use super::config::NodeConfig;
 use super::device::{DeviceName, EngineDevice, cpu_holder};
-use super::identity::{fingerprint, new_instance};
+use super::identity::fingerprint;
 use super::running::{ModelIdentity, ModelInfo};
 use super::sockets::Sockets;
 use super::transports::FabricChoice;
-use super::{ModelParts, Node};
+use super::{Instance, ModelParts};
 use crate::attention::debtor::{Debtor, DebtorConfig, SparseConfig};
 use crate::attention::stats::ExchangeStats;
+use crate::engine::backend::{OneDevice, Own, Ranks};
 use crate::engine::speculation::Drafter;
 use crate::engine::{Engine, EngineConfig, ImageParts, Parts};
 use crate::parallel::{Ending, Leader};
@@ -81,6 +82,10 @@ pub enum NodeError {
     /// The control plane rejected its configuration.
     #[error("cannot start the control plane: {0}")]
     Control(#[from] ConfigError),
+    #[error(transparent)]
+    NotReleased(#[from] super::unload::NotReleased),
+    #[error("the node has left its cluster")]
+    Left,
     #[error("--kv-disk: {0}")]
     Disk(#[from] DiskError),
     #[error("cannot start a thread: {0}")]
@@ -104,7 +109,6 @@ pub(super) struct Loaded<D: EngineDevice> {
     pub pool: Arc<KvPool>,
     pub fingerprint: [u8; 32],
     pub weights_hash: [u8; 32],
-    pub instance: InstanceId,
     /// See [`block_fingerprint`](super::identity::block_fingerprint).
     pub block_fingerprint: [u8; 32],
     /// The pool of whole rBlocks: `pool`, or the view of all ranks' pools.
@@ -116,9 +120,19 @@ pub(super) struct Loaded<D: EngineDevice> {
     pub pools: Option<(RankPools, BlockPart)>,
 }
 
-impl Node {
-    /// Starts a node that runs a model: loads the weights, allocates the KV pool and starts all threads.
-    pub fn engine(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
+impl Instance {
+    /// Starts an instance that runs a model: loads the weights, allocates the KV pool and starts all threads.
+    pub fn engine(config: &NodeConfig, model: ModelParts) -> Result<Self, NodeError> {
+        match super::neighbors::Allowance::begin(&model)? {
+            Some(allowance) => allowance.check(Self::engine_or_encoder(config, model)?),
+            None => Self::engine_or_encoder(config, model),
+        }
+    }
+
+    fn engine_or_encoder(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
+        if let Some(encoder) = model.encoder.take() {
+            return Self::encoder(config, model, encoder);
+        }
         let mut config = config.clone();
         model.device.locate(&mut config.rdma);
         model.require_features(&config);
@@ -150,16 +164,15 @@ impl Node {
         }
         let drafter = super::draft::load::<D>(config.pin, &mut model)?;
         let images = super::tower::load(config.pin, &mut device, &model);
-        let bytes = model.pool_bytes(&shape, transformer.groups().local(&shape));
+        let bytes = model.pool_bytes(&shape, transformer.groups().local(&shape), 1);
         let pool = Arc::new(device.warm_pool(&mut transformer, &model, shape, bytes)?);
-        let (instance, block_fingerprint, whole) = (new_instance(), fingerprint, pool.clone());
+        let (block_fingerprint, whole) = (fingerprint, pool.clone());
         let loaded = Loaded {
             device,
             transformer,
             pool,
             fingerprint,
             weights_hash: weights,
-            instance,
             block_fingerprint,
             whole,
             drafter,
@@ -180,7 +193,6 @@ impl Node {
             pool,
             fingerprint,
             weights_hash,
-            instance,
             block_fingerprint,
             whole,
             drafter,
@@ -195,7 +207,8 @@ impl Node {
         }
         let pages = pool.on_host().map(|memory| memory.pages().clone());
         let source = PoolSource::Pool(pool.clone());
-        let mut assembly = Assembly::new(config, sockets, source, (instance, Role::Engine))?;
+        let (instance, has_head) = (sockets.instance, model.config.extras.has_head);
+        let mut assembly = Assembly::new(config, sockets, source, Role::Engine)?;
         let (pools, part) = pools.unzip();
         let cuts = pools.as_ref().map_or_else(Vec::new, RankPools::cuts);
         pools.into_iter().for_each(|pools| assembly.rmanager.lent_pool().set_ranks(pools));
@@ -220,7 +233,7 @@ impl Node {
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }
-        let identity = Some(ModelIdentity { weights, source, fingerprint, blocks: block_fingerprint, sizes });
+        let identity = Some(ModelIdentity { weights, source, fingerprint, blocks: block_fingerprint, has_head, sizes });
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = debtor_config(config, (&device, &transformer, &model), instance, assembly.link.leases.clone())?;
         let transports = config.open_transports(config.fabric, None)?;
@@ -236,29 +249,32 @@ impl Node {
             max_model_len: model.max_model_len,
             max_waiting: model.max_waiting,
             batch_invariant: model.batch_invariant,
+            shares_device: model.shares_device,
             speculation: model.speculation,
             fingerprint: block_fingerprint,
         };
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
         let vision = images.as_ref().map(|images| images.vision.clone());
+        let directory = assembly.config.directory.clone();
         let parts = Parts {
-            device,
-            model: transformer,
-            pool,
             tiers: Tiers { main: whole.clone(), host: host_pool.clone(), disk: cache.disk_index() },
-            locator: Box::new(ClusterLocator::new(assembly.config.directory.clone(), sizes, cache.disk_index())),
+            locator: Box::new(ClusterLocator::new(assembly.config.instance, directory, sizes, cache.disk_index())),
             transfers: cache.service.clone(),
-            debtor,
             exchange: exchange.clone(),
             control: Box::new(assembly.link.clone()),
             tap: model.tap,
+            draft_tap: model.draft_tap,
             drafter,
             images,
             intake,
-            leader,
+            score_head: model.score_head.clone(),
         };
-        let running = Engine::start(engine_config, parts)?;
+        let own = Own { device, model: transformer, pool, debtor };
+        let running = match leader {
+            None => Engine::start(engine_config, OneDevice(own), parts)?,
+            Some(leader) => Engine::start(engine_config, Ranks { own, leader }, parts)?,
+        };
         let commands = running.commands.clone();
         let mut node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
         node.updates = updates.map(|start| start.finish(&mut node, commands)).transpose()?;
@@ -268,7 +284,7 @@ impl Node {
         Ok(Self { pool: Some(whole), pages, host_pool, model, ..node })
     }
 
-    /// Starts a node that only lends `bytes` of memory.
+    /// Starts an instance that only lends `bytes` of memory.
     pub fn lender(config: &NodeConfig, bytes: usize) -> Result<Self, NodeError> {
         let mut sockets = Sockets::open(config, false)?;
         let cache_listeners = std::mem::take(&mut sockets.cache);
@@ -276,8 +292,7 @@ impl Node {
         // blocks on allocation.
         let memory = Memory::new(bytes)?;
         let pages = memory.pages().clone();
-        let mut assembly =
-            Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), (new_instance(), Role::Lender))?;
+        let mut assembly = Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), Role::Lender)?;
         let cache = Cache::start(config, &mut assembly, None, cache_listeners)?;
         let describe = format!("memory lender, {} threads", config.creditor_threads);
         let holders = assembly.creditors.iter().map(|_| cpu_holder(config)).collect::<Result<_, _>>()?;

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 
 use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::message::Role;
@@ -18,18 +19,56 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::{Value, json};
 
 use super::parallel::RankInfo;
-use super::{ClusterView, Node};
+use super::{ClusterView, Instance, Node};
 use crate::attention::paths::{LaneEntry, PathEntry, PathTable};
-use crate::attention::stats::Stage;
+use crate::attention::stats::{ExchangeStats, Stage};
 use crate::engine::EngineStats;
+use crate::transfer::disk::DiskTier;
+
+/// What is reported of an instance, or of a node that has none.
+#[derive(Clone)]
+pub struct Observed {
+    pub view: ClusterView,
+    pub stats: Arc<dyn Fn() -> EngineStats + Send + Sync>,
+    pub ranks: Vec<RankInfo>,
+    gpu_features: Value,
+    exchange: Arc<ExchangeStats>,
+    pub(super) disk: Option<Arc<DiskTier>>,
+}
+
+impl From<&Node> for Observed {
+    fn from(node: &Node) -> Self {
+        let (ranks, exchange, disk) = Default::default();
+        Self {
+            view: node.view().clone(),
+            stats: Arc::new(Default::default),
+            ranks,
+            gpu_features: json!([]),
+            exchange,
+            disk,
+        }
+    }
+}
+
+impl From<&Instance> for Observed {
+    fn from(instance: &Instance) -> Self {
+        Self {
+            view: instance.view().clone(),
+            stats: instance.stats_source(),
+            ranks: instance.ranks().to_vec(),
+            gpu_features: json!(instance.gpu_features()),
+            exchange: instance.exchange().clone(),
+            disk: instance.cache().disk.clone(),
+        }
+    }
+}
 
 /// Returns a function that builds the JSON of `/cluster`. `name` is the served model name.
-pub fn cluster_json(node: &Node, name: Option<String>) -> impl Fn() -> Value + Send + Sync + use<> {
-    let (view, stats, me) = (node.view().clone(), node.stats_source(), node.instance().to_string());
-    let (exchange, ranks) = (node.exchange().clone(), json!(node.ranks()));
-    let gpu_features = json!(node.gpu_features());
+pub fn cluster_json(observed: Observed, name: Option<String>) -> impl Fn() -> Value + Send + Sync + use<> {
+    let Observed { view, stats, ranks, gpu_features, exchange, .. } = observed;
+    let ranks = json!(ranks);
     move || {
-        let (stats, control) = (stats(), view.control());
+        let (stats, control, me) = (stats(), view.control(), view.read(|own, _| own.to_string()));
         let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
         cluster["ranks"] = ranks.clone();
         cluster["gpu_features"] = gpu_features.clone();
@@ -132,6 +171,8 @@ fn other_models_json(ledger: &Ledger) -> HashMap<String, Value> {
         let entry = json!({
             "model_tokens": own,
             "borrowable_tokens": borrowable,
+            "node": row.process().to_string(),
+            "kv_bytes": shape.map(|shape| u64::from(row.total()) * shape.block_bytes() as u64),
             "other_shapes": Value::from_iter(row.others.guests.iter().map(guest)),
             "isolated": row.others.is_isolated,
             "recalling": row.others.is_recalling,
@@ -143,11 +184,15 @@ fn other_models_json(ledger: &Ledger) -> HashMap<String, Value> {
 
 /// This node's copy of the ledger, as JSON.
 fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<&str>) -> Value {
-    let ledger = view.ledger();
-    let layouts: HashMap<_, _> = view
-        .read(|_, ledger| ledger.rows().map(|row| (row.instance.to_string(), row.profile.layout.clone())).collect());
-    let mut others = view.read(|_, ledger| other_models_json(ledger));
-    let instances = ledger.instances.iter().map(|i| {
+    // A further seat of a node is listed only while it has an instance.
+    let is_empty_seat = |row: &&Row| row.process() != row.node() && row.profile.role != Role::Engine;
+    let (ledger, (layouts, mut others, hidden)) = view.ledger_with(|ledger| {
+        let layouts: HashMap<_, _> =
+            ledger.rows().map(|row| (row.instance.to_string(), row.profile.layout.clone())).collect();
+        let hidden = Vec::from_iter(ledger.rows().filter(is_empty_seat).map(|row| row.instance.to_string()));
+        (layouts, other_models_json(ledger), hidden)
+    });
+    let instances = ledger.instances.iter().filter(|i| !hidden.contains(&i.id)).map(|i| {
         let (row, layout) = (i.row.as_ref(), layouts.get(&i.id));
         let mut entry = json!({
             "id": i.id,
@@ -196,7 +241,7 @@ fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<
         json!({"id": l.loan, "debtor": l.debtor, "creditor": l.creditor, "request": l.request,
                "blocks": l.blocks, "epoch": l.epoch})
     });
-    let links = ledger.links.iter().map(|l| {
+    let links = ledger.links.iter().filter(|l| !hidden.contains(&l.to)).map(|l| {
         json!({"from": l.from, "to": l.to, "transport": "control over tcp", "age_ms": l.age_ms, "rtt_us": l.rtt_us})
     });
     json!({

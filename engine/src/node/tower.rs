@@ -31,6 +31,7 @@ fn load_beside<D: EngineDevice>(
 ) -> Result<Tower<D>, NodeError> {
     let rows = if model.device == DeviceName::Cpu { CPU_ROWS } else { GPU_ROWS }.max(vision.config.group());
     let mut parts = ModelParts {
+        shares_device: model.shares_device,
         threads: model.threads,
         math: model.math,
         // Only a GPU chooses kernels by timing them.

@@ -120,7 +120,7 @@ pub(super) fn add_bulk_adapters(transports: &mut Transports, host: IpAddr, ports
     let Some((kind, mut last)) = rdma(Kind::Verbs).or_else(|| rdma(Kind::Ofi)) else { return };
     let room = MAX_ADDRESSES.saturating_sub(transports.len());
     for adapter in adapters::for_bulk(kind, options, host).iter().skip(1).take(room) {
-        match bind(kind, host, ports, &adapter.only(kind, options)) {
+        match bind(kind, host, ports, &adapter.preferred(kind, options)) {
             Ok(transport) => {
                 last += 1;
                 transports.insert(last, transport);

@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::Result;
 use distkv_compute::device::Steps as _;
 use distkv_compute::device::cuda::{CudaDevice, Feature, MAX_GRAPHS, graph_batch_sizes};
+use distkv_compute::device::{Result, StepKind};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 use distkv_model::transformer::Transformer;
@@ -115,6 +115,7 @@ impl WarmUp<'_> {
         let mut steps = Steps::new(self.device, self.transformer, pool, 1, 0);
         steps.decode(1, 0)?;
         steps.decode(1, 1)?;
+        run_head(&mut steps, 1)?;
         // The step before may have been a capture.
         let (mut tokens, mut took) = (1, steps.decode(1, 2)?);
         for next in SHORT_PROMPTS.map(|short| short.min(longest)).into_iter().chain([longest]) {
@@ -136,6 +137,9 @@ impl WarmUp<'_> {
         let mut steps = Steps::new(self.device, self.transformer, pool, sizes.last().copied().unwrap_or(1), 0);
         'all: for seq_rows in 1..=most_rows {
             for &rows in sizes.iter().filter(|rows| **rows >= seq_rows) {
+                if seq_rows == 1 {
+                    run_head(&mut steps, rows)?;
+                }
                 let longest = tokens.min(groups.full_blocks(pool.blocks() as usize, rows) * block_tokens);
                 for depth in DEPTHS.into_iter().filter(|depth| *depth == 0 || *depth < longest) {
                     let took = steps.verify(rows, seq_rows, depth)?.min(steps.verify(rows, seq_rows, depth)?);
@@ -164,4 +168,11 @@ impl WarmUp<'_> {
 
 fn on_any_rank(steps: &mut Steps<'_>, own: bool) -> Result<bool> {
     Ok(steps.model.min_over_ranks(usize::from(!own))? == 0)
+}
+
+/// If the model has a prediction head, runs each kind of its steps until that is captured.
+fn run_head(steps: &mut Steps<'_>, rows: usize) -> Result<()> {
+    let has_head = steps.model.share().model().extras.has_head;
+    let kinds = [StepKind::HeadKv, StepKind::HeadKv, StepKind::Draft, StepKind::Draft];
+    kinds.into_iter().filter(|_| has_head).try_for_each(|kind| steps.head(rows, kind))
 }

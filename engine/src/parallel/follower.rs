@@ -14,7 +14,7 @@ use distkv_model::share::Share;
 use distkv_model::transformer::Transformer;
 
 use super::group::LEADER;
-use super::links::{Ending, Queue};
+use super::links::Queue;
 use super::loans::LeaseCopy;
 use super::order::{self, Order};
 use super::page_tables::PageTables;
@@ -23,6 +23,7 @@ use super::rank::Rank;
 use super::reload::Reloader;
 use super::sampling::{Request, encode_tokens};
 use super::step::{Limits, Step};
+use super::watch::Ending;
 use crate::attention::debtor::Debtor;
 
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -46,7 +47,7 @@ impl<D: Device> Follower<'_, D> {
     /// Executes the leader's orders until the instance ends.
     pub fn run(mut self) -> Result<Infallible, Ending> {
         let (mut logit_rows, mut placements, mut reported) = (0, Placements::default(), 0);
-        let mut page_tables = PageTables::new(self.rank.group.layout.pipeline);
+        let mut page_tables = PageTables::new(self.rank.group.layout.pipeline, self.share.model().extras.has_head);
         loop {
             let interval = if placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
             let message = self.rank.group.links.receive_within(LEADER, interval)?;
@@ -116,12 +117,23 @@ impl<D: Device> Follower<'_, D> {
                 // The leader has the same outcome, and reports it.
                 drop(reloader.execute(task, (device, model), Some(&rank.group))?);
             }
-            Order::Logits(_) | Order::Sample(_) if !self.share.is_last_stage() => {
+            Order::Logits(_) | Order::Sample(_) | Order::DraftLogits if !self.share.is_last_stage() => {
                 return Err(rank.group.malformed(LEADER, "only the last stage has logits"));
             }
-            Order::Logits(with_hidden) => {
-                self.send_logits(*logit_rows, with_hidden).map_err(|error| self.rank.group.watch().fail(error))?;
+            Order::ChooseDrafts(_) | Order::Drafts(_)
+                if !(D::SAMPLES_ON_DEVICE && self.share.config.extras.has_head) =>
+            {
+                return Err(rank.group.malformed(LEADER, "this rank chooses no drafts"));
             }
+            Order::DraftLogits => self.send_logits(Queue::Drafts, *logit_rows, false)?,
+            Order::ChooseDrafts(depth) => {
+                model.choose_drafts(device, depth).map_err(|it| rank.group.watch().fail(it))?
+            }
+            Order::Drafts(rows) => {
+                let tokens = device.read_drafts(&rows).map_err(|error| rank.group.watch().fail(error))?;
+                rank.group.links.send(LEADER, Queue::Drafts, distkv_codec::to_vec(&tokens));
+            }
+            Order::Logits(with_hidden) => self.send_logits(Queue::Data, *logit_rows, with_hidden)?,
             Order::Sample(requests) => {
                 let requests: Vec<_> = requests.iter().map(Request::view).collect();
                 if requests.iter().any(|request| request.row as usize >= *logit_rows) {
@@ -143,15 +155,15 @@ impl<D: Device> Follower<'_, D> {
         self.rank.group.links.send(LEADER, Queue::Reports, report);
     }
 
-    fn send_logits(&mut self, rows: usize, with_hidden: bool) -> distkv_compute::device::Result<()> {
+    fn send_logits(&mut self, queue: Queue, rows: usize, with_hidden: bool) -> Result<(), Ending> {
         let (Self { rank: Rank { group, .. }, device, model, share, .. }, values) = (self, &mut Vec::new());
         values.resize(rows * share.vocab.len(), 0.0);
-        model.logits(device, rows, values)?;
-        group.send_values(LEADER, values);
+        model.logits(device, rows, values).map_err(|error| group.watch().fail(error))?;
+        group.send_values(LEADER, queue, values);
         if with_hidden && group.layout.tensor_rank(group.index) == 0 {
             values.resize(rows * share.config.hidden, 0.0);
-            model.hidden(device, rows, values)?;
-            group.send_values(LEADER, values);
+            model.hidden(device, rows, values).map_err(|error| group.watch().fail(error))?;
+            group.send_values(LEADER, queue, values);
         }
         Ok(())
     }

@@ -9,6 +9,8 @@ use distkv_fabric::{Address, PeerId, Transport};
 use distkv_model::share::Layout;
 use serde::{Deserialize, Serialize};
 
+use super::watch::Ending;
+
 /// Why the ranks of a job cannot form their instances.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
 #[error("{0}")]
@@ -21,7 +23,7 @@ impl<S: Into<String>> From<S> for FormationError {
 }
 
 /// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
-const PROTOCOL: &[u8] = concat!("distkv ranks 7 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
+const PROTOCOL: &[u8] = concat!("distkv ranks 9 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_ASSIGNMENT_BYTES: usize = 16 << 20;
 /// How long the coordinator waits for the ranks to take their assignments.
@@ -42,6 +44,7 @@ pub struct Member {
     pub memory: u64,
     /// The addresses of its [`Listeners`].
     pub links: Vec<String>,
+    pub management: Option<String>,
     pub all_reduce: Option<String>,
     /// Where it serves weights to other ranks, the preferred transport first.
     pub loader: Vec<String>,
@@ -81,6 +84,11 @@ impl Member {
         self.links.iter().map(String::as_str).find(|address| address.split("://").next() == Some(transport))
     }
 
+    /// Where its links listen if a carrier takes the messages.
+    pub(super) fn management_address(&self) -> Option<&str> {
+        self.management.as_deref().or_else(|| self.link_address("tcp"))
+    }
+
     pub(super) fn peer(&self, index: usize, address: Option<&str>) -> Peer {
         Peer { index, name: self.name(), address: Address(address.unwrap_or_default().into()) }
     }
@@ -90,7 +98,13 @@ impl Member {
 pub(super) struct Peer {
     pub index: usize,
     pub name: String,
-    address: Address,
+    pub address: Address,
+}
+
+impl Peer {
+    pub fn failed(&self, problem: impl std::fmt::Display) -> Ending {
+        Ending::Failed(format!("{} {problem}", self.name))
+    }
 }
 
 /// Identifies a rank when it connects to another of its instance.
@@ -107,9 +121,12 @@ impl Greeting {
         peer: &Peer,
         connect: impl FnOnce(&Address, &[u8]) -> distkv_fabric::Result<PeerId>,
     ) -> Result<Option<PeerId>, FormationError> {
-        let hello = [self.instance, self.index as u64].map(u64::to_le_bytes);
-        let connecting = (peer.index < self.index).then(|| connect(&peer.address, hello.as_flattened()));
+        let connecting = (peer.index < self.index).then(|| connect(&peer.address, &self.hello()));
         connecting.transpose().map_err(|error| FormationError(format!("cannot connect to {}: {error}", peer.name)))
+    }
+
+    pub fn hello(self) -> Vec<u8> {
+        [self.instance, self.index as u64].map(u64::to_le_bytes).concat()
     }
 
     /// The index of the rank that sent `hello`.
@@ -123,26 +140,45 @@ impl Greeting {
 pub struct Listeners {
     /// For steps, hidden states and logits; the preferred one first.
     pub links: Vec<Box<dyn Transport>>,
+    /// TCP, if `links` has RDMA but must not fall back to TCP. It carries only the ranks' heartbeats.
+    pub management: Option<Box<dyn Transport>>,
     /// Shared memory, with tensor parallelism. A stage that spans hosts uses its links instead.
     pub all_reduce: Option<Box<dyn Transport>>,
 }
 
-type Chosen = (Box<dyn Transport>, Option<Box<dyn Transport>>);
+/// The transports that all ranks of an instance have.
+pub(super) struct Common {
+    /// The RDMA transports, the preferred one first. The ranks use the first that proves to connect them.
+    pub rdma: Vec<Box<dyn Transport>>,
+    /// The transport of the links, which is TCP if there is an RDMA transport.
+    pub links: Box<dyn Transport>,
+    /// The links may carry the messages themselves.
+    pub may_fall_back: bool,
+    pub all_reduce: Option<Box<dyn Transport>>,
+}
 
 impl Listeners {
     pub fn link_addresses(&self) -> Vec<String> {
         self.links.iter().filter(|transport| transport.is_up()).map(|transport| transport.address().0).collect()
     }
 
-    /// Keeps the first of the leader's transports that connects all `members`.
-    pub(super) fn choose(self, members: &[Member]) -> Result<Chosen, FormationError> {
+    /// Keeps the transports that all `members` have, in the leader's order.
+    pub(super) fn choose(self, members: &[Member]) -> Result<Common, FormationError> {
         let reaches = |name: &str, member: &Member| {
             member.link_address(name).is_some() && (name != "shm" || member.host_id == members[0].host_id)
         };
-        let mut names = members[0].links.iter().filter_map(|address| address.split("://").next());
-        let name = names.find(|name| members.iter().all(|member| reaches(name, member)));
-        let links = self.links.into_iter().find(|transport| Some(transport.name()) == name);
-        Ok((links.ok_or("the ranks of the instance have no transport in common (--fabric)")?, self.all_reduce))
+        let names = members[0].links.iter().filter_map(|address| address.split("://").next());
+        let (Self { links: mut own, management, all_reduce }, mut rdma) = (self, Vec::new());
+        let mut take = |name: &str| Some(own.remove(own.iter().position(|transport| transport.name() == name)?));
+        for transport in names.filter(|name| members.iter().all(|member| reaches(name, member))).filter_map(&mut take) {
+            match transport.name() {
+                "verbs" | "ofi" => rdma.push(transport),
+                _ => return Ok(Common { rdma, links: transport, may_fall_back: true, all_reduce }),
+            }
+        }
+        let links = management.or_else(|| take("tcp")).filter(|_| !rdma.is_empty());
+        let links = links.ok_or("the ranks of the instance have no transport in common (--fabric)")?;
+        Ok(Common { rdma, links, may_fall_back: false, all_reduce })
     }
 }
 

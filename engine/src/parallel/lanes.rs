@@ -10,9 +10,10 @@ use distkv_kv::rblock::InstanceId;
 
 use super::group::LEADER;
 use super::leader::Leader;
-use super::links::{Ending, Queue};
+use super::links::Queue;
 use super::order::{self, Order};
 use super::rank::Rank;
+use super::watch::Ending;
 use crate::attention::debtor::{Debtor, DebtorEnd};
 
 /// Where a method cannot report that the instance has ended, the next step does.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use distkv_cluster::lane::debtor::{BlockMove, RemotePart};
-use distkv_compute::device::{Device, SampleRequest, SampledToken, StepInput};
+use distkv_compute::device::{Device, SampleRequest, SampledToken, StepInput, StepKind};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
@@ -16,7 +16,7 @@ use distkv_model::transformer::Transformer;
 
 use super::group::LEADER;
 use super::lanes::RankLanes;
-use super::links::{Ending, Queue, Watch};
+use super::links::Queue;
 use super::order::Order;
 use super::page_tables::PageTables;
 use super::placements::Placements;
@@ -24,6 +24,7 @@ use super::rank::Rank;
 use super::reload::Task;
 use super::sampling::Request;
 use super::sampling::decode_tokens;
+use super::watch::{Ending, Watch};
 use crate::attention::debtor::Debtor;
 
 /// What the leader wants of a step.
@@ -73,7 +74,7 @@ impl<D: Device> Leader<D> {
             reports: 0..0,
             steps: VecDeque::new(),
             next_step: Default::default(),
-            page_tables: PageTables::new(layout.pipeline),
+            page_tables: PageTables::new(layout.pipeline, partition.share(LEADER).model().extras.has_head),
             placements: Placements::default(),
             acknowledged: vec![0; layout.ranks() - 1],
             values: Vec::new(),
@@ -131,11 +132,12 @@ impl<D: Device> Leader<D> {
         tracing::trace!(rows = step.tokens.len(), bytes = order.len(), "sending a step");
         self.broadcast(&order);
         self.await_report();
-        self.steps.push_back(self.reports.end);
+        // The reports on a step of the head are read with those on the model's next step.
+        self.steps.extend((step.head.kind == StepKind::Model).then_some(self.reports.end));
         self.rank.forward((device, model, pool), step, (hook, is_remote))
     }
 
-    /// Call this after each [`start`](Self::start).
+    /// Call this after each [`start`](Self::start) of the model's step.
     pub fn ask(&mut self, device: &mut D, model: &mut Transformer<D>, wanted: Wanted<'_>) -> Result<(), Ending> {
         let (group, sampler) = (&self.rank.group, self.columns[0].0);
         match wanted {
@@ -147,12 +149,48 @@ impl<D: Device> Leader<D> {
                 Queue::Data,
                 Order::Sample(requests.iter().map(Request::new).collect()).encode(),
             ),
-            Wanted::Logits(with_hidden) => {
-                let followers = self.columns.iter().filter(|(index, _)| *index != LEADER);
-                followers.for_each(|(to, _)| group.links.send(*to, Queue::Data, Order::Logits(with_hidden).encode()));
-            }
+            Wanted::Logits(with_hidden) => self.tell_last_stage(&Order::Logits(with_hidden)),
         }
         Ok(())
+    }
+
+    fn tell_last_stage(&self, order: &Order) {
+        let followers = self.columns.iter().filter(|(index, _)| *index != LEADER);
+        followers.for_each(|(to, _)| self.rank.group.links.send(*to, Queue::Data, order.encode()));
+    }
+
+    /// See [`HeadKernels::choose_drafts`](distkv_compute::device::HeadKernels::choose_drafts).
+    pub fn choose_drafts(&mut self, device: &mut D, model: &mut Transformer<D>, depth: usize) -> Result<(), Ending> {
+        let (group, sampler) = (&self.rank.group, self.columns[0].0);
+        if sampler == LEADER {
+            return model.choose_drafts(device, depth).map_err(|error| group.watch().fail(error));
+        }
+        group.links.send(sampler, Queue::Data, Order::ChooseDrafts(depth).encode());
+        Ok(())
+    }
+
+    /// See [`HeadKernels::read_drafts`](distkv_compute::device::HeadKernels::read_drafts).
+    pub fn read_drafts(&mut self, device: &mut D, rows: &[usize]) -> Result<Vec<u32>, Ending> {
+        let (group, sampler) = (&self.rank.group, self.columns[0].0);
+        if sampler == LEADER {
+            return device.read_drafts(rows).map_err(|error| group.watch().fail(error));
+        }
+        group.links.send(sampler, Queue::Data, Order::Drafts(rows.to_vec()).encode());
+        let tokens = distkv_codec::decode::<Vec<u32>>(&group.links.receive(sampler, Queue::Drafts)?);
+        let tokens = tokens.map_err(|error| group.malformed(sampler, error))?;
+        let is_whole = tokens.len() == rows.iter().sum::<usize>();
+        is_whole.then_some(tokens).ok_or_else(|| group.malformed(sampler, "drafts are missing"))
+    }
+
+    /// Waits for the `rows` rows of logits of the latest step, which has drafted.
+    pub fn read_draft_logits(
+        &mut self,
+        own: (&mut D, &mut Transformer<D>),
+        rows: usize,
+        logits: &mut [f32],
+    ) -> Result<(), Ending> {
+        self.tell_last_stage(&Order::DraftLogits);
+        self.gather_logits(own, Queue::Drafts, rows, logits)
     }
 
     /// Waits for all ranks' exchanges in the oldest step in flight, whose results must be read next. Afterwards `debtor`
@@ -172,6 +210,28 @@ impl<D: Device> Leader<D> {
             .map_err(|e| group.malformed(sampler, e))
     }
 
+    fn gather_logits(
+        &mut self,
+        (device, model): (&mut D, &mut Transformer<D>),
+        queue: Queue,
+        rows: usize,
+        logits: &mut [f32],
+    ) -> Result<(), Ending> {
+        let (Self { rank: Rank { group, .. }, columns, values, .. }, vocab) = (self, model.config().vocab);
+        for (index, columns) in &*columns {
+            if *index == LEADER {
+                values.resize(rows * columns.len(), 0.0);
+                model.logits(device, rows, values).map_err(|error| group.watch().fail(error))?;
+            } else {
+                group.receive_values(*index, queue, rows * columns.len(), values)?;
+            }
+            for (row, part) in logits.chunks_exact_mut(vocab).zip(values.chunks_exact(columns.len())) {
+                row[columns.clone()].copy_from_slice(part);
+            }
+        }
+        Ok(())
+    }
+
     /// `hidden` must be given if it was wanted.
     pub fn read_logits(
         &mut self,
@@ -180,26 +240,15 @@ impl<D: Device> Leader<D> {
         logits: &mut [f32],
         hidden: Option<&mut Vec<f32>>,
     ) -> Result<(), Ending> {
-        let (Self { rank: Rank { group, .. }, columns, values, .. }, config) = (self, model.config());
-        let (vocab, width) = (config.vocab, config.hidden);
-        for (index, columns) in &*columns {
-            if *index == LEADER {
-                values.resize(rows * columns.len(), 0.0);
-                model.logits(device, rows, values).map_err(|error| group.watch().fail(error))?;
-            } else {
-                group.receive_values(*index, rows * columns.len(), values)?;
-            }
-            for (row, part) in logits.chunks_exact_mut(vocab).zip(values.chunks_exact(columns.len())) {
-                row[columns.clone()].copy_from_slice(part);
-            }
-        }
-        match (hidden, columns[0].0) {
+        self.gather_logits((device, model), Queue::Data, rows, logits)?;
+        let (group, width) = (&self.rank.group, model.config().hidden);
+        match (hidden, self.columns[0].0) {
             (None, _) => Ok(()),
             (Some(hidden), LEADER) => {
                 hidden.resize(rows * width, 0.0);
                 model.hidden(device, rows, hidden).map_err(|error| group.watch().fail(error))
             }
-            (Some(hidden), index) => group.receive_values(index, rows * width, hidden),
+            (Some(hidden), index) => group.receive_values(index, Queue::Data, rows * width, hidden),
         }
     }
 }

@@ -2,34 +2,56 @@
 //!
 //! A thread owns the transport, so that transfers and heartbeats go on while the rank computes. The first failure ends
 //! all links: the rank tells its peers why, and the leader, which has a link to every rank, tells the rest.
+//!
+//! If the ranks use RDMA, these links run over the management network and only watch the ranks, while a
+//! [carrier](super::carrier) takes the messages.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Error, PeerId, Transport, Waker};
 
+use super::carrier::Carrier;
 use super::formation::{FormationError, Greeting, Peer};
 use super::group::LEADER;
+use super::watch::{Ending, State, Watch};
 use crate::updates::lock;
 use crate::watchdog;
 
 /// Limit on the size of a received message.
-const MAX_MESSAGE_BYTES: usize = 4 << 30;
+pub(super) const MAX_MESSAGE_BYTES: usize = 4 << 30;
 const MAX_REASON_BYTES: usize = 2048;
-const HEARTBEAT: Duration = Duration::from_millis(200);
-const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(200);
 /// How long a rank may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the last message may take to leave.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// How long a rank waits for the others.
+#[derive(Clone, Copy)]
+pub struct Patience {
+    /// A rank that sends nothing for this long has failed.
+    pub silence: Duration,
+    /// The longest interruption of an RDMA connection between two ranks that are alive.
+    pub pause: Duration,
+}
+
+impl Patience {
+    /// The pause is about as long as NCCL retries by default: 7 times after 4.3 s.
+    pub fn new(silence: Duration) -> Self {
+        Self { silence, pause: Duration::from_secs(30) }
+    }
+}
+
 /// The last byte of a message.
 mod kind {
+    /// One of the sender's RDMA connections is interrupted.
+    pub const INTERRUPTED: u8 = 0;
     /// A follower's work advances, so a leader that waits for it does not hang.
     pub const PROGRESS: u8 = 1;
     pub const FAILED: u8 = 2;
@@ -51,8 +73,12 @@ pub(super) enum Queue {
     Acknowledgments,
     /// The terms of all-reduces between hosts.
     Sums,
+    /// Which transport the ranks use. These messages never take the carrier, so later ones may overtake them.
+    Choice,
+    /// What a prediction head has drafted. It is read before the results of earlier steps that are still in flight.
+    Drafts,
 }
-const QUEUES: usize = 4;
+const QUEUES: usize = 6;
 
 /// The subject of [calls](Caller). Each has its own thread, so that a copy of blocks does not delay a loan.
 #[derive(Clone, Copy, Debug)]
@@ -65,109 +91,18 @@ pub(super) enum Topic {
 const TOPICS: usize = 3;
 
 /// The recipient's index in the instance, the kind, and the bytes.
-type Outgoing = (usize, u8, Vec<u8>);
+pub(super) type Outgoing = (usize, u8, Vec<u8>);
 /// The caller's index and its request.
 type Call = (usize, Vec<u8>);
 /// By the peer's index.
 type Replies = BTreeMap<usize, Receiver<Vec<u8>>>;
 
-/// Why an instance's links have ended.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Ending {
-    #[error("the instance was stopped")]
-    Stopped,
-    #[error("{0}")]
-    Failed(String),
-}
-
-#[derive(Default)]
-struct State {
-    ending: OnceLock<Ending>,
-    drain: AtomicBool,
-    /// A follower has made progress since this was last cleared.
-    has_progressed: AtomicBool,
-    /// When the work in progress began, how long it may take, and its name.
-    work: Mutex<Option<(Instant, Duration, &'static str)>>,
-}
-
-/// The state of a rank's links, for any thread.
-#[derive(Clone)]
-pub struct Watch {
-    state: Arc<State>,
-    waker: Waker,
-    /// This rank, as messages name it.
-    name: Arc<str>,
-}
-
-impl Watch {
-    pub fn ending(&self) -> Option<&Ending> {
-        self.state.ending.get()
-    }
-
-    pub fn check(&self) -> Result<(), Ending> {
-        self.ending().cloned().map_or(Ok(()), Err)
-    }
-
-    /// Ends the instance because this rank cannot continue. Returns the first reason.
-    pub fn fail(&self, reason: impl std::fmt::Display) -> Ending {
-        self.end(Ending::Failed(format!("{} failed: {reason}", self.name)))
-    }
-
-    /// Ends the instance without an error.
-    pub fn stop(&self) {
-        self.end(Ending::Stopped);
-    }
-
-    pub(super) fn end(&self, ending: Ending) -> Ending {
-        let first = self.state.ending.get_or_init(|| ending).clone();
-        self.waker.wake();
-        first
-    }
-
-    /// Calls `work`, and ends the instance if that takes longer than `limit`. The message calls it `name`.
-    pub fn within<T>(&self, limit: Option<Duration>, name: &'static str, work: impl FnOnce() -> T) -> T {
-        *lock(&self.state.work) = limit.map(|limit| (Instant::now(), limit, name));
-        let result = work();
-        *lock(&self.state.work) = None;
-        result
-    }
-
-    /// Gives the work in progress its whole time limit again.
-    pub(super) fn note_progress(&self) {
-        lock(&self.state.work).iter_mut().for_each(|(begun, ..)| *begun = Instant::now());
-    }
-
-    /// Asks the leader to finish its requests and stop the instance.
-    pub fn request_drain(&self) {
-        self.state.drain.store(true, Ordering::Release);
-        self.waker.wake();
-    }
-
-    pub async fn ended(&self) -> Ending {
-        loop {
-            match self.check() {
-                Ok(()) => tokio::time::sleep(WATCH_INTERVAL).await,
-                Err(ending) => return ending,
-            }
-        }
-    }
-
-    pub async fn drain_requested(&self) {
-        while !self.is_drain_requested() {
-            tokio::time::sleep(WATCH_INTERVAL).await;
-        }
-    }
-
-    fn is_drain_requested(&self) -> bool {
-        self.state.drain.load(Ordering::Acquire)
-    }
-}
-
 /// Makes requests that other ranks answer even while they compute.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub watch: Watch,
-    outgoing: Sender<Outgoing>,
+    /// The queue of the thread that carries the messages, and its waker.
+    outgoing: (Sender<Outgoing>, Waker),
     replies: Arc<[Mutex<Replies>; TOPICS]>,
 }
 
@@ -194,8 +129,8 @@ impl Caller {
 
     fn send(&self, message: Outgoing) {
         // If the thread has ended, the next wait for a message reports why.
-        let _ = self.outgoing.send(message);
-        self.watch.waker.wake();
+        let _ = self.outgoing.0.send(message);
+        self.outgoing.1.wake();
     }
 
     fn disconnected(&self) -> Ending {
@@ -210,18 +145,20 @@ pub(super) struct Links {
     /// By topic, until it is served.
     calls: Mutex<Vec<Option<Receiver<Call>>>>,
     thread: Option<JoinHandle<()>>,
+    carrier: Option<Carrier>,
 }
 
 impl Links {
-    /// `name` is this rank's. A peer that sends nothing for `silence` has failed.
+    /// `name` is this rank's. Also returns each peer's inbox, for a [`Carrier`]. The end of the instance does not wake
+    /// the threads that wait for replies until those are dropped.
     pub fn start(
         transport: Box<dyn Transport>,
         (name, greeting): (&str, Greeting),
         peers: Vec<Peer>,
-        silence: Duration,
-    ) -> Result<Self, FormationError> {
+        Patience { silence, pause }: Patience,
+    ) -> Result<(Self, Vec<Inbox>), FormationError> {
         let mut messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
-        let watch = Watch { state: Arc::default(), waker: messenger.waker(), name: name.into() };
+        let watch = Watch::new(name, messenger.waker(), pause);
         let (mut links, mut incoming, mut replies) =
             (Vec::new(), BTreeMap::new(), [(); TOPICS].map(|()| BTreeMap::new()));
         let (services, calls): (Vec<_>, Vec<_>) = (0..TOPICS).map(|_| channel()).unzip();
@@ -232,14 +169,22 @@ impl Links {
             }
             incoming.insert(peer.index, receivers);
             let id = greeting.connect(&peer, |address, hello| messenger.connect(address, hello))?;
-            links.push(RankLink { peer, id, queues, services: services.clone(), is_heard: false });
+            links.push(RankLink { peer, id, inbox: Inbox { queues, services: services.clone() }, is_heard: false });
         }
-        let (outgoing, queue) = channel();
+        let ((outgoing, queue), inboxes) = (channel(), links.iter().map(|link| link.inbox.clone()).collect());
+        let outgoing = (outgoing, messenger.waker());
         let worker = Worker { messenger, greeting, links, queue, watch: watch.clone(), silence };
         let thread = std::thread::Builder::new().name("ranks".into()).spawn(move || worker.run());
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
         let caller = Caller { watch, outgoing, replies: Arc::new(replies.map(Mutex::new)) };
-        Ok(Self { caller, incoming, calls: Mutex::new(calls.into_iter().map(Some).collect()), thread: Some(thread) })
+        let calls = Mutex::new(calls.into_iter().map(Some).collect());
+        Ok((Self { caller, incoming, calls, thread: Some(thread), carrier: None }, inboxes))
+    }
+
+    /// Sends all further messages with `carrier`. No [`Caller`] may have been cloned yet.
+    pub fn switch_to(&mut self, carrier: Carrier) {
+        self.caller.outgoing = (carrier.outgoing.clone(), carrier.waker.clone());
+        self.carrier = Some(carrier);
     }
 
     pub fn watch(&self) -> &Watch {
@@ -277,7 +222,7 @@ impl Links {
                 Err(RecvTimeoutError::Timeout) if self.watch().state.has_progressed.swap(false, Ordering::Relaxed) => {
                     distkv_compute::progress::note();
                 }
-                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Timeout) => self.watch().check()?,
                 message => return message.map_err(|_| self.caller.disconnected()),
             }
         }
@@ -311,26 +256,29 @@ struct RankLink {
     peer: Peer,
     /// `None` until the peer has connected, and after the connection has closed.
     id: Option<PeerId>,
-    /// For each queue, then for each topic's replies; empty once the instance has ended.
-    queues: Vec<Sender<Vec<u8>>>,
-    /// For each topic's calls.
-    services: Vec<Sender<Call>>,
+    inbox: Inbox,
     /// Its first message has arrived, and from then on it must not be silent.
     is_heard: bool,
 }
 
-impl RankLink {
-    fn failed(&self, problem: impl std::fmt::Display) -> Ending {
-        Ending::Failed(format!("{} {problem}", self.peer.name))
-    }
+/// Where the messages of one peer go.
+#[derive(Clone)]
+pub(super) struct Inbox {
+    /// For each queue, then for each topic's replies; empty once the instance has ended.
+    queues: Vec<Sender<Vec<u8>>>,
+    /// For each topic's calls.
+    services: Vec<Sender<Call>>,
+}
 
-    fn on_message(&mut self, mut message: Vec<u8>, state: &State) -> Result<(), Ending> {
+impl Inbox {
+    pub fn deliver(&self, from: &Peer, mut message: Vec<u8>, state: &State) -> Result<(), Ending> {
         match message.pop() {
+            Some(kind::INTERRUPTED) => *lock(&state.interrupted) = Some(Instant::now()),
             Some(kind::PROGRESS) => state.has_progressed.store(true, Ordering::Relaxed),
             Some(kind::DRAIN) => state.drain.store(true, Ordering::Release),
             // A receiver is gone only if this rank is ending.
             Some(kind @ kind::CALL..kind::END) => {
-                _ = self.services[usize::from(kind - kind::CALL)].send((self.peer.index, message))
+                _ = self.services[usize::from(kind - kind::CALL)].send((from.index, message))
             }
             Some(kind @ kind::QUEUE..kind::CALL) => {
                 _ = self.queues.get(usize::from(kind - kind::QUEUE)).map(|it| it.send(message))
@@ -340,7 +288,7 @@ impl RankLink {
                 let reason = String::from_utf8_lossy(&message[..message.len().min(MAX_REASON_BYTES)]);
                 return Err(Ending::Failed(reason.replace(char::is_control, " ")));
             }
-            _ => return Err(self.failed("sent a malformed message")),
+            _ => return Err(from.failed("sent a malformed message")),
         }
         Ok(())
     }
@@ -363,7 +311,7 @@ impl Worker {
             Ending::Failed(reason) => [reason.as_bytes(), &[kind::FAILED]].concat(),
         });
         // Dropping the senders wakes the threads that wait for messages.
-        self.links.iter_mut().for_each(|link| link.queues.clear());
+        self.links.iter_mut().for_each(|link| link.inbox.queues.clear());
         // The instance has ended already, so further errors change nothing.
         let deadline = Instant::now() + LAST_MESSAGE_TIMEOUT;
         while Instant::now() < deadline && self.links.iter().any(|link| link.id.is_some()) {
@@ -396,6 +344,9 @@ impl Worker {
                     let leader = self.links.iter().find(|link| link.peer.index == LEADER).and_then(|link| link.id);
                     leader.into_iter().for_each(|id| self.messenger.send(id, vec![kind::PROGRESS]));
                 }
+                if self.watch.state.has_interruption.swap(false, Ordering::Relaxed) {
+                    self.broadcast(&[kind::INTERRUPTED]);
+                }
                 if self.watch.is_drain_requested() {
                     self.broadcast(&[kind::DRAIN]);
                 }
@@ -405,18 +356,13 @@ impl Worker {
     }
 
     fn check_deadlines(&self, started: Instant, last_beat: Instant) -> Result<(), Ending> {
-        match &mut *lock(&self.watch.state.work) {
-            // If this process was suspended, the whole job probably was.
-            Some((begun, ..)) if last_beat.elapsed() > self.silence / 2 + 2 * HEARTBEAT => *begun = Instant::now(),
-            Some((begun, limit, name)) if begun.elapsed() > *limit => {
-                return Err(Ending::Failed(format!(
-                    "{name} has taken more than {limit:.1?} (--step-timeout-ms), so a rank hangs"
-                )));
-            }
-            _ => {}
+        // If this process was suspended, the whole job probably was.
+        if last_beat.elapsed() > self.silence / 2 + 2 * HEARTBEAT {
+            self.watch.note_progress();
         }
+        self.watch.check_work()?;
         let absent = self.links.iter().find(|link| !link.is_heard && started.elapsed() > CONNECT_TIMEOUT);
-        absent.map_or(Ok(()), |link| Err(link.failed("has not connected")))
+        absent.map_or(Ok(()), |link| Err(link.peer.failed("has not connected")))
     }
 
     /// Returns the first failure.
@@ -435,13 +381,13 @@ impl Worker {
                 if !std::mem::replace(&mut link.is_heard, true) {
                     self.messenger.set_patience(peer, self.silence);
                 }
-                link.on_message(message, &self.watch.state)?;
+                link.inbox.deliver(&link.peer, message, &self.watch.state)?;
             }
             (Incoming::Closed(reason), Some(link)) => {
                 link.id = None;
                 return Err(match reason {
-                    Error::Silent(time) => link.failed(format_args!("has been silent for {time:.1?}")),
-                    reason => link.failed(format_args!("is lost: {reason}")),
+                    Error::Silent(time) => link.peer.failed(format_args!("has been silent for {time:.1?}")),
+                    reason => link.peer.failed(format_args!("is lost: {reason}")),
                 });
             }
             (_, None) => self.messenger.close(peer),

@@ -13,7 +13,8 @@ use distkv_kv::rblock::{BlockIndex, InstanceId, LoanId};
 use distkv_kv::table::BlockRef;
 
 use super::group::{Group, LEADER};
-use super::links::{Caller, Ending, Topic};
+use super::links::{Caller, Topic};
+use super::watch::Ending;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -9,13 +9,16 @@
 //! has lanes of its own for its [part](distkv_cluster::lane::hello::BlockPart) of them. The cache tiers store whole
 //! blocks.
 
-mod all_reduce;
 mod blocks;
+mod carrier;
+mod collectives;
 mod follower;
 pub mod formation;
 mod group;
 mod lanes;
 mod leader;
+#[cfg(test)]
+mod link_tests;
 mod links;
 mod loans;
 mod order;
@@ -23,16 +26,20 @@ mod page_tables;
 mod placements;
 mod rank;
 pub mod reload;
+mod resume;
 mod sampling;
+mod shm_exchange;
 mod step;
 mod votes;
+mod watch;
 
 pub use follower::Follower;
 pub use group::Group;
 pub use lanes::RankLanes;
 pub use leader::{Leader, Wanted};
-pub use links::{Ending, Watch};
+pub use links::Patience;
 pub use loans::LeaseCopy;
 pub use rank::Rank;
 pub use step::Limits;
 pub use votes::peers;
+pub use watch::{Ending, Watch};

@@ -2,6 +2,7 @@
 
 use distkv_cluster::lane::debtor::{BlockMove, RemotePart};
 use distkv_codec::{Result, ensure};
+use distkv_compute::device::MAX_DRAFTS;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,12 @@ pub(super) enum Order {
     Logits(bool),
     /// The last stage's first rank samples from the latest step, and sends the tokens.
     Sample(Vec<Request>),
+    /// Like `Logits`, after a step that drafts.
+    DraftLogits,
+    /// The last stage's first rank chooses the tokens of the latest step, which has drafted at this depth.
+    ChooseDrafts(usize),
+    /// It sends the tokens of the steps that have drafted, which had these numbers of rows.
+    Drafts(Vec<usize>),
     /// The [encoded](distkv_model::adapter::Adapter::encode) adapter for a slot.
     Adapter(usize, Vec<u8>),
     Reload(Task),
@@ -51,7 +58,17 @@ impl Order {
                 ensure(requests.len() <= limits.logits, "there are more sampling requests than logits")?;
                 ensure(requests.iter().all(Request::is_valid), "a random number is out of range")?;
             }
-            Self::Open(..) | Self::Close(_) | Self::Logits(_) | Self::Adapter(..) | Self::Reload(_) => {}
+            Self::ChooseDrafts(depth) => ensure(*depth < MAX_DRAFTS, "there are too many drafts")?,
+            Self::Drafts(rows) => ensure(
+                rows.len() <= MAX_DRAFTS && rows.iter().all(|it| *it <= limits.logits),
+                "there are too many drafts",
+            )?,
+            Self::DraftLogits
+            | Self::Open(..)
+            | Self::Close(_)
+            | Self::Logits(_)
+            | Self::Adapter(..)
+            | Self::Reload(_) => {}
         }
         Ok(order)
     }

@@ -40,9 +40,10 @@ pub(super) struct Piece {
 }
 
 impl PageTables {
-    /// A decoding sequence is in about one of every `stages` steps.
-    pub fn new(stages: usize) -> Self {
-        Self { depth: 2 * stages, groups: Vec::new() }
+    /// A decoding sequence is in about one of every `stages` steps of the model. With a prediction head, a few steps of
+    /// the head precede each of those.
+    pub fn new(stages: usize, has_head: bool) -> Self {
+        Self { depth: 2 * stages * if has_head { 4 } else { 1 }, groups: Vec::new() }
     }
 
     fn recent(&mut self, group: usize) -> &mut VecDeque<Table> {
@@ -114,7 +115,7 @@ mod tests {
 
     impl Link {
         fn new(stages: usize) -> Self {
-            Self([stages; 2].map(PageTables::new))
+            Self([stages; 2].map(|stages| PageTables::new(stages, false)))
         }
 
         /// Sends the runs of each sequence, checks what arrives, and returns the bytes.

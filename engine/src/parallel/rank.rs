@@ -1,6 +1,6 @@
 //! What the leader and the followers have in common: they compute their share of a step.
 
-use distkv_compute::device::{Device, StepInput};
+use distkv_compute::device::{Device, StepInput, StepKind};
 use distkv_kv::pool::KvPool;
 use distkv_kv::step::CHOSEN;
 use distkv_model::hook::LayerHook;
@@ -8,7 +8,7 @@ use distkv_model::share::Collectives;
 use distkv_model::transformer::Transformer;
 
 use super::group::Group;
-use super::links::Ending;
+use super::watch::Ending;
 use crate::attention::debtor::Debtor;
 
 pub struct Rank<D: Device> {
@@ -25,6 +25,9 @@ impl<D: Device> Rank<D> {
         step: &StepInput<'_>,
         (hook, is_remote): (&mut (impl LayerHook<D> + AsMut<Debtor>), bool),
     ) -> Result<(), Ending> {
+        if step.head.kind != StepKind::Model && !model.config().extras.has_head {
+            return Ok(());
+        }
         // A stage's ranks must capture their graphs together, but each may lose a lane at any time.
         let step = &StepInput { eager: is_remote && self.group.layout.tensor > 1, ..*step };
         let collectives: &mut dyn Collectives<D> = match &mut self.collectives {

@@ -3,7 +3,7 @@
 use distkv_codec::{Result, ensure};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::KvRun;
-use distkv_kv::step::{AttnSeq, CHOSEN, GroupInput, NOT_STORED, RowSlot, StepImages, StepInput};
+use distkv_kv::step::{AttnSeq, CHOSEN, GroupInput, HeadRows, NOT_STORED, RowSlot, StepImages, StepInput, StepKind};
 use serde::{Deserialize, Serialize};
 
 use super::page_tables::{PageTables, Piece};
@@ -17,6 +17,10 @@ pub struct Limits {
     pub hidden: usize,
     /// Tokens may be placeholders for those that the device has sampled last.
     pub placeholders: bool,
+    /// The same in the steps of a prediction head.
+    pub draft_placeholders: bool,
+    /// 0 without a prediction head.
+    pub saved_rows: usize,
     pub positions: usize,
     pub blocks: u32,
     pub block_tokens: u32,
@@ -34,6 +38,7 @@ pub(super) struct Step {
     images: StepImages,
     /// The device checks the slots.
     adapters: Vec<u32>,
+    head: HeadRows,
 }
 
 /// A [`Step`] with its page tables as changes to earlier ones.
@@ -46,6 +51,7 @@ pub(super) struct PackedStep {
     images: StepImages,
     /// The device checks the slots.
     adapters: Vec<u32>,
+    head: Box<HeadRows>,
 }
 
 /// The arrays hold the fields of a [`RowSlot`] and of an [`AttnSeq`].
@@ -70,21 +76,31 @@ pub(super) fn pack(step: &StepInput<'_>, tables: &mut PageTables) -> PackedStep 
         groups,
         images: step.images.clone(),
         adapters: step.adapters.into(),
+        head: Box::new(step.head.clone()),
     }
 }
 
 impl Step {
     /// Accepts only a step that stays within `limits`.
     pub fn unpack(step: PackedStep, limits: &Limits, tables: &mut PageTables) -> Result<Self> {
-        let (rows, PackedStep { tokens, decoding, logit_rows, groups, images, adapters }) = (step.tokens.len(), step);
+        let (rows, PackedStep { tokens, decoding, logit_rows, groups, images, adapters, head }) =
+            (step.tokens.len(), step);
         ensure(rows <= limits.rows && logit_rows.len() <= limits.logits, "a step has too many rows")?;
         ensure(groups.len() == 1 + limits.local_groups.inputs(), "a step has the wrong number of layer groups")?;
         ensure(rows > 0 && decoding as usize <= rows, "a step has too few rows")?;
+        let placeholders = if head.kind == StepKind::Model { limits.placeholders } else { limits.draft_placeholders };
         let is_known = |token: &u32| match token & CHOSEN {
             0 => (*token as usize) < limits.vocab,
-            _ => limits.placeholders && ((token & !CHOSEN) as usize) < limits.logits,
+            _ => placeholders && ((token & !CHOSEN) as usize) < limits.logits,
         };
         ensure(tokens.iter().all(is_known), "a token is outside the vocabulary")?;
+        let has_logits = match head.kind {
+            StepKind::Model => true,
+            StepKind::HeadKv => logit_rows.is_empty(),
+            StepKind::Draft => logit_rows.len() == rows,
+        };
+        let are_known = head.next_tokens.iter().all(|token| (*token as usize) < limits.vocab);
+        ensure(head.fits(rows, limits.saved_rows) && has_logits && are_known, "the head's rows do not match the step")?;
         let is_ascending = logit_rows.is_sorted_by(|a, b| a < b);
         ensure(is_ascending && logit_rows.iter().all(|row| (*row as usize) < rows), "logit rows are not in the step")?;
         let values = images.rows.len() * images.levels(limits.hidden).max(1) * limits.hidden;
@@ -104,11 +120,11 @@ impl Step {
             };
             ensure(groups[1].seqs.iter().all(|seq| seq.runs as usize == blocks(seq)), "index blocks are missing")?;
         }
-        Ok(Self { tokens, decoding, logit_rows, groups, images, adapters })
+        Ok(Self { tokens, decoding, logit_rows, groups, images, adapters, head: *head })
     }
 
     pub fn input(&self) -> StepInput<'_> {
-        let Self { tokens, decoding, logit_rows, groups, images, adapters } = self;
+        let Self { tokens, decoding, logit_rows, groups, images, adapters, head } = self;
         let GroupInput { slots, seqs, runs } = &groups[0];
         StepInput {
             tokens,
@@ -121,6 +137,7 @@ impl Step {
             local_groups: &groups[1..],
             images,
             adapters,
+            head,
         }
     }
 }
@@ -163,6 +180,8 @@ mod tests {
         vocab: 100,
         hidden: 2,
         placeholders: true,
+        draft_placeholders: false,
+        saved_rows: 4,
         positions: 64,
         blocks: 6,
         block_tokens: 16,
@@ -186,15 +205,16 @@ mod tests {
             groups: vec![full, state],
             images,
             adapters: vec![3, 0],
+            head: HeadRows { kind: StepKind::Model, next_tokens: vec![99, 0], saved: vec![0, 3] },
         }
     }
 
     fn encoded() -> Vec<u8> {
-        distkv_codec::to_vec(&pack(&step().input(), &mut PageTables::new(1)))
+        distkv_codec::to_vec(&pack(&step().input(), &mut PageTables::new(1, false)))
     }
 
     fn decode(bytes: &[u8], limits: &Limits) -> Result<Step> {
-        Step::unpack(distkv_codec::decode(bytes)?, limits, &mut PageTables::new(1))
+        Step::unpack(distkv_codec::decode(bytes)?, limits, &mut PageTables::new(1, false))
     }
 
     #[test]
@@ -206,6 +226,7 @@ mod tests {
             Limits { logits: 0, ..LIMITS },
             Limits { logits: 1, ..LIMITS },
             Limits { placeholders: false, ..LIMITS },
+            Limits { saved_rows: 3, ..LIMITS },
             Limits { vocab: 99, ..LIMITS },
             Limits { hidden: 3, ..LIMITS },
             Limits { positions: 16, ..LIMITS },

@@ -6,7 +6,8 @@ use distkv_compute::device::{DeviceError, Result};
 use distkv_model::share::Peers;
 
 use super::group::{Group, LEADER};
-use super::links::{Caller, Ending, Topic};
+use super::links::{Caller, Topic};
+use super::watch::Ending;
 
 struct Votes {
     caller: Caller,

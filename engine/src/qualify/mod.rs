@@ -207,8 +207,10 @@ impl<'a> Session<'a> {
             }
             let task = Task::Check { feature, base: qualified.on & rules::builds_on(feature) };
             let verdict = cache.as_ref().map(|cache| self.verdict(cache, &task)).transpose()?;
+            let is_for_head = self.subject.config.extras.has_head
+                && matches!(feature, Feature::Speculation | Feature::PredictionHead);
             let is_on = match &verdict {
-                None => is_preferred || Features::BASIC.has(feature),
+                None => is_preferred || Features::BASIC.has(feature) || is_for_head,
                 Some(Verdict::Passed(_)) => true,
                 Some(Verdict::Slower(_)) => is_preferred,
                 Some(Verdict::Unused | Verdict::Failed(_) | Verdict::TimedOut(_) | Verdict::Inconclusive(_)) => false,
@@ -216,7 +218,7 @@ impl<'a> Session<'a> {
             qualified.verdicts.extend(verdict.map(|verdict| (feature, verdict)));
             if is_on {
                 qualified.on = qualified.on.with(feature);
-            } else if feature.fallback().is_none() {
+            } else if cache.is_some() && feature.fallback().is_none() {
                 break;
             }
         }
@@ -232,8 +234,18 @@ impl<'a> Session<'a> {
         if let Some(verdict) = cache.get(task).filter(|_| self.request.mode == Mode::Auto) {
             return Ok(verdict);
         }
-        let verdict = self.checker.run(task)?;
-        cache.put(task, &verdict);
+        let has_neighbors = driver::is_in_use();
+        let verdict = self.checker.run(task).map_err(|error| match error {
+            Error::Unusable(problem) if has_neighbors => Error::Unusable(format!(
+                "{problem}. The checks of a further model need a second process on the GPU. If the GPU allows only one, \
+                 serve this model alone once, which caches its checks"
+            )),
+            error => error,
+        })?;
+        // The steps of the resident models may have slowed the check.
+        if !(has_neighbors && matches!(verdict, Verdict::Slower(_))) {
+            cache.put(task, &verdict);
+        }
         Ok(verdict)
     }
 }

@@ -22,7 +22,8 @@ pub const KERNEL_FEATURES: Features = Features::of(&[
 ]);
 
 /// The features of use to a node that runs one request at a time and has no peers.
-pub const SOLO_FEATURES: Features = KERNEL_FEATURES.with(F::Speculation).with(F::Images).with(F::ReleasedWindows);
+pub const SOLO_FEATURES: Features =
+    KERNEL_FEATURES.with(F::Speculation).with(F::Images).with(F::ReleasedWindows).with(F::PredictionHead);
 
 /// The features that are used only where they are faster than their fallback.
 pub(super) const TIMED: Features = Features::of(&[
@@ -46,9 +47,10 @@ pub(super) fn builds_on(feature: Feature) -> Features {
         F::QuantizedGemm | F::ChunkedDelta | F::Speculation | F::SharedPrefixes | F::Copies => &[F::Graphs],
         F::TiledExperts | F::Fp8ExpertGemm => &[F::Graphs, F::Fp8Experts],
         F::DirectExchanges | F::ReleasedWindows => &[F::Graphs],
+        F::PredictionHead => &[F::Graphs, F::Fp8Experts, F::Speculation],
         F::Adapters => &[F::Graphs, F::Fp8Experts],
         F::Reloading => &[F::Graphs, F::GpuRepack, F::Fp8Experts],
-        F::OverlappedTransfers | F::SplitSteps | F::ReservedSms => &[F::Graphs, F::DirectExchanges],
+        F::LaunchAhead | F::OverlappedTransfers | F::SplitSteps | F::ReservedSms => &[F::Graphs, F::DirectExchanges],
         F::SharedPrompts => &[F::Graphs, F::DirectExchanges, F::Copies],
     })
 }
@@ -62,7 +64,9 @@ pub(super) fn exclusion(feature: Feature, subject: &Subject, is_preferred: bool)
         }
         F::SharedPrefixes if subject.kv_dtype == KvDtype::Fp8 => "it has no kernel for FP8 KV",
         F::SharedPrefixes if config.attention.latent.is_some() => "it has no kernel for MLA",
+        F::SharedPrefixes if subject.division.token_ranks > 1 => "ranks divide the tokens",
         F::SplitSteps | F::ReservedSms if subject.layout.ranks() > 1 => "the instance has several ranks",
+        F::SplitSteps | F::SharedPrompts if config.extras.has_head && !is_preferred => "--prediction-head is set",
         F::SharedPrompts if subject.layout.pipeline > 1 => "the instance has pipeline stages",
         F::SharedPrompts if subject.layout.tensor > 1 && !is_preferred => {
             "its check does not cover tensor ranks, so it needs --share-prompts"
@@ -89,12 +93,15 @@ pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on:
         F::Fp8ExpertGemm => is_hopper && on.has(F::Fp8Experts) && subject.math == Math::Fast,
         F::ChunkedDelta => subject.config.delta_shape().is_some(),
         F::SharedPrefixes | F::SplitSteps => true,
+        // The check's debtor must run its steps as graphs, which sparse attention rules out.
+        F::LaunchAhead => on.has(F::Graphs) && on.has(F::DirectExchanges) && subject.config.index_shape().is_none(),
         F::SharedPrompts => on.has(F::Copies),
         F::ReservedSms => is_hopper && on.has(F::DirectExchanges),
         F::Nccl => subject.layout.ranks() > 1,
         F::Images => subject.tower.is_some(),
         F::Adapters => subject.adapters.is_some(),
         F::Reloading => subject.reloads,
+        F::PredictionHead => subject.config.extras.has_head && on.has(F::Speculation),
         F::ReleasedWindows => subject.config.layer_groups().windows().groups > 0,
     }
 }

@@ -6,7 +6,7 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::rblock::KvDtype;
 use distkv_model::config::ModelConfig;
 use distkv_model::params::possible_params;
-use distkv_model::share::{Layout, LayoutError, Partition};
+use distkv_model::share::{Division, Layout, LayoutError, Partition};
 use distkv_model::vision::TowerConfig;
 use distkv_model::weights::{Param, WeightSource};
 use distkv_model::{hf, synth};
@@ -33,6 +33,7 @@ pub struct Subject {
     pub formats: Vec<(Param, Format)>,
     pub tower: Option<TowerConfig>,
     pub layout: Layout,
+    pub division: Division,
     pub kv_dtype: KvDtype,
     pub math: Math,
     pub batch_invariant: bool,
@@ -54,6 +55,7 @@ impl Subject {
             formats,
             tower: None,
             layout: Layout::SINGLE,
+            division: Division::GPU,
             kv_dtype: KvDtype::Bf16,
             math: Math::Fast,
             batch_invariant: false,
@@ -73,9 +75,15 @@ impl Subject {
     }
 
     /// As [`new`](Self::new), with the formats of `weights`, for the ranks of `layout`.
-    pub fn of_model(config: &ModelConfig, weights: &dyn WeightSource, layout: Layout) -> Result<Self, LayoutError> {
+    pub fn of_model(
+        config: &ModelConfig,
+        weights: &dyn WeightSource,
+        layout: Layout,
+        division: Division,
+    ) -> Result<Self, LayoutError> {
         let stage = Partition::new(config, weights, Layout { pipeline: 1, ..layout }, &[1])?;
-        Ok(Self { rank_config: stage.share(0).config, layout, ..Self::new(config, formats(config, weights)) })
+        let rank_config = stage.divide(weights, division)?.share(0).config;
+        Ok(Self { rank_config, layout, division, ..Self::new(config, formats(config, weights)) })
     }
 }
 

@@ -14,7 +14,7 @@ use super::{Inconclusive, Rig};
 use crate::engine::{Output, Request};
 use crate::node::device::DeviceName;
 use crate::node::transports::FabricChoice;
-use crate::node::{GpuSettings, MemorySettings, ModelParts, Node, NodeConfig, NodeError, Tuning};
+use crate::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig, NodeError, Tuning};
 use crate::qualify::{self, Verdict};
 
 pub const PROMPT_TOKENS: usize = 128;
@@ -31,7 +31,7 @@ pub fn node_config() -> NodeConfig {
     let config = NodeConfig::new(cluster, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let tuning =
         Tuning { deadline: PATIENCE, lost_after: PATIENCE, suspicion: PATIENCE, lease: PATIENCE, ..config.tuning };
-    NodeConfig { fabric: FabricChoice::Shm, tuning, ..config }
+    NodeConfig { fabric: FabricChoice::Shm, tuning: Tuning { gate_timeout: PATIENCE, ..tuning }, ..config }
 }
 
 pub fn parts(rig: &Rig, features: Features) -> ModelParts {
@@ -45,9 +45,9 @@ pub fn parts(rig: &Rig, features: Features) -> ModelParts {
     }
 }
 
-pub fn start(config: &NodeConfig, mut parts: ModelParts, pool_tokens: usize) -> Result<Node> {
+pub fn start(config: &NodeConfig, mut parts: ModelParts, pool_tokens: usize) -> Result<Instance> {
     parts.memory.kv_bytes = Some(parts.config.kv_bytes(pool_tokens, parts.block_tokens, parts.kv_dtype));
-    Node::engine(config, parts).map_err(|error| match error {
+    Instance::engine(config, parts).map_err(|error| match error {
         NodeError::Device(error) => error.into(),
         NodeError::Model(error) => super::load_failed(error).into(),
         other => Inconclusive(other.to_string()).into(),
@@ -66,7 +66,7 @@ pub fn agree(rig: &Rig, found: &[TokenLogprobs], expected: &[TokenLogprobs], ref
 /// The logprobs of each output token, until `is_enough` for their number. A bias fixes the tokens, so that a near-tie
 /// cannot make two runs diverge.
 pub fn generate(
-    node: &Node,
+    node: &Instance,
     prompt: &[u32],
     max_tokens: usize,
     mut is_enough: impl FnMut(usize) -> bool,
@@ -74,6 +74,7 @@ pub fn generate(
     let (logit_bias, logprobs) = (vec![(prompt[0], 100.0)], Some(TOP_LOGPROBS as _));
     let request = Request {
         adapter: None,
+        inputs: Vec::new(),
         images: Vec::new(),
         prompt: prompt.to_vec(),
         sampling: SamplingParams { temperature: 0.0, logit_bias, logprobs, ..SamplingParams::default() },

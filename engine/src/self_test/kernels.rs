@@ -125,7 +125,7 @@ pub(super) fn compare_steps(
     let (subject, miniature) = (&rig.subject, &**rig.miniature(Size::Probed));
     let layout = Layout { pipeline: 1, ..subject.layout };
     // Only later ranks begin in the middle of the vocabulary and the experts.
-    let partition = Partition::new(&miniature.config, miniature, layout, &[1])?;
+    let partition = Partition::new(&miniature.config, miniature, layout, &[1])?.divide(miniature, subject.division)?;
     let share = partition.share(layout.tensor - 1);
     let config = &share.config;
     let has_chunks = config.delta_shape().is_some() && features.has(Feature::ChunkedDelta);

@@ -32,6 +32,9 @@ const SPAN: u32 = 24;
 const LEADING_LAYERS: usize = 3;
 /// Attention averages random values, so next to the recurrent layers an error in it would hardly show in the logits.
 const HYBRID_ATTENTION_GAIN: f32 = 16.0;
+/// A head is compared with a CPU's, and would inherit the rounding errors of recurrent layers, which are large at the first
+/// positions.
+const RECURRENT_GAIN_WITH_HEAD: f32 = 0.01;
 /// Among this many selected keys, one that a near-tie exchanges for another hardly changes the logits.
 const CONDITIONED_TOP_K: usize = 2048;
 /// A full-size layer has only as many experts as have this many weights together.
@@ -62,8 +65,18 @@ impl Miniature {
 
     /// Each `version` has the same shapes, and other weights.
     pub fn version(subject: &Subject, size: Size, version: u64) -> Self {
+        Self::generate(subject, size, version, None)
+    }
+
+    /// The others lack the subject's prediction head.
+    pub fn with_head(subject: &Subject, size: Size) -> Self {
+        Self::generate(subject, size, 0, subject.config.head_layer())
+    }
+
+    fn generate(subject: &Subject, size: Size, version: u64, head: Option<usize>) -> Self {
         let formats: HashMap<_, _> = subject.formats.iter().copied().collect();
-        let layers = kept_layers(subject, &formats, if size == Size::Probed { 0 } else { LEADING_LAYERS });
+        let mut layers = kept_layers(subject, &formats, if size == Size::Probed { 0 } else { LEADING_LAYERS });
+        layers.extend(head);
         // The FP8 GEMV has another instantiation for matrices with many output features.
         let is_fp8_mlp = |(param, format): (&Param, &Format)| {
             matches!(param, Param::Layer(_, LayerParam::Gate)) && format.dtype == DType::F8E4m3
@@ -117,7 +130,12 @@ impl Miniature {
                 (Size::Small | Size::Full, Param::Layer(_, LayerParam::ExpertScales)) => {
                     Tensor::plain(format.dtype, shape, &vec![1.0; shape.1])
                 }
-                (Size::Small | Size::Full, Param::Layer(_, LayerParam::O)) if config.delta_shape().is_some() => {
+                (_, Param::Layer(_, LayerParam::DeltaOut)) if head.is_some() => {
+                    Tensor::matrix(random, format, shape, RECURRENT_GAIN_WITH_HEAD)
+                }
+                (Size::Small | Size::Full, Param::Layer(_, LayerParam::O))
+                    if head.is_none() && config.delta_shape().is_some() =>
+                {
                     Tensor::matrix(random, format, shape, HYBRID_ATTENTION_GAIN)
                 }
                 _ => random_tensor(random, param, format, shape),
@@ -146,18 +164,7 @@ impl WeightSource for Miniature {
 
 /// The same parameter of a layer's first expert.
 fn first_expert(param: Param) -> Param {
-    use LayerParam as P;
-    let Param::Layer(layer, param) = param else { return param };
-    let first = match param {
-        P::ExpertGate(_) => P::ExpertGate(0),
-        P::ExpertUp(_) => P::ExpertUp(0),
-        P::ExpertDown(_) => P::ExpertDown(0),
-        P::ExpertGateBias(_) => P::ExpertGateBias(0),
-        P::ExpertUpBias(_) => P::ExpertUpBias(0),
-        P::ExpertDownBias(_) => P::ExpertDownBias(0),
-        other => other,
-    };
-    Param::Layer(layer, first)
+    if let Param::Layer(layer, param) = param { Param::Layer(layer, param.of_first_expert()) } else { param }
 }
 
 /// The `leading` layers, the first of each kind, and the first with each format of dense or expert matrices.
@@ -177,7 +184,7 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
         }
         is_new || layer < leading
     };
-    (0..config.layers).filter(is_new).collect()
+    (0..config.model_layers()).filter(is_new).collect()
 }
 
 /// The configuration with only `layers`, short sliding windows and selections, and a small vocabulary.
@@ -195,6 +202,7 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     extras.shared_kv = layers.len() - count_before(model.kv_layers());
     extras.feed_forwards = layers.iter().filter_map(|&layer| model.extras.feed_forwards.get(layer).copied()).collect();
     extras.norm_offset = 0.0;
+    extras.has_head = model.head_layer().is_some_and(|head| layers.contains(&head));
     extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
     extras.token_inputs.iter_mut().for_each(|inputs| reduce(&mut inputs.vocab, VOCAB, 1));
     config

@@ -11,6 +11,7 @@ pub mod copies;
 mod engines;
 pub mod exchange;
 mod graphs;
+mod head;
 mod images;
 pub mod kernels;
 mod lending;
@@ -88,14 +89,17 @@ impl Rig {
             Feature::Speculation => graphs::verification(self, features),
             Feature::SharedPrefixes => shared_prefixes::check(self, features),
             Feature::Copies => copies::check(self, features),
-            Feature::DirectExchanges | Feature::OverlappedTransfers | Feature::SplitSteps | Feature::SharedPrompts => {
-                lending::check(self, feature, features)
-            }
+            Feature::DirectExchanges
+            | Feature::LaunchAhead
+            | Feature::OverlappedTransfers
+            | Feature::SplitSteps
+            | Feature::SharedPrompts => lending::check(self, feature, features),
             Feature::ReservedSms => busy::check(self, features),
             Feature::Images => images::check(self),
             Feature::Adapters => adapters::check(self, features),
             Feature::Reloading => reloading::check(self, features),
             Feature::ReleasedWindows => windows::check(self, features),
+            Feature::PredictionHead => head::check(self, features),
             Feature::Nccl => Err(Inconclusive("NCCL is checked by all ranks together".into()).into()),
         })
     }

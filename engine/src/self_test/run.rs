@@ -12,7 +12,7 @@ use distkv_model::transformer::Transformer;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
-use super::miniature::Size;
+use super::miniature::{Miniature, Size};
 use super::probe::encode;
 use super::step::{BLOCK_TOKENS, Step};
 use super::weights::noise;
@@ -38,11 +38,16 @@ pub struct Run {
 impl Run {
     /// The pool has `blocks` rBlocks for the contexts of up to `sequences` sequences.
     pub fn new(rig: &Rig, size: Size, options: CudaOptions, blocks: usize, sequences: usize) -> Result<Self> {
-        let miniature = &**rig.miniature(size);
+        Self::of(rig, rig.miniature(size), options, blocks, sequences)
+    }
+
+    /// Like [`new`](Self::new), for a `miniature` that the rig does not keep.
+    pub fn of(rig: &Rig, miniature: &Miniature, options: CudaOptions, blocks: usize, sequences: usize) -> Result<Self> {
         let mut device = rig.gpu.sibling(CudaOptions { host_experts: miniature.host_experts, ..options })?;
         let model =
             Transformer::load(&mut device, &miniature.config, miniature, options.max_rows, options.max_seqs, |_| {});
-        let model = model.map_err(load_failed)?;
+        let mut model = model.map_err(load_failed)?;
+        model.reserve_head(&mut device, sequences)?;
         device.finish_loading()?;
         let shape = miniature.config.kv_shape(BLOCK_TOKENS, rig.subject.kv_dtype);
         let groups = model.groups().local(&shape);

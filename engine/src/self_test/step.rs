@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use distkv_compute::device::{AttnSeq, RowSlot, StepImages, StepInput};
+use distkv_compute::device::{AttnSeq, HeadRows, RowSlot, StepImages, StepInput};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 use distkv_kv::step::GroupInput;
@@ -23,6 +23,7 @@ pub fn sequences(config: &ModelConfig, count: usize, len: usize) -> Vec<Vec<u32>
 pub struct Step {
     images: StepImages,
     adapters: Vec<u32>,
+    pub head: HeadRows,
     pub tokens: Vec<u32>,
     pub slots: Vec<RowSlot>,
     pub seqs: Vec<AttnSeq>,
@@ -101,8 +102,20 @@ impl Step {
     }
 
     pub fn input(&self) -> StepInput<'_> {
-        let Self { tokens, slots, seqs, runs, logit_rows, local_groups, images, adapters, .. } = self;
+        let Self { tokens, slots, seqs, runs, logit_rows, local_groups, images, adapters, head, .. } = self;
         let decoding = seqs.iter().take_while(|seq| seq.rows == 1).count() as u32;
-        StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups, images, adapters }
+        StepInput {
+            tokens,
+            slots,
+            seqs,
+            runs,
+            decoding,
+            eager: false,
+            logit_rows,
+            local_groups,
+            images,
+            adapters,
+            head,
+        }
     }
 }

@@ -22,18 +22,21 @@ pub struct Fit {
     /// Describes each possible parameter.
     params: Vec<String>,
     has_tower: bool,
+    /// If the model has a prediction head: its first weights, whose head stays if a checkpoint has none.
+    head: Option<Arc<dyn WeightSource>>,
     root: Option<PathBuf>,
 }
 
 impl Fit {
     /// `None` if the node takes no weights.
-    pub fn new(updates: &UpdateConfig, weights: &dyn WeightSource, has_tower: bool) -> Option<Self> {
+    pub fn new(updates: &UpdateConfig, weights: &Arc<dyn WeightSource>, has_tower: bool) -> Option<Self> {
         let checkpoint = updates.checkpoint.as_ref()?;
         let (config, root) = (comparable(&checkpoint.config), updates.root.clone());
-        let params = describe(&config, weights);
+        let params = describe(&config, &**weights);
         let text = format!("{:?} {params:?} {:?}", hash_config(&config), checkpoint.name);
         Some(Self {
             identity: blake3::derive_key("distkv model identity v1", text.as_bytes()),
+            head: config.extras.has_head.then(|| weights.clone()),
             config,
             first: checkpoint.clone(),
             params,
@@ -60,6 +63,7 @@ impl Fit {
             None => load::open_with(path, &self.first.overrides),
         };
         let files = files.map_err(|error| UpdateError::Invalid(error.to_string()))?;
+        let files = self.head.iter().cloned().fold(files, ModelFiles::with_head_of);
         if hash_config(&comparable(&files.config)) != hash_config(&self.config) {
             return invalid("the checkpoint's configuration differs from the running model's");
         }

@@ -87,6 +87,8 @@ pub struct Lib {
     all_reduce:
         unsafe extern "C" fn(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
     all_gather: unsafe extern "C" fn(*const c_void, *mut c_void, usize, c_int, *mut c_void, *mut c_void) -> c_int,
+    reduce_scatter:
+        unsafe extern "C" fn(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
     broadcast: unsafe extern "C" fn(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
     group_start: unsafe extern "C" fn() -> c_int,
     group_end: unsafe extern "C" fn() -> c_int,
@@ -140,6 +142,7 @@ impl Lib {
             receive: function!("ncclRecv"),
             all_reduce: function!("ncclAllReduce"),
             all_gather: function!("ncclAllGather"),
+            reduce_scatter: function!("ncclReduceScatter"),
             broadcast: function!("ncclBroadcast"),
             group_start: function!("ncclGroupStart"),
             group_end: function!("ncclGroupEnd"),
@@ -211,6 +214,10 @@ pub enum Operation {
     Sum,
     /// An all-gather in place: the array consists of one equal part per rank.
     Gather,
+    /// Like [`Gather`](Self::Gather), with this rank's part at this address, outside the array.
+    GatherFrom(u64),
+    /// A reduce-scatter: the sum of this rank's part of all ranks' arrays goes to this address, outside the array.
+    ScatterTo(u64),
     /// From rank 0, in place.
     Broadcast,
     /// To this rank of the communicator.
@@ -277,8 +284,8 @@ impl Communicator {
     ///
     /// # Safety
     ///
-    /// The elements must stay valid memory of the stream's GPU until the stream is done, and nothing else may access
-    /// them meanwhile.
+    /// The elements, and a part that `operation` names, must stay valid memory of the stream's GPU until the stream is
+    /// done, and nothing else may access them meanwhile.
     pub unsafe fn enqueue(
         &self,
         operation: Operation,
@@ -293,6 +300,13 @@ impl Communicator {
             match operation {
                 Operation::Sum => ("an all-reduce", (lib.all_reduce)(at, at, count, data_type, SUM, *comm, stream)),
                 Operation::Gather => ("an all-gather", (lib.all_gather)(own, at, part, data_type, *comm, stream)),
+                Operation::GatherFrom(own) => {
+                    ("an all-gather", (lib.all_gather)(own as *const c_void, at, part, data_type, *comm, stream))
+                }
+                Operation::ScatterTo(own) => (
+                    "a reduce-scatter",
+                    (lib.reduce_scatter)(at, own as *mut c_void, part, data_type, SUM, *comm, stream),
+                ),
                 Operation::Broadcast => ("a broadcast", (lib.broadcast)(at, at, count, data_type, 0, *comm, stream)),
                 Operation::Send(to) => ("a send", (lib.send)(at, count, data_type, to as c_int, *comm, stream)),
                 Operation::Receive(from) => {
@@ -377,6 +391,7 @@ impl Lib {
             receive: fails!(*mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
             all_reduce: fails!(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
             all_gather: fails!(*const c_void, *mut c_void, usize, c_int, *mut c_void, *mut c_void),
+            reduce_scatter: fails!(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
             broadcast: fails!(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
             group_start: fails!(),
             group_end: fails!(),

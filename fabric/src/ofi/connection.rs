@@ -5,12 +5,17 @@
 //! 3. *Ready*: the connecting side may now post. The accepting side emits `Accepted` on this control message or on the
 //!    first data message, whichever arrives first.
 //!
+//! Each side uses its newest [endpoint](super::endpoints). The connecting side learns only from the reply whether the
+//! endpoint that it offered is stalled for this peer. If so, it sends *Retry* with a new one, and gets another reply.
+//!
 //! Flow control is credit-based: each side may have at most [`WINDOW`] unacknowledged messages, so it cannot exhaust
 //! the peer's receive buffers. Messages carry sequence numbers, because short ones may overtake long ones.
 
 use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
 
+use super::endpoints::{EndpointId, Endpoints};
+use super::slingshot;
 use super::slots::Slots;
 use super::wire::{Control, EndpointInfo, HEADER, Header, WINDOW};
 use crate::connections::{self, Phase, State};
@@ -37,6 +42,8 @@ pub struct Connection {
     pub state: State,
     /// The secret token that incoming data messages must carry to be accepted.
     pub token: Token,
+    /// The local endpoint. It is open as long as `remote` is set.
+    endpoint: EndpointId,
     remote: Option<Remote>,
     pub queue: Queue,
     inbox: Inbox,
@@ -77,6 +84,7 @@ impl Connection {
             link,
             state,
             token: Token::random()?,
+            endpoint: 0,
             remote: None,
             queue: Queue::default(),
             inbox: Inbox::default(),
@@ -90,6 +98,13 @@ impl Connection {
         })
     }
 
+    /// Returns true if the connection is attached to this local endpoint, and to this entry of its address vector if
+    /// one is given.
+    pub fn uses(&self, endpoint: EndpointId, entry: Option<u64>) -> bool {
+        let leads_there = |remote: &Remote| entry.is_none_or(|entry| entry == remote.address);
+        self.endpoint == endpoint && self.remote.as_ref().is_some_and(leads_there)
+    }
+
     /// Describes the local endpoint for the handshake.
     fn local_endpoint(&self, peer: PeerId, slots: &Slots) -> Result<EndpointInfo> {
         let (info, address) = (slots.endpoint.info(), slots.endpoint.address()?);
@@ -99,11 +114,13 @@ impl Connection {
             address,
             name: peer.0,
             token: self.token,
+            vnis: slots.endpoint.vnis.clone(),
         })
     }
 
     /// Starts the handshake of an outgoing connection.
     pub fn offer(&mut self, peer: PeerId, slots: &Slots, hello: &[u8]) -> Result<()> {
+        self.endpoint = slots.id;
         let end = self.local_endpoint(peer, slots)?;
         self.link.send(&Control::Offer { end, hello: hello.to_vec() })
     }
@@ -118,16 +135,16 @@ impl Connection {
     }
 
     /// Handles control messages and sends queued frames. An error is the reason to close the connection.
-    pub fn advance(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+    pub fn advance(&mut self, peer: PeerId, endpoints: &mut Endpoints, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         if let Some(broken) = self.state.broken.take() {
             return Err(broken);
         }
         if std::mem::take(&mut self.state.ready) {
-            self.read_control(peer, slots, sink)?;
+            self.read_control(peer, endpoints, sink)?;
         }
         match self.state.phase {
             Phase::Draining { posts, .. } if self.taken >= posts => return Err(Error::PeerGone),
-            Phase::Open => self.post(peer, slots)?,
+            Phase::Open => self.post(peer, endpoints)?,
             // The peer is no longer, or not yet, receiving.
             Phase::Draining { .. } | Phase::Handshake { .. } => {}
         }
@@ -135,8 +152,9 @@ impl Connection {
     }
 
     /// Sends queued frames as far as the flow-control credits and the endpoint's send queue allow.
-    pub fn post(&mut self, peer: PeerId, slots: &mut Slots) -> Result<()> {
+    pub fn post(&mut self, peer: PeerId, endpoints: &mut Endpoints) -> Result<()> {
         let Some(Remote { address, name, token }) = self.remote else { return Ok(()) };
+        let slots = endpoints.get(self.endpoint);
         loop {
             if let Some((slot, len)) = self.unsent {
                 if !slots.send(slot, len, (peer, address))? {
@@ -188,7 +206,7 @@ impl Connection {
         };
         if self.state.is_handshaking() {
             // Data may overtake `Ready` on an incoming connection; any other early data is a protocol violation.
-            if self.state.target.is_some() || self.remote.is_none() {
+            if self.state.target.is_some() {
                 slots.repost(slot);
                 return Err(Error::Protocol("data message arrived before the handshake ended".into()));
             }
@@ -223,11 +241,11 @@ impl Connection {
     }
 
     /// Reads and handles control messages.
-    fn read_control(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+    fn read_control(&mut self, peer: PeerId, endpoints: &mut Endpoints, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         let mut messages = Vec::new();
         let ended = self.link.receive(&mut messages);
         for message in messages {
-            self.handle_control(peer, message, slots, sink)?;
+            self.handle_control(peer, message, endpoints, sink)?;
         }
         self.state.finish_read(ended)
     }
@@ -236,24 +254,28 @@ impl Connection {
         &mut self,
         peer: PeerId,
         message: Control,
-        slots: &mut Slots,
+        endpoints: &mut Endpoints,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
         let in_handshake = self.state.is_handshaking();
         let connecting = self.state.target.is_some();
         match message {
             Control::Offer { end, hello } if in_handshake && !connecting && self.remote.is_none() => {
-                if let Err(reason) = self.add_remote(&end, slots) {
-                    self.link.send(&Control::Refuse(reason.to_string()))?;
-                    self.link.flush()?;
-                    return Err(Error::Protocol(reason.to_string()));
-                }
                 self.inbox.hello = hello;
-                let end = self.local_endpoint(peer, slots)?;
-                self.link.send(&Control::Reply(end))
+                self.reply(peer, &end, endpoints)
+            }
+            Control::Retry(end) if in_handshake && !connecting && self.remote.is_some() => {
+                self.release(endpoints);
+                self.reply(peer, &end, endpoints)
             }
             Control::Reply(end) if in_handshake && connecting => {
-                self.add_remote(&end, slots).map_err(|error| Error::Lost(error.0))?;
+                let offered = self.endpoint;
+                self.add_remote(&end, endpoints).map_err(|error| Error::Lost(error.0))?;
+                if self.endpoint != offered {
+                    let end = self.local_endpoint(peer, endpoints.get(self.endpoint))?;
+                    self.release(endpoints);
+                    return self.link.send(&Control::Retry(end));
+                }
                 self.link.send(&Control::Ready)?;
                 self.start(peer, sink);
                 Ok(())
@@ -273,15 +295,30 @@ impl Connection {
         }
     }
 
-    /// Adds the peer's endpoint to the address vector and posts receive buffers. The error is shown on both sides.
-    fn add_remote(&mut self, end: &EndpointInfo, slots: &mut Slots) -> std::result::Result<(), Unusable> {
+    /// Accepts or refuses the endpoint that the connecting side has offered.
+    fn reply(&mut self, peer: PeerId, end: &EndpointInfo, endpoints: &mut Endpoints) -> Result<()> {
+        if let Err(reason) = self.add_remote(end, endpoints) {
+            self.link.send(&Control::Refuse(reason.to_string()))?;
+            self.link.flush()?;
+            return Err(Error::Protocol(reason.to_string()));
+        }
+        let end = self.local_endpoint(peer, endpoints.get(self.endpoint))?;
+        self.link.send(&Control::Reply(end))
+    }
+
+    /// Selects the local endpoint, adds the peer's endpoint to its address vector and posts receive buffers. The error
+    /// is shown on both sides.
+    fn add_remote(&mut self, end: &EndpointInfo, endpoints: &mut Endpoints) -> std::result::Result<(), Unusable> {
+        let slots = endpoints.for_peer(&end.address).map_err(|e| e.to_string())?;
         let local = slots.endpoint.info();
         if local.protocol() != end.protocol {
             let (local, remote) = (local.provider(), &end.provider);
             return Err(Unusable(format!("libfabric provider mismatch: one side uses {local}, the other {remote}")));
         }
+        slingshot::check(&slots.endpoint.vnis, &end.vnis)?;
         let address = slots.endpoint.peer(&end.address).map_err(|e| e.to_string())?;
         slots.add_connection().map_err(|e| e.to_string())?;
+        self.endpoint = slots.id;
         self.remote = Some(Remote { address, name: end.name, token: end.token });
         Ok(())
     }
@@ -295,26 +332,28 @@ impl Connection {
     }
 
     /// Advances a disconnected connection. Returns true while output is still in flight to a live peer.
-    pub fn is_delivering(&mut self, peer: PeerId, slots: &mut Slots) -> bool {
+    pub fn is_delivering(&mut self, peer: PeerId, endpoints: &mut Endpoints) -> bool {
         let mut messages = Vec::new();
         let ended = self.link.receive(&mut messages).is_err();
         if ended || messages.iter().any(|message| matches!(message, Control::Bye { .. })) {
             return false;
         }
         self.credits_owed = 0;
-        let posted = self.post(peer, slots).is_ok() && self.link.flush().is_ok();
+        let posted = self.post(peer, endpoints).is_ok() && self.link.flush().is_ok();
         posted && (self.in_flight > 0 || self.unsent.is_some() || self.link.has_output())
     }
 
     /// Returns the connection's message buffers to the endpoint's pool.
-    pub fn release(&mut self, slots: &mut Slots) {
+    pub fn release(&mut self, endpoints: &mut Endpoints) {
+        if self.remote.take().is_none() {
+            return;
+        }
+        let slots = endpoints.get(self.endpoint);
         std::mem::take(&mut self.out_of_order).into_values().for_each(|(slot, _)| slots.repost(slot));
         if let Some((slot, _)) = self.unsent.take() {
             slots.release(slot);
         }
-        if self.remote.take().is_some() {
-            slots.remove_connection();
-        }
+        slots.remove_connection();
     }
 }
 

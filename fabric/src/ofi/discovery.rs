@@ -26,6 +26,8 @@ const MODES: c_int = FI_MR_LOCAL | FI_MR_VIRT_ADDR | FI_MR_ALLOCATED | FI_MR_PRO
 const VERSION_1_18: u32 = 118 << 16;
 /// The longest message that the tcp provider sends in one piece by default.
 const TCP_EAGER_LIMIT: usize = 16 << 10;
+/// The longest message that the efa provider sends, by default, without first asking the receiver for permission.
+const EFA_MEDIUM_LIMIT: usize = 64 << 10;
 
 /// An `fi_info` list, freed on drop.
 struct List {
@@ -48,7 +50,7 @@ impl Drop for List {
 /// One `fi_info` entry (a provider and domain). Keeps its [`List`] alive.
 #[derive(Clone)]
 pub struct Info {
-    _list: Arc<List>,
+    list: Arc<List>,
     info: NonNull<fi_info>,
 }
 
@@ -70,6 +72,20 @@ impl Info {
     pub fn provider(&self) -> String {
         // SAFETY: `fi_getinfo` filled in the attributes and their strings, which live as long as the list.
         unsafe { text((*self.get().fabric_attr).prov_name) }
+    }
+
+    pub fn is_efa(&self) -> bool {
+        self.provider() == "efa"
+    }
+
+    pub fn is_cxi(&self) -> bool {
+        self.provider() == "cxi"
+    }
+
+    /// Returns true if the provider offers a wait descriptor that is always readable, as cxi does before libfabric 2.1.
+    /// The provider's own version is the same before and after the fix.
+    pub fn has_broken_wait_fd(&self) -> bool {
+        self.is_cxi() && self.list.lib.release() < (2, 1)
     }
 
     /// The domain's name, such as `cxi0`.
@@ -96,7 +112,11 @@ impl Info {
     pub fn max_message(&self) -> usize {
         // SAFETY: `fi_getinfo` filled in the fabric attributes, which live as long as the list.
         let version = unsafe { (*self.get().fabric_attr).prov_version };
-        if self.provider() == "tcp;ofi_rxm" && version < VERSION_1_18 { TCP_EAGER_LIMIT } else { MAX_MESSAGE }
+        match self.provider().as_str() {
+            "tcp;ofi_rxm" if version < VERSION_1_18 => TCP_EAGER_LIMIT,
+            "efa" => EFA_MEDIUM_LIMIT,
+            _ => MAX_MESSAGE,
+        }
     }
 
     fn modes(&self) -> c_int {
@@ -138,6 +158,8 @@ unsafe fn text(at: *const c_char) -> String {
 /// A libfabric domain (network interface) on which an endpoint can be opened.
 pub struct Interface {
     pub(super) info: Info,
+    /// The Slingshot VNIs that the launcher has given to this process, if the provider is cxi.
+    pub(super) vnis: Vec<u16>,
     distance: Distance,
     gigabits: Option<u32>,
 }
@@ -177,7 +199,8 @@ pub fn discover(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<
         }
         let (pci, gigabits) = info.device();
         let place = pci.map(|address| Location::of_pci(Path::new(SYSFS), &address)).unwrap_or_default();
-        offers.push(Interface { info: info.clone(), distance: place.distance(&near), gigabits });
+        let vnis = if info.is_cxi() { config.slingshot.vnis(&info.domain()) } else { Vec::new() };
+        offers.push(Interface { info: info.clone(), vnis, distance: place.distance(&near), gigabits });
     }
     let Some(first) = offers.first().map(|offer| core(&offer.info)) else {
         return Err(unavailable(no_match_message(config, all.iter().map(core).collect())));
@@ -239,7 +262,7 @@ fn list(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Info>> {
     let mut all = Vec::new();
     let mut next = Some(first);
     while let Some(info) = next {
-        all.push(Info { _list: list.clone(), info });
+        all.push(Info { list: list.clone(), info });
         // SAFETY: `list` keeps every entry alive.
         next = NonNull::new(unsafe { info.as_ref() }.next);
     }

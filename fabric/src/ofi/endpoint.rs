@@ -13,6 +13,7 @@ use std::sync::Arc;
 use arrayvec::ArrayVec;
 
 use super::discovery::{Info, Interface};
+use super::slingshot;
 use super::sys::*;
 use super::wire::MAX_MESSAGE;
 use crate::queue::SendBuffer;
@@ -52,7 +53,7 @@ impl<T> Object<T> {
 
     /// Binds the libfabric object `other` to this one, for example a completion queue to an endpoint.
     fn bind<U>(&self, lib: &Lib, what: &'static str, other: &Object<U>, flags: u64) -> Result<()> {
-        // SAFETY: both objects are open and belong to the same domain.
+        // SAFETY: both objects are open and belong to the same fabric.
         check(lib, what, unsafe { (self.ops().bind)(self.fid(), other.fid(), flags) })
     }
 
@@ -105,6 +106,14 @@ fn open_cq(lib: &Lib, domain: &Object<fid_domain>, size: usize, wait_obj: c_int)
     })
 }
 
+fn open_eq(lib: &Lib, fabric: &Object<fid_fabric>) -> Result<Object<fid_eq>> {
+    let mut attr = fi_eq_attr { size: 0, flags: 0, wait_obj: FI_WAIT_NONE, signaling_vector: 0, wait_set: null_mut() };
+    Object::open(lib, "opening an event queue", |to| {
+        // SAFETY: the fabric is open; the attributes live through the call.
+        unsafe { ((*(*fabric.raw()).ops).eq_open)(fabric.raw(), &mut attr, to, null_mut()) }
+    })
+}
+
 fn check(lib: &Lib, what: &'static str, result: c_int) -> Result<()> {
     if result == 0 { Ok(()) } else { Err(Error::os(what, lib.strerror(result))) }
 }
@@ -136,12 +145,15 @@ pub struct Endpoint {
     // Field order is drop order.
     ep: Object<fid_ep>,
     cq: Object<fid_cq>,
+    /// Only with efa, which reports there the errors that belong to no operation, and aborts if it cannot.
+    eq: Option<Object<fid_eq>>,
     av: Object<fid_av>,
     slabs: Vec<Slab>,
     domain: Object<fid_domain>,
     fabric: Object<fid_fabric>,
     lib: &'static Lib,
     info: Info,
+    pub vnis: Vec<u16>,
     /// Maps endpoint addresses to address vector entries. Entries are never removed, as sends may be in flight.
     peers: HashMap<Vec<u8>, u64>,
     /// The completion queue's wait descriptor, if the provider has one.
@@ -154,8 +166,8 @@ pub struct Endpoint {
 unsafe impl Send for Endpoint {}
 
 impl Endpoint {
-    pub fn open(lib: &'static Lib, offer: Interface) -> Result<Self> {
-        let info = offer.info;
+    pub fn open(lib: &'static Lib, interface: &Interface) -> Result<Self> {
+        let (info, vnis) = (interface.info.clone(), interface.vnis.clone());
         let raw = info.raw();
         // SAFETY: `fi_getinfo` filled in all attribute structs.
         let (attr, domain_attr, sizes) = unsafe {
@@ -171,23 +183,41 @@ impl Endpoint {
             unsafe { ((*(*fabric.raw()).ops).domain)(fabric.raw(), raw, to, null_mut()) }
         })?;
         let av = open_av(lib, &domain, domain_attr.av_type)?;
-        let (cq, waitable) = match open_cq(lib, &domain, sizes, FI_WAIT_FD) {
-            Ok(cq) => (cq, true),
-            Err(_) => (open_cq(lib, &domain, sizes, FI_WAIT_NONE)?, false),
+        let (cq, waitable) = match (!info.has_broken_wait_fd()).then(|| open_cq(lib, &domain, sizes, FI_WAIT_FD)) {
+            Some(Ok(cq)) => (cq, true),
+            Some(Err(_)) | None => (open_cq(lib, &domain, sizes, FI_WAIT_NONE)?, false),
         };
+        let eq = info.is_efa().then(|| open_eq(lib, &fabric)).transpose()?;
         let ep = Object::<fid_ep>::open(lib, "opening an endpoint", |to| {
             // SAFETY: the domain is open, and was opened from the same `fi_info`.
             unsafe { ((*(*domain.raw()).ops).endpoint)(domain.raw(), raw, to, null_mut()) }
         })?;
         ep.bind(lib, "binding a completion queue to an endpoint", &cq, FI_SEND | FI_RECV)?;
         ep.bind(lib, "binding an address vector to an endpoint", &av, 0)?;
+        if let Some(eq) = &eq {
+            ep.bind(lib, "binding an event queue to an endpoint", eq, 0)?;
+        }
         ep.enable(lib, "enabling an endpoint")?;
         let mut wait_fd: c_int = -1;
         // SAFETY: `FI_GETWAIT` on an `FI_WAIT_FD` queue writes one int.
         let has_fd = waitable && unsafe { (cq.ops().control)(cq.fid(), FI_GETWAIT, (&raw mut wait_fd).cast()) } == 0;
         let wait_fd = (has_fd && wait_fd >= 0).then_some(wait_fd);
         let (slabs, peers) = Default::default();
-        Ok(Self { ep, cq, av, slabs, domain, fabric, lib, max_message: info.max_message(), info, peers, wait_fd })
+        Ok(Self {
+            ep,
+            cq,
+            eq,
+            av,
+            slabs,
+            domain,
+            fabric,
+            lib,
+            max_message: info.max_message(),
+            info,
+            vnis,
+            peers,
+            wait_fd,
+        })
     }
 
     /// The endpoint's address, for peers to send to.
@@ -218,10 +248,15 @@ impl Endpoint {
             && unsafe { ((*(*self.fabric.raw()).ops).trywait)(self.fabric.raw(), &mut queue, 1) } == 0
     }
 
+    /// The address vector entry for a peer's endpoint address, if it has one.
+    pub fn known_peer(&self, address: &[u8]) -> Option<u64> {
+        self.peers.get(address).copied()
+    }
+
     /// Returns the address vector entry for a peer's endpoint address, inserting it if new.
     pub fn peer(&mut self, address: &[u8]) -> Result<u64> {
-        if let Some(known) = self.peers.get(address) {
-            return Ok(*known);
+        if let Some(known) = self.known_peer(address) {
+            return Ok(known);
         }
         let (mut peer, known) = (FI_ADDR_UNSPEC, self.info.address_len());
         if address.len() < known {
@@ -361,9 +396,43 @@ impl Endpoint {
         if got < 0 && got != -FI_EAGAIN {
             return Err(Error::os("reading an error completion", self.lib.strerror(got as c_int)));
         }
-        Ok(self
-            .slot(error.op_context)
-            .map(|slot| CqEntry { slot, outcome: Err(Error::Lost(self.lib.strerror(error.err))) }))
+        let cause = match error.err as isize {
+            // cxi reports the network adapter's `VNI_NOT_FOUND` with this code.
+            FI_ENOTCONN if self.info.is_cxi() => {
+                format!("the peer's Slingshot adapter does not accept this node's VNI; {}", slingshot::REMEDY)
+            }
+            _ => self.lib.strerror(error.err),
+        };
+        Ok(self.slot(error.op_context).map(|slot| CqEntry { slot, outcome: Err(Error::Lost(cause)) }))
+    }
+
+    /// Empties the event queue. Fails if the provider may have lost a message; an event does not say whose.
+    ///
+    /// The provider adds events only during this thread's calls, so the queue needs no wait descriptor. It adds nothing
+    /// but errors, because no operation in use completes there.
+    pub fn read_events(&mut self) -> Result<()> {
+        let Some(eq) = &self.eq else { return Ok(()) };
+        let mut outcome = Ok(());
+        loop {
+            // SAFETY: the struct holds only integers and raw pointers, for which zero is valid.
+            let mut error: fi_eq_err_entry = unsafe { std::mem::zeroed() };
+            // SAFETY: the queue is open, and `fi_eq_readerr` writes one entry.
+            let got = unsafe { ((*(*eq.raw()).ops).readerr)(eq.raw(), &mut error, 0) };
+            if got == 0 || got == -FI_EAGAIN {
+                return outcome;
+            }
+            if got < 0 {
+                return Err(Error::os("reading the event queue", self.lib.strerror(got as c_int)));
+            }
+            let cause = format!("{} (provider error {})", self.lib.strerror(error.err), error.prov_errno);
+            if [FI_ECONNABORTED, FI_ENOTCONN, FI_EHOSTUNREACH].contains(&(error.err as isize)) {
+                // The provider's own handshake did not reach a peer. No message is lost, and the connections to that
+                // peer end with their control channels or their next sends.
+                tracing::debug!(cause, "libfabric did not reach a peer");
+            } else {
+                outcome = outcome.and(Err(Error::Lost(format!("the libfabric endpoint failed: {cause}"))));
+            }
+        }
     }
 
     /// The index of the message buffer that a completion's operation context belongs to.

@@ -43,6 +43,9 @@ pub const FI_BUS_PCI: c_int = 1;
 pub const FI_ADDR_UNSPEC: u64 = u64::MAX;
 pub const FI_EAGAIN: isize = 11;
 pub const FI_ENODATA: isize = 61;
+pub const FI_ECONNABORTED: isize = 103;
+pub const FI_ENOTCONN: isize = 107;
+pub const FI_EHOSTUNREACH: isize = 113;
 pub const FI_EAVAIL: isize = 259;
 
 /// A placeholder for a pointer that is never used.
@@ -94,7 +97,7 @@ c_struct! {
         size: usize,
         domain: unsafe extern "C" fn(*mut fid_fabric, *mut fi_info, *mut *mut fid_domain, *mut c_void) -> c_int,
         passive_ep: Unused,
-        eq_open: Unused,
+        eq_open: unsafe extern "C" fn(*mut fid_fabric, *mut fi_eq_attr, *mut *mut fid_eq, *mut c_void) -> c_int,
         wait_open: Unused,
         trywait: unsafe extern "C" fn(*mut fid_fabric, *mut *mut fid, c_int) -> c_int,
     }
@@ -137,6 +140,17 @@ c_struct! {
         readerr: unsafe extern "C" fn(*mut fid_cq, *mut fi_cq_err_entry, u64) -> isize,
     }
     fid_cq { fid: fid, ops: *const fi_ops_cq }
+    fi_eq_attr { size: usize, flags: u64, wait_obj: c_int, signaling_vector: c_int, wait_set: *mut c_void }
+    fi_eq_err_entry {
+        fid: *mut fid, context: *mut c_void, data: u64, err: c_int, prov_errno: c_int, err_data: *mut c_void,
+        err_data_size: usize,
+    }
+    fi_ops_eq {
+        size: usize,
+        read: Unused,
+        readerr: unsafe extern "C" fn(*mut fid_eq, *mut fi_eq_err_entry, u64) -> isize,
+    }
+    fid_eq { fid: fid, ops: *const fi_ops_eq }
     fi_ops_cm {
         size: usize,
         setname: Unused,
@@ -170,6 +184,7 @@ pub struct Lib {
     pub fi_dupinfo: unsafe extern "C" fn(*const fi_info) -> *mut fi_info,
     pub fi_fabric: unsafe extern "C" fn(*mut fi_fabric_attr, *mut *mut fid_fabric, *mut c_void) -> c_int,
     pub fi_strerror: unsafe extern "C" fn(c_int) -> *const c_char,
+    pub fi_version: unsafe extern "C" fn() -> u32,
 }
 
 impl Lib {
@@ -213,7 +228,15 @@ impl Lib {
             fi_dupinfo: function!(c"fi_dupinfo", c"FABRIC_1.3"),
             fi_fabric: function!(c"fi_fabric", c"FABRIC_1.1"),
             fi_strerror: function!(c"fi_strerror", c"FABRIC_1.0"),
+            fi_version: function!(c"fi_version", c"FABRIC_1.0"),
         })
+    }
+
+    /// The library's release, as its major and minor version.
+    pub fn release(&self) -> (u32, u32) {
+        // SAFETY: `fi_version` has no preconditions.
+        let version = unsafe { (self.fi_version)() };
+        (version >> 16, version & 0xffff)
     }
 
     /// The description of a libfabric error code.

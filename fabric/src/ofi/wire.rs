@@ -10,6 +10,7 @@
 //! | 3 refuse | accepting side | the reason, as text |
 //! | 4 ready | connecting side | nothing; messages may follow |
 //! | 5 bye | disconnecting side | u64: the number of messages sent |
+//! | 6 retry | connecting side | [`EndpointInfo`], which replaces that of the offer; another reply follows |
 //!
 //! Data messages:
 //!
@@ -30,13 +31,14 @@ use crate::link::ControlMessage;
 use crate::secure::Purpose;
 
 /// The protocol version, sent in every offer and reply.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 const OFFER: u8 = 1;
 const REPLY: u8 = 2;
 const REFUSE: u8 = 3;
 const READY: u8 = 4;
 const BYE: u8 = 5;
+const RETRY: u8 = 6;
 
 /// Maximum length of an endpoint address or a provider name.
 const MAX_FIELD: usize = 255;
@@ -63,6 +65,8 @@ pub struct EndpointInfo {
     pub name: u64,
     /// The secret token that data messages to this side must carry.
     pub token: Token,
+    /// The endpoint's Slingshot VNIs, the one in use first. Empty if they are unknown, and on other networks.
+    pub vnis: Vec<u16>,
 }
 
 /// A control message.
@@ -78,6 +82,8 @@ pub enum Control {
     Ready,
     /// The connection ends once the receiver has consumed `messages` messages in total.
     Bye { messages: u64 },
+    /// The connecting side has moved to this endpoint, because the one that it offered cannot be used.
+    Retry(EndpointInfo),
 }
 
 impl EndpointInfo {
@@ -91,6 +97,8 @@ impl EndpointInfo {
             out.push(text.len() as u8);
             out.extend(text);
         }
+        out.push(self.vnis.len() as u8);
+        out.extend(self.vnis.iter().flat_map(|vni| vni.to_le_bytes()));
     }
 
     fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
@@ -101,7 +109,9 @@ impl EndpointInfo {
         let (name, token) = (fields.u64()?, Token(fields.take()?));
         let provider =
             String::from_utf8(fields.text()?.to_vec()).map_err(|_| Violation("provider name is not UTF-8"))?;
-        Ok(Self { protocol: speaks, provider, address: fields.text()?.to_vec(), name, token })
+        let address = fields.text()?.to_vec();
+        let vnis = (0..fields.u8()?).map(|_| fields.u16()).collect::<Result<_, _>>()?;
+        Ok(Self { protocol: speaks, provider, address, name, token, vnis })
     }
 }
 
@@ -118,6 +128,10 @@ impl ControlMessage for Control {
             }
             Self::Reply(end) => {
                 out.push(REPLY);
+                end.put(&mut out);
+            }
+            Self::Retry(end) => {
+                out.push(RETRY);
                 end.put(&mut out);
             }
             Self::Refuse(reason) => {
@@ -138,6 +152,7 @@ impl ControlMessage for Control {
         let word = match fields.u8()? {
             OFFER => Self::Offer { end: EndpointInfo::read(&mut fields)?, hello: fields.rest().to_vec() },
             REPLY => Self::Reply(EndpointInfo::read(&mut fields)?),
+            RETRY => Self::Retry(EndpointInfo::read(&mut fields)?),
             REFUSE => Self::Refuse(String::from_utf8_lossy(fields.rest()).into_owned()),
             READY => Self::Ready,
             BYE => Self::Bye { messages: fields.u64()? },
@@ -188,13 +203,15 @@ mod tests {
 
     fn end() -> impl Strategy<Value = EndpointInfo> {
         let address = prop::collection::vec(any::<u8>(), 0..MAX_FIELD);
-        let parts = (any::<[u32; 2]>(), "[a-z;_]{0,40}", address, any::<u64>(), any::<[u8; 16]>());
-        parts.prop_map(|(speaks, provider, address, name, token)| EndpointInfo {
+        let vnis = prop::collection::vec(any::<u16>(), 0..5);
+        let parts = (any::<[u32; 2]>(), "[a-z;_]{0,40}", address, any::<u64>(), any::<[u8; 16]>(), vnis);
+        parts.prop_map(|(speaks, provider, address, name, token, vnis)| EndpointInfo {
             protocol: speaks,
             provider,
             address,
             name,
             token: Token(token),
+            vnis,
         })
     }
 
@@ -202,6 +219,7 @@ mod tests {
         prop_oneof![
             (end(), prop::collection::vec(any::<u8>(), 0..99)).prop_map(|(end, hello)| Control::Offer { end, hello }),
             end().prop_map(Control::Reply),
+            end().prop_map(Control::Retry),
             ".{0,50}".prop_map(Control::Refuse),
             Just(Control::Ready),
             any::<u64>().prop_map(|messages| Control::Bye { messages }),
@@ -212,6 +230,13 @@ mod tests {
         #[test]
         fn control_message_round_trips(word in word()) {
             prop_assert!(Control::decode(&word.encode()) == Ok(word));
+        }
+
+        #[test]
+        fn offer_of_version_1_is_refused(end in end()) {
+            let mut bytes = Control::Offer { end, hello: Vec::new() }.encode();
+            bytes[1] = 1;
+            prop_assert!(Control::decode(&bytes) == Err(Violation("unsupported version of the ofi protocol")));
         }
 
         #[test]

@@ -1,15 +1,14 @@
-//! One verbs connection: its control channel, queue pair and state machine.
+//! One verbs connection: its control channel and queue pair.
 //!
-//! 1. *Offer*: the connecting side creates a queue pair and sends its parameters with the hello.
-//! 2. *Reply*: the accepting side creates and connects its own queue pair and sends its parameters.
-//! 3. *Ready*: the connecting side connects its queue pair. The accepting side emits `Accepted` and may post.
-//! 4. *Ready-ack*: the connecting side emits `Connected` and starts posting.
-//!
-//! A connection ends with a *bye* (which carries the number of posts sent, so that the last ones are still delivered),
-//! the end of the control channel, a failed work request, or an async event from the device.
+//! It begins with a [`Handshake`]. It ends with a *bye* (which carries the number of posts sent, so that the last ones
+//! are still delivered), the end of the control channel, a failed work request, or an async event from the device.
 
 use std::os::fd::BorrowedFd;
+use std::time::Instant;
 
+use super::early::EarlyPosts;
+use super::handshake::{Established, Handshake, Shared};
+use super::pairing::{AFTER_LOSS, History, Pair};
 use super::queue::{Failed, is_flush};
 use super::rail::Rail;
 use super::receiver::Receiver;
@@ -19,12 +18,12 @@ use super::sys::{
     IBV_WC_RECV, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_REM_ACCESS_ERR, IBV_WC_RETRY_EXC_ERR, IBV_WC_SUCCESS,
     IBV_WC_WITH_IMM, ibv_wc,
 };
-use super::wire::{Control, Endpoint, SendImmediate, WriteImmediate};
+use super::wire::{Control, SendImmediate, WriteImmediate};
 use crate::connections::{self, Phase, State};
 use crate::key::Token;
 use crate::link::Link;
 use crate::regions::Regions;
-use crate::{Error, Event, PeerId, RegionId, Result, Unusable};
+use crate::{Error, Event, PeerId, RegionId, Result};
 
 /// The error text for a peer's RDMA operation that moved the local queue pair to the error state.
 const DENIED: &str = "the local NIC rejected a malformed request or a write that its key does not allow";
@@ -33,22 +32,19 @@ pub struct Connection {
     pub link: Link<Control>,
     /// While draining, `posts` counts SENDs and WRITEs WITH IMMEDIATE.
     pub state: State,
-    /// Index of the connection's RDMA port in the transport's `rails`.
+    /// Index of the connection's RDMA port in the transport's `rails`, once it has a `sender`.
     pub rail: usize,
     /// Declared before `sender` so that memory windows are dropped before the queue pair they are bound to. Destroying
     /// a queue pair may wait for its windows (for a minute on rxe).
     pub receiver: Receiver,
-    /// `None` until the queue pair is created.
+    /// Exactly one of these two is set, until the connection is released.
     pub sender: Option<Sender>,
-    /// The initial packet sequence number (PSN) sent to the peer.
-    first_psn: u32,
-    /// `Rail::changes` when the port's address was sent to the peer; detects a port change during the handshake.
-    changes: u32,
-    /// The random id of the peer's transport, which changes when the peer restarts; `None` until received.
-    pub incarnation: Option<u64>,
+    handshake: Option<Box<Handshake>>,
+    /// The ports of an outgoing connection.
+    pair: Option<Pair>,
     /// The payload that the peer passed to `connect`, which identifies the peer.
     hello: Vec<u8>,
-    /// The peer's `ReadyAck`, the last handshake message, has been received.
+    /// No further `ReadyAck` is due. It can arrive after the peer's first post has ended the handshake.
     acknowledged: bool,
 }
 
@@ -66,51 +62,48 @@ impl connections::Connection for Connection {
 
     #[inline]
     fn needs_attention(&self) -> bool {
-        let posts = self.sender.as_ref().is_some_and(Sender::needs_attention);
+        let posts = match &self.sender {
+            Some(sender) => sender.needs_attention(),
+            None => self.handshake.as_deref().is_some_and(Handshake::needs_attention),
+        };
         posts || self.state.ready || self.state.broken.is_some() || self.receiver.is_opening() || self.link.has_output()
     }
 }
 
 impl Connection {
-    pub fn new(link: Link<Control>, state: State, rail: usize) -> Self {
-        Self {
-            link,
-            state,
-            rail,
-            sender: None,
-            receiver: Receiver::default(),
-            first_psn: 0,
-            changes: 0,
-            incarnation: None,
-            hello: Vec::new(),
-            acknowledged: false,
-        }
+    pub fn new(link: Link<Control>, state: State, handshake: Handshake) -> Self {
+        let (handshake, receiver, hello) = (Some(Box::new(handshake)), Receiver::default(), Vec::new());
+        Self { link, state, rail: 0, receiver, sender: None, handshake, pair: None, hello, acknowledged: false }
     }
 
-    /// Creates the queue pair and queues `Offer`, the first handshake message.
-    pub fn offer(&mut self, peer: PeerId, rail: &mut Rail, attempt: u32, hello: &[u8]) -> Result<()> {
-        let endpoint = self.create_queue_pair(peer, rail)?;
-        self.link.send(&Control::Offer { endpoint, attempt, hello: hello.to_vec() })
-    }
-
-    fn create_queue_pair(&mut self, peer: PeerId, rail: &mut Rail) -> Result<Endpoint> {
-        self.first_psn = random_psn()?;
-        let (sender, endpoint) = rail.create_sender(self.first_psn)?;
-        rail.add_peer(endpoint.queue_pair, peer);
-        self.changes = rail.changes;
-        self.sender = Some(sender);
-        Ok(endpoint)
-    }
-
-    /// Releases the connection's memory windows, queue pair and receive buffers.
-    pub fn release(&mut self, rail: &mut Rail) {
+    /// Releases the connection's memory windows, queue pair and receive buffers. `reason` is why it has ended.
+    pub fn release(&mut self, rails: &mut [Rail], history: &mut History, reason: Option<&Error>) {
         self.receiver.close();
         if let Some(sender) = self.sender.take() {
-            rail.release(sender);
+            rails[self.rail].release(sender);
+        }
+        if let Some(handshake) = self.handshake.take() {
+            handshake.release(rails, history);
+        }
+        if let (Some(target), Some(pair), Some(Error::Lost(_))) = (&self.state.target, self.pair.take(), reason) {
+            history.record(target, pair, Instant::now(), AFTER_LOSS);
         }
     }
 
-    /// Fails if the queue pair does not exist yet.
+    /// Takes the caller's posts during the handshake.
+    pub fn early_posts(&mut self, peer: PeerId) -> Result<&mut EarlyPosts> {
+        self.handshake.as_mut().map(|handshake| &mut handshake.early).ok_or(Error::UnknownPeer(peer))
+    }
+
+    /// The number of writes whose source bytes are still in use.
+    pub fn pending(&self) -> usize {
+        match &self.sender {
+            Some(sender) => sender.pending(),
+            None => self.handshake.as_ref().map_or(0, |handshake| handshake.early.writes),
+        }
+    }
+
+    /// Fails during the handshake.
     #[inline]
     pub fn sender(&mut self, peer: PeerId) -> Result<&mut Sender> {
         match &mut self.sender {
@@ -145,8 +138,10 @@ impl Connection {
     }
 
     /// Arms the send completion queue if work requests are in flight. Returns true if completions have already arrived.
-    pub fn arm_completions(&mut self) -> Result<bool> {
-        let Some(sender) = &mut self.sender else { return Ok(false) };
+    pub fn arm_completions(&mut self, rails: &[Rail]) -> Result<bool> {
+        let Some(sender) = &mut self.sender else {
+            return self.handshake.as_mut().map_or(Ok(false), |handshake| handshake.arm(rails));
+        };
         if !sender.queue.busy() {
             return Ok(false);
         }
@@ -172,8 +167,9 @@ impl Connection {
             let text = super::objects::status_text(&rail.context, completion.status);
             return Err(Error::Lost(format!("{}: a receive failed: {text}", rail.name)));
         }
-        if self.open_on_early_post()? {
-            sink(Event::Connected { peer });
+        if let Some(handshake) = &mut self.handshake {
+            let established = handshake.handle_post()?;
+            self.start(peer, established, rail, sink)?;
         }
         let immediate = u32::from_be(completion.imm_data);
         match completion.opcode {
@@ -194,25 +190,23 @@ impl Connection {
     }
 
     /// Services the control channel and the send queue. An error is the reason to close the connection.
-    pub fn advance(
-        &mut self,
-        peer: PeerId,
-        rails: &mut [Rail],
-        regions: &Regions,
-        sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<()> {
+    pub fn advance(&mut self, peer: PeerId, shared: &mut Shared<'_>, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         if let Some(broken) = self.state.broken.take() {
             return Err(broken);
         }
         if self.state.ready {
             self.state.ready = false;
-            self.read_control(peer, rails, regions, sink)?;
+            self.read_control(peer, shared, sink)?;
+        }
+        if let Some(handshake) = &mut self.handshake {
+            handshake.advance(peer, &mut self.link, shared)?;
+            return self.link.flush();
         }
         match self.state.phase {
             Phase::Draining { posts, .. } if self.receiver.posts >= posts => Err(Error::PeerGone),
             // The peer is closing and accepts no more messages or writes.
             Phase::Draining { .. } => Ok(()),
-            Phase::Handshake { .. } | Phase::Open => self.service_send_queue(&rails[self.rail]),
+            Phase::Handshake { .. } | Phase::Open => self.service_send_queue(&shared.ports.rails[self.rail]),
         }
     }
 
@@ -240,17 +234,11 @@ impl Connection {
     }
 
     /// Reads and handles control messages.
-    fn read_control(
-        &mut self,
-        peer: PeerId,
-        rails: &mut [Rail],
-        regions: &Regions,
-        sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<()> {
+    fn read_control(&mut self, peer: PeerId, shared: &mut Shared<'_>, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         let mut messages = Vec::new();
         let ended = self.link.receive(&mut messages);
         for message in messages {
-            self.handle_control(peer, message, rails, regions, sink)?;
+            self.handle_control(peer, message, shared, sink)?;
         }
         match self.state.finish_read(ended) {
             Err(Error::PeerGone) if self.is_broken_by_peer() => Err(Error::Protocol(DENIED.into())),
@@ -269,53 +257,27 @@ impl Connection {
         &mut self,
         peer: PeerId,
         message: Control,
-        rails: &mut [Rail],
-        regions: &Regions,
+        shared: &mut Shared<'_>,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
-        let in_handshake = self.state.is_handshaking();
-        let connecting = self.state.target.is_some();
+        if let Some(handshake) = &mut self.handshake {
+            let Some(established) = handshake.handle(message, &mut self.link, shared)? else { return Ok(()) };
+            if let (Some(target), Some(pair)) = (&self.state.target, &established.pair) {
+                shared.history.clear(target, pair);
+            }
+            self.acknowledged = true;
+            let rail = &shared.ports.rails[established.rail];
+            return self.start(peer, established, rail, sink);
+        }
         match message {
-            Control::Offer { endpoint, attempt, hello } if in_handshake && !connecting && self.sender.is_none() => {
-                self.rail = select_rail(rails, attempt).map_err(|why| Error::os("accepting a peer", why))?;
-                let rail = &mut rails[self.rail];
-                let local = self.create_queue_pair(peer, rail)?;
-                if let Some(sender) = &mut self.sender {
-                    rail.connect(sender, &endpoint, self.first_psn)?;
-                }
-                self.hello = hello;
-                self.incarnation = Some(endpoint.incarnation);
-                self.link.send(&Control::Reply(local))?;
-            }
-            Control::Reply(endpoint) if in_handshake && connecting => {
-                let Some(sender) = &mut self.sender else { return Err(unexpected_message()) };
-                let rail = &mut rails[self.rail];
-                if !rail.is_usable() || rail.changes != self.changes {
-                    return Err(Error::Lost(format!("{}: the port changed during the handshake", rail.name)));
-                }
-                rail.connect(sender, &endpoint, self.first_psn)?;
-                self.incarnation = Some(endpoint.incarnation);
-                self.link.send(&Control::Ready)?;
-            }
-            Control::Ready if in_handshake && !connecting && self.sender.is_some() => {
-                self.link.send(&Control::ReadyAck)?;
-                self.start()?;
-                sink(Event::Accepted { peer, hello: &self.hello });
-            }
-            Control::ReadyAck if connecting && !self.acknowledged => {
-                self.acknowledged = true;
-                if in_handshake {
-                    self.start()?;
-                    sink(Event::Connected { peer });
-                }
-            }
-            Control::Open { region, token } if !in_handshake => {
-                let rail = &rails[self.rail];
+            Control::ReadyAck if !self.acknowledged => self.acknowledged = true,
+            Control::Open { region, token } => {
+                let rail = &shared.ports.rails[self.rail];
                 let registered = rail.registered(RegionId(region));
-                let device = (regions, &rail.pd, rail.windows);
+                let device = (shared.regions, &rail.pd, rail.windows);
                 self.receiver.open(region, Token(token), device, registered)?;
             }
-            Control::Opened { region, target } if !in_handshake => {
+            Control::Opened { region, target } => {
                 let Some(sender) = &mut self.sender else { return Err(unexpected_message()) };
                 sender.opened(region, target)?;
             }
@@ -327,22 +289,26 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends the handshake and allows messages and writes to be posted.
-    fn start(&mut self) -> Result<()> {
+    /// Ends the handshake, and posts what the caller has queued during it.
+    #[cold]
+    fn start(
+        &mut self,
+        peer: PeerId,
+        established: Established,
+        rail: &Rail,
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<()> {
+        let early = self.handshake.take().map(|handshake| handshake.early).unwrap_or_default();
+        (self.rail, self.hello, self.pair) = (established.rail, established.hello, established.pair);
         self.state.phase = Phase::Open;
-        self.sender.as_mut().ok_or_else(unexpected_message)?.open = true;
-        Ok(())
-    }
-
-    /// Opens an outgoing connection if the peer's first data overtakes its `ReadyAck` handshake message, and returns
-    /// true in that case. This is safe because the peer sends data only after receiving `Ready`.
-    #[inline]
-    pub fn open_on_early_post(&mut self) -> Result<bool> {
-        if !self.state.is_handshaking() || self.state.target.is_none() {
-            return Ok(false);
+        let sender = self.sender.insert(established.sender);
+        if let Some(Pair { local, remote }) = &self.pair {
+            tracing::debug!(local, remote, "connected two RDMA ports");
+            sink(Event::Connected { peer });
+            return early.post(peer, sender, rail);
         }
-        self.start()?;
-        Ok(true)
+        sink(Event::Accepted { peer, hello: &self.hello });
+        self.link.send(&Control::ReadyAck)
     }
 
     /// Drops queued messages and writes, and sends `Bye` with the number already posted, which stay in flight.
@@ -369,25 +335,12 @@ impl Connection {
     }
 }
 
-fn unexpected_message() -> Error {
+pub fn unexpected_message() -> Error {
     Error::Protocol("control message is invalid in this connection state".into())
 }
 
-/// Selects a usable RDMA port, round-robin by `attempt`. The error explains why no port is usable.
-pub fn select_rail(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, Unusable> {
-    if rails.is_empty() {
-        return Err("no RDMA port has come up yet".into());
-    }
-    let up: Vec<usize> = (0..rails.len()).filter(|i| rails[*i].is_usable()).collect();
-    if up.is_empty() {
-        let faults: Vec<String> = rails.iter().map(|rail| format!("{}: {}", rail.name, rail.fault())).collect();
-        return Err(Unusable(format!("no RDMA port can be used ({})", faults.join("; "))));
-    }
-    Ok(up[attempt as usize % up.len()])
-}
-
 /// Converts a failed work request into a close reason.
-fn failure_reason(failed: Failed, rail: &Rail) -> Error {
+pub fn failure_reason(failed: Failed, rail: &Rail) -> Error {
     let text = super::objects::status_text(&rail.context, failed.0);
     match failed.0 {
         IBV_WC_RETRY_EXC_ERR => Error::Lost(format!("{}: the peer did not acknowledge a packet: {text}", rail.name)),
@@ -395,10 +348,4 @@ fn failure_reason(failed: Failed, rail: &Rail) -> Error {
         _ if is_flush(failed) => Error::Lost(format!("{}: the queue pair entered the error state", rail.name)),
         _ => Error::Lost(format!("{}: a work request failed: {text}", rail.name)),
     }
-}
-
-/// A random 24-bit packet sequence number.
-fn random_psn() -> Result<u32> {
-    let [a, b, c, ..] = Token::random()?.0;
-    Ok(u32::from_le_bytes([a, b, c, 0]))
 }

@@ -5,6 +5,8 @@ mod gpu_direct;
 mod gpu_memory;
 mod open;
 pub mod pkey;
+pub mod routes;
+mod site;
 pub mod topology;
 
 use std::fmt;
@@ -15,6 +17,7 @@ pub use gpu_direct::{DmabufSupport, GpuDirect, GpuDirectLevel, peermem_loaded};
 pub use gpu_memory::{GpuRegistration, Registrar, register_gpu_direct, register_gpu_or_bounce, supports_gpu_direct};
 pub use open::{Context, Mr, MrAccess, Pd, check, names};
 pub use pkey::Pkey;
+pub use site::{HcaList, SiteDefaults};
 pub use topology::{Distance, Location, Near};
 
 use crate::verbs::sys::{self, Lib};
@@ -23,13 +26,22 @@ use crate::{Error, Result, Unusable};
 /// The sysfs mount point.
 pub const SYSFS: &str = "/sys";
 
+/// The limit of connections per port in a small job, or without a launcher.
+const MIN_CONNECTIONS: usize = 256;
+
 /// Port selection and path attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerbsConfig {
     /// Restricts use to these devices (`mlx5_0`) or ports (`mlx5_0:1`). Empty allows all.
     pub devices: Vec<String>,
+    /// Restricts use as NCCL's variable does, if `devices` is empty.
+    pub site_devices: Option<HcaList>,
+    /// The port (`mlx5_0:1`) to prefer to all others.
+    pub first: Option<String>,
     /// The GID index for every port, overriding the default of [`gid::select`].
     pub gid_index: Option<u8>,
+    /// NCCL's GID index, which `gid_index` overrides. As in NCCL, it applies only to RoCE ports.
+    pub site_gid_index: Option<u8>,
     /// The P_Key of the partition to use; by default the first in each port's table. The membership bit is ignored.
     pub pkey: Option<Pkey>,
     /// The traffic class of all packets on RoCE and routed InfiniBand. On RoCE its upper six bits are the DSCP.
@@ -42,8 +54,10 @@ pub struct VerbsConfig {
     pub retry_count: u8,
     /// The ACK timeout exponent, 1 to 31: the timeout is 4.096 µs × 2^timeout.
     pub timeout: u8,
-    /// Maximum number of RDMA ports (rails) in use, at least 1.
+    /// The number of RDMA ports (rails) that are opened at the start, at least 1. Others are opened when needed.
     pub max_rails: usize,
+    /// Maximum concurrent connections per port, as far as the device allows. Each uses 320 KiB of receive buffers.
+    pub max_connections: usize,
     /// The PCI device or NUMA node that the selected RDMA ports should be close to.
     pub near: Near,
     /// The engine's rank on this host. Rotates the order of equally good RDMA ports, so that the engines of a host
@@ -65,7 +79,10 @@ impl Default for VerbsConfig {
     fn default() -> Self {
         Self {
             devices: Vec::new(),
+            site_devices: None,
+            first: None,
             gid_index: None,
+            site_gid_index: None,
             pkey: None,
             traffic_class: 0,
             service_level: 0,
@@ -73,6 +90,7 @@ impl Default for VerbsConfig {
             retry_count: 6,
             timeout: 14,
             max_rails: 1,
+            max_connections: MIN_CONNECTIONS,
             near: Near::Anywhere,
             local_rank: 0,
             require_gpu_direct: false,
@@ -84,6 +102,16 @@ impl Default for VerbsConfig {
 }
 
 impl VerbsConfig {
+    /// The GID index that is set for a port with this link layer.
+    pub fn gid_index_for(&self, link: LinkLayer) -> Option<u8> {
+        self.gid_index.or(self.site_gid_index.filter(|_| link == LinkLayer::Ethernet))
+    }
+
+    /// Makes room for a job of `ranks` processes. Each may have a lane and a probe, or a connection and its successor.
+    pub fn sized_for(self, ranks: usize) -> Self {
+        Self { max_connections: MIN_CONNECTIONS.max(2 * ranks), ..self }
+    }
+
     /// Rejects values outside the ranges that the hardware supports.
     pub fn check(&self) -> Result<()> {
         let fault = if self.service_level > 15 {
@@ -303,7 +331,7 @@ impl Rail {
         if port.state != PortState::Active {
             return Err(Unusable(format!("the port is {}", port.state)));
         }
-        let gid = gid::select(port.link, &port.gids, config.gid_index)?;
+        let gid = gid::select(port.link, &port.gids, config.gid_index_for(port.link))?;
         if port.link == LinkLayer::InfiniBand && port.lid == 0 && !port.grh_required {
             return Err("the port has no LID: is a subnet manager running?".into());
         }
@@ -325,6 +353,11 @@ impl Rail {
         })
     }
 
+    /// For example `mlx5_0:1`.
+    pub fn name(&self) -> String {
+        format!("{}:{}", self.device, self.port)
+    }
+
     /// Ports with equal keys are interchangeable. The link layer is part of the key because it determines the reachable
     /// peers.
     fn class(&self) -> (Distance, std::cmp::Reverse<Option<u32>>, bool) {
@@ -338,7 +371,9 @@ pub struct Rails {
     /// At most `max_rails` ports, ordered by distance, speed, link layer (InfiniBand first), port number and name.
     /// Ports with equal distance, speed and link layer are rotated by the [local rank](VerbsConfig::local_rank).
     pub selected: Vec<Rail>,
-    /// Unused ports (`mlx5_0:1`) and unmatched filter entries, with the reason.
+    /// The other usable ports, in the same order.
+    pub spare: Vec<Rail>,
+    /// Unusable ports (`mlx5_0:1`) and unmatched filter entries, with the reason.
     pub skipped: Vec<(String, String)>,
     /// Skipped ports that may become usable later, closest first.
     pub standby: Vec<StandbyPort>,
@@ -379,10 +414,8 @@ pub fn rails(devices: &[Device], near: &Location, config: &VerbsConfig) -> Rails
     for tied in rails.selected.chunk_by_mut(|a, b| a.class() == b.class()) {
         tied.rotate_left(config.local_rank as usize % tied.len());
     }
-    for spare in rails.selected.split_off(rails.selected.len().min(config.max_rails)) {
-        let reason = format!("usable; not needed for {} rail(s)", config.max_rails);
-        rails.skipped.push((format!("{}:{}", spare.device, spare.port), reason));
-    }
+    rails.selected.sort_by_key(|rail| config.first.as_ref().is_some_and(|first| *first != rail.name()));
+    rails.spare = rails.selected.split_off(rails.selected.len().min(config.max_rails));
     for name in &config.devices {
         let alone = VerbsConfig { devices: vec![name.clone()], ..VerbsConfig::default() };
         if !devices.iter().any(|device| device.ports.iter().any(|port| alone.allows(&device.name, port.number))) {
@@ -396,6 +429,9 @@ pub fn rails(devices: &[Device], near: &Location, config: &VerbsConfig) -> Rails
 fn check_eligible(device: &Device, port: u8, config: &VerbsConfig) -> std::result::Result<(), Unusable> {
     if !config.allows(&device.name, port) {
         return Err("excluded by the device filter".into());
+    }
+    if config.devices.is_empty() && config.site_devices.as_ref().is_some_and(|list| !list.allows(&device.name, port)) {
+        return Err("excluded by NCCL_IB_HCA; --verbs-devices overrides it".into());
     }
     match device.transport {
         Transport::InfiniBand => {}

@@ -182,6 +182,11 @@ impl SendQueue {
         if self.unsignaled == 0 || self.free_entries() == 0 {
             return Ok(());
         }
+        self.probe()
+    }
+
+    /// Posts a signaled zero-length write, which the peer's device acknowledges without consuming a receive.
+    pub fn probe(&mut self) -> Result<()> {
         self.unsignaled = SIGNAL_EVERY;
         self.post_one(Work::Write { address: 0, rkey: 0, immediate: None }, LocalData::Nothing, Holds::default())
     }

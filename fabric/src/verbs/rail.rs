@@ -8,6 +8,7 @@ use arrayvec::ArrayVec;
 
 use super::Config;
 use super::device::{self, Context, LinkLayer, Mr, MrAccess, Pd, VerbsConfig};
+use super::job::Job;
 use super::objects::{CHAIN, Channel, Cq, Path, Srq};
 use super::queue::SendQueue;
 use super::receives::{PER_CONNECTION, Receives};
@@ -17,7 +18,7 @@ use super::staging::writable;
 use super::sys::{self, Lib, ibv_wc};
 use super::wire::Endpoint;
 use crate::regions::{Bytes, Regions};
-use crate::{Access, Error, PeerId, RegionId, Result};
+use crate::{Access, Error, PeerId, RegionId, Result, Waker};
 
 /// Depth of each connection's send queue.
 const SEND_DEPTH: u32 = 128;
@@ -54,7 +55,7 @@ pub struct Rail {
     pub receives: Receives,
     srq: Arc<Srq>,
     recv_cq: Arc<Cq>,
-    port: device::Rail,
+    pub port: device::Rail,
     ports: VerbsConfig,
     max_message: u64,
     path: Path,
@@ -77,11 +78,15 @@ pub struct Rail {
     pub dead: Option<String>,
     /// Receive completions that were polled but are not handled yet.
     backlog: Vec<ibv_wc>,
-    pub incarnation: u64,
+    /// Queue pairs that are still being connected, although their handshakes have ended.
+    abandoned: Vec<Job<Connected>>,
 }
 
+/// A queue pair, and the result of connecting it.
+pub type Connected = (Sender, Result<()>);
+
 impl Rail {
-    pub fn open(lib: &'static Lib, port: device::Rail, config: &Config, incarnation: u64) -> Result<Self> {
+    pub fn open(lib: &'static Lib, port: device::Rail, config: &Config) -> Result<Self> {
         let context = Context::open(lib, &port.device)?;
         let limits = context.attributes()?;
         let max_message = context.max_message(port.port)?;
@@ -90,13 +95,13 @@ impl Rail {
         let (max_srq_wr, max_cqe) = (limits.max_srq_wr.max(0) as usize, limits.max_cqe.max(1) as usize);
         // The completion queue must have an entry for every posted receive.
         let max_connections = (max_srq_wr.min(max_cqe - 1) / PER_CONNECTION).max(1);
-        let connections = config.peers.clamp(1, max_connections);
+        let connections = config.ports.max_connections.clamp(1, max_connections);
         let depth = (connections * PER_CONNECTION) as u32;
         let srq = Arc::new(Srq::new(&pd, depth)?);
         let recv_cq = Arc::new(Cq::new(&channel, depth + 1)?);
         recv_cq.arm()?;
         Ok(Self {
-            name: format!("{}:{}", port.device, port.port),
+            name: port.name(),
             windows: limits.device_cap_flags & sys::IBV_DEVICE_MEM_WINDOW_TYPE_2B != 0,
             max_message,
             receives: Receives::new(&srq, connections),
@@ -118,7 +123,7 @@ impl Rail {
             changes: 0,
             dead: None,
             backlog: Vec::new(),
-            incarnation,
+            abandoned: Vec::new(),
         })
     }
 
@@ -131,7 +136,7 @@ impl Rail {
             Ok(true) => {}
             Ok(false) => return false,
             Err(error) => {
-                tracing::warn!(rail = self.name, %error, "cannot register memory with an RDMA port that came up");
+                tracing::warn!(rail = self.name, %error, "cannot register memory with a further RDMA port");
                 self.dead = Some(error.to_string());
                 return false;
             }
@@ -140,6 +145,12 @@ impl Rail {
             self.refresh_port();
         }
         !self.stale
+    }
+
+    /// Returns true if the port is usable, or will be once it has registered the transport's memory.
+    pub fn is_offered(&mut self) -> bool {
+        let is_registering = !self.is_complete() && !self.down && self.dead.is_none();
+        is_registering || self.is_usable()
     }
 
     /// The reason that [`is_usable`](Self::is_usable) returned false.
@@ -196,14 +207,15 @@ impl Rail {
 
     /// Registers a region with the device.
     pub fn register(&mut self, region: RegionId, bytes: Bytes, access: &Access) -> Result<()> {
-        let access = flags(self.windows, &bytes, access);
-        self.regions.add(region, bytes, access)
+        flags(self.windows, &bytes, access).map_or(Ok(()), |access| self.regions.add(region, bytes, access))
     }
 
-    /// Starts registering all existing memory regions with a port that came up late, which is unusable until then.
-    pub fn catch_up(&mut self, regions: &Regions) -> Result<()> {
+    /// Starts registering all existing memory regions with a port that was opened late, which is unusable until then.
+    pub fn catch_up(&mut self, regions: &Regions, waker: Waker) -> Result<()> {
         let windows = self.windows;
-        self.regions.catch_up(regions.iter().map(|(id, bytes, a)| (id, bytes.clone(), flags(windows, bytes, a))))
+        let needed =
+            regions.iter().filter_map(|(id, bytes, access)| Some((id, bytes.clone(), flags(windows, bytes, access)?)));
+        self.regions.catch_up(needed, waker)
     }
 
     /// Returns true if no background memory registration is running.
@@ -233,6 +245,9 @@ impl Rail {
 
     /// Creates a new connection's queue pair and posts its receive buffers. Returns the parameters to send to the peer.
     pub fn create_sender(&mut self, first_psn: u32) -> Result<(Sender, Endpoint)> {
+        for job in Vec::from_iter(self.abandoned.extract_if(.., |job| job.is_done())) {
+            self.finish_connecting(&job).into_iter().for_each(|sender| self.release(sender));
+        }
         let queue = SendQueue::new(&self.pd, &self.channel, &self.srq, &self.recv_cq, SEND_DEPTH)?;
         queue.initialize(self.port.port, self.port.pkey_index)?;
         let endpoint = Endpoint {
@@ -244,21 +259,42 @@ impl Rail {
             mtu: self.path.mtu as u16,
             credits: super::receives::CREDITS,
             buffer: super::receives::BUFFER as u32,
-            incarnation: self.incarnation,
         };
         let sender = Sender::new(queue, &self.pd, self.max_message)?;
         self.receives.add_connection(&self.pd)?;
         Ok((sender, endpoint))
     }
 
-    /// Connects a queue pair to the peer's.
-    pub fn connect(&self, sender: &mut Sender, peer: &Endpoint, first_psn: u32) -> Result<()> {
+    /// Starts connecting a queue pair to the peer's. After an error, the queue pair is released.
+    pub fn connect(&mut self, mut sender: Sender, peer: Endpoint, psn: u32, waker: Waker) -> Result<Job<Connected>> {
         if peer.ethernet != (self.port.link == LinkLayer::Ethernet) {
+            self.release(sender);
             return Err(Error::Protocol("an InfiniBand port cannot connect to an Ethernet port".into()));
         }
-        sender.queue.connect(&self.path, peer, first_psn)?;
         sender.grant(peer.credits, peer.buffer);
-        Ok(())
+        let path = self.path;
+        let connect = move || {
+            let result = sender.queue.connect(&path, &peer, psn);
+            Ok((sender, result))
+        };
+        Job::start("rdma-connect", waker, connect).inspect_err(|_| drop(self.receives.remove_connection()))
+    }
+
+    /// Returns the queue pair of a job that is done, or releases it if it could not be connected.
+    pub fn finish_connecting(&mut self, job: &Job<Connected>) -> Result<Sender> {
+        let outcome = job.take().expect("the job is done");
+        match outcome.inspect_err(|_| drop(self.receives.remove_connection()))? {
+            (sender, Ok(())) => Ok(sender),
+            (sender, Err(error)) => {
+                self.release(sender);
+                Err(Error::Lost(format!("{} cannot reach the other port: {error}", self.name)))
+            }
+        }
+    }
+
+    /// Keeps a job whose connection has ended, to release its queue pair later.
+    pub fn abandon(&mut self, job: Job<Connected>) {
+        self.abandoned.push(job);
     }
 
     /// Destroys a connection's queue pair. Drains the completion queue first: destroying a queue pair discards its
@@ -317,19 +353,22 @@ impl Rail {
     pub fn arm(&self) -> Result<()> {
         self.recv_cq.arm()
     }
+}
 
-    pub fn port(&self) -> u8 {
-        self.port.port
+impl Drop for Rail {
+    fn drop(&mut self) {
+        self.abandoned.drain(..).for_each(Job::join);
     }
 }
 
-/// The access flags for a region's registration.
-fn flags(windows: bool, bytes: &Bytes, access: &Access) -> MrAccess {
+/// The access flags for a region's registration, or `None` if the device never accesses the region.
+fn flags(windows: bool, bytes: &Bytes, access: &Access) -> Option<MrAccess> {
     match access {
         // A memory window cannot be bound to a dmabuf.
-        Access::RemoteWrite => writable(windows && matches!(bytes, Bytes::Host(_))),
-        // Peers reach a guarded region only through the staging buffer.
-        Access::LocalOnly | Access::Guarded(_) => MrAccess::Local,
+        Access::RemoteWrite => Some(writable(windows && matches!(bytes, Bytes::Host(_)))),
+        Access::LocalOnly => Some(MrAccess::Local),
+        // Peers reach a guarded region only through the staging buffer, so a lender's pool is not pinned.
+        Access::Guarded(_) => None,
     }
 }
 

@@ -51,8 +51,7 @@ impl Receives {
     /// Adds a connection, allocating a slab if necessary, and posts the free buffers.
     pub fn add_connection(&mut self, pd: &Arc<Pd>) -> Result<()> {
         if self.users == self.limit {
-            let what =
-                format!("this RDMA port already has its maximum of {} connections; raise the peers limit", self.limit);
+            let what = format!("this RDMA port already has its maximum of {} connections", self.limit);
             return Err(Error::os("adding a connection", what));
         }
         if self.users == self.slabs.len() {

@@ -1,15 +1,15 @@
 //! The memory regions registered with one RDMA port, one per region of the transport.
 //!
-//! A port that comes up late must register all existing regions. Pinning a large pool takes seconds, so a background
+//! A port that is opened late must register all existing regions. Pinning a large pool takes seconds, so a background
 //! thread does it while the transport keeps running on its other ports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use super::device::{self, Mr, MrAccess, Pd};
+use super::job::Job;
 use crate::regions::Bytes;
-use crate::{Error, RegionId, Result};
+use crate::{RegionId, Result, Waker};
 
 /// Regions that still have to be registered.
 type Pending = BTreeMap<RegionId, (Bytes, MrAccess)>;
@@ -22,7 +22,7 @@ pub struct Registrations {
     mrs: Vec<Option<Arc<Mr>>>,
     pending: Pending,
     /// The background thread, which registers the regions that were pending when it started.
-    thread: Option<JoinHandle<Result<Registered>>>,
+    thread: Option<Job<Registered>>,
 }
 
 impl Registrations {
@@ -54,28 +54,25 @@ impl Registrations {
 
     /// Returns true if no background memory registration is running.
     pub fn are_complete(&self) -> bool {
-        self.thread.as_ref().is_none_or(JoinHandle::is_finished)
+        self.thread.as_ref().is_none_or(Job::is_done)
     }
 
-    /// Starts registering the existing regions on a background thread.
-    pub fn catch_up(&mut self, regions: impl Iterator<Item = (RegionId, Bytes, MrAccess)>) -> Result<()> {
+    /// Starts registering the existing regions on a background thread, which fires `waker` when it is done.
+    pub fn catch_up(&mut self, regions: impl Iterator<Item = (RegionId, Bytes, MrAccess)>, waker: Waker) -> Result<()> {
         self.pending = regions.map(|(region, bytes, access)| (region, (bytes, access))).collect();
         let (pd, pending) = (Arc::clone(&self.pd), self.pending.clone());
         let register_all = move || {
             let each = |(region, (bytes, access))| Ok((region, register(&pd, &bytes, access)?));
             pending.into_iter().map(each).collect()
         };
-        let thread = std::thread::Builder::new().name("rdma-register".into()).spawn(register_all);
-        self.thread = Some(thread.map_err(|e| Error::os("starting the memory registration thread", e))?);
+        self.thread = Some(Job::start("rdma-register", waker, register_all)?);
         Ok(())
     }
 
     /// Collects the background thread's results if it has finished. Returns true if all regions are registered.
     pub fn try_finish(&mut self) -> Result<bool> {
-        let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
-            return Ok(self.thread.is_none());
-        };
-        let mrs = thread.join().unwrap_or_else(|_| Err(Error::os("registering memory", "its thread panicked")));
+        let Some(mrs) = self.thread.as_ref().and_then(Job::take) else { return Ok(self.thread.is_none()) };
+        self.thread = None;
         for (region, registered) in mrs? {
             // Skip regions that were deregistered in the meantime.
             if self.pending.remove(&region).is_some() {

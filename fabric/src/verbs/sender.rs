@@ -25,7 +25,7 @@ const RESERVED_REQUESTS: usize = 8;
 const MAX_WRITE: u64 = 1 << 20;
 
 /// Bytes that a queued message or write counts toward [`QUEUE_LIMIT`] in addition to its payload.
-const POST_COST: usize = 64;
+pub const POST_COST: usize = 64;
 
 /// A write that has passed the sender's range checks.
 #[derive(Clone, Copy)]
@@ -38,6 +38,16 @@ pub struct Outgoing {
     pub region_size: u64,
     pub remote_offset: u64,
     pub notify: Option<Notify>,
+}
+
+impl Outgoing {
+    /// Checks the write's key and its range in the peer's region.
+    pub fn of(write: &Write<'_>) -> Result<Self> {
+        let key = Key::decode(&write.remote.0, Issuer::Verbs)?;
+        key.check(write.remote_offset, write.len)?;
+        let Write { local_offset: offset, len, remote_offset, notify, .. } = *write;
+        Ok(Self { offset, len, region: key.region, token: key.token, region_size: key.size, remote_offset, notify })
+    }
 }
 
 enum Post {
@@ -92,8 +102,6 @@ pub struct Sender {
     writes_in_flight: usize,
     /// Total SENDs and WRITEs WITH IMMEDIATE posted; each consumes a receive buffer at the peer.
     pub posts: u64,
-    /// True once the handshake is complete, so that messages and writes may be posted.
-    pub open: bool,
     /// The peer's regions for which write access must still be requested with an `Open` control message.
     pub open_requests: Vec<(u32, Token)>,
     /// Local regions whose memory window binds have completed.
@@ -101,7 +109,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// The sender posts nothing until [`grant`](Self::grant) has given it receive credits and `open` is set.
+    /// The sender posts nothing until [`grant`](Self::grant) has given it receive credits.
     pub fn new(queue: SendQueue, pd: &Arc<Pd>, max_message: u64) -> Result<Self> {
         let ring = Memory::new(RING * BUFFER)?;
         let ring_mr = Mr::register(pd, &ring, MrAccess::Local)?;
@@ -123,7 +131,6 @@ impl Sender {
             queued_writes: 0,
             writes_in_flight: 0,
             posts: 0,
-            open: false,
             open_requests: Vec::new(),
             bound: Vec::new(),
         })
@@ -207,7 +214,7 @@ impl Sender {
     /// Posts a message and queues any part that cannot be posted yet.
     pub fn send(&mut self, peer: PeerId, payload: &[u8]) -> Result<()> {
         let mut from = 0;
-        if self.open && self.outbox.is_empty() {
+        if self.outbox.is_empty() {
             match self.post_message(payload, 0)? {
                 Progress::Done => return Ok(()),
                 Progress::At(sent) => from = sent,
@@ -229,13 +236,7 @@ impl Sender {
         let (len, credits) = (write.len, u32::from(write.notify.is_some()));
         let fits = write.remote_offset.checked_add(len).is_some_and(|end| end <= size) && len <= self.max_write;
         let has_effect = len > 0 || credits > 0;
-        if !fits
-            || !has_effect
-            || !self.open
-            || !self.outbox.is_empty()
-            || self.credits < credits
-            || self.free_requests() == 0
-        {
+        if !fits || !has_effect || !self.outbox.is_empty() || self.credits < credits || self.free_requests() == 0 {
             return Ok(false);
         }
         let immediate = match write.notify {
@@ -262,7 +263,7 @@ impl Sender {
     /// Posts a write and queues any part that cannot be posted yet.
     pub fn write(&mut self, peer: PeerId, source: &Arc<Mr>, write: Outgoing) -> Result<()> {
         let mut sent = 0;
-        if self.open && self.outbox.is_empty() {
+        if self.outbox.is_empty() {
             match self.post_write(source, &write, 0)? {
                 Progress::Done => return Ok(()),
                 Progress::At(at) => sent = at,
@@ -277,9 +278,7 @@ impl Sender {
 
     /// Posts from the outbox until it is empty or blocked.
     pub fn flush(&mut self) -> Result<()> {
-        while self.open
-            && let Some(post) = self.outbox.pop_front()
-        {
+        while let Some(post) = self.outbox.pop_front() {
             match post {
                 Post::Message { payload, sent } => match self.post_message(&payload, sent)? {
                     Progress::Done => self.bytes -= POST_COST + payload.len(),

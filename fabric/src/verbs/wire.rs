@@ -5,9 +5,12 @@
 //!
 //! | kind | sender | fields |
 //! |---|---|---|
-//! | 1 offer | connecting side | [`Endpoint`], attempt u32, then the hello |
+//! | 1 hello | connecting side | the protocol version u8, then the caller's hello |
+//! | 8 ports | accepting side | a count u8, then each [`OfferedPort`] |
+//! | 9 offer | connecting side | [`Endpoint`], then the name of the accepting side's port |
 //! | 2 reply | accepting side | [`Endpoint`]; its queue pair is ready to send (RTS) |
-//! | 3 ready | connecting side | none; its queue pair is RTS |
+//! | 10 decline | accepting side | the reason, as text |
+//! | 3 ready | connecting side | none; its queue pair is RTS, and has reached the other |
 //! | 4 ready-ack | accepting side | none; posts may follow |
 //! | 5 open | writer | region u32, 16-byte token |
 //! | 6 opened | region owner | region u32, [`Target`] |
@@ -26,24 +29,33 @@
 //! | staged write | 2 | credits | credits | 0 | 0 |
 //! | notification | 3 | credits | credits | 0 | 0 |
 
+pub use super::pairing::OfferedPort;
+
+use super::device::routes::{MAX_SUBNETS, Subnet};
 use crate::Violation;
 use crate::fields::Fields;
 use crate::link::ControlMessage;
 use crate::secure::Purpose;
 
-/// The protocol version, sent in the `Offer` and `Reply` handshake messages.
-const VERSION: u8 = 2;
+/// The protocol version, which is the second byte of the first message in all versions.
+const VERSION: u8 = 3;
 
-const OFFER: u8 = 1;
+const HELLO: u8 = 1;
 const REPLY: u8 = 2;
 const READY: u8 = 3;
 const READY_ACK: u8 = 4;
 const OPEN: u8 = 5;
 const OPENED: u8 = 6;
 const BYE: u8 = 7;
+const PORTS: u8 = 8;
+const OFFER: u8 = 9;
+const DECLINE: u8 = 10;
+
+/// The most ports that a transport offers.
+pub const MAX_PORTS: usize = 64;
 
 /// Size of an encoded [`Endpoint`] in bytes.
-const ENDPOINT: usize = 44;
+const ENDPOINT: usize = 35;
 /// Upper bound on the size of an encoded [`Target`] in bytes.
 const TARGET: usize = 37;
 
@@ -65,8 +77,6 @@ pub struct Endpoint {
     pub credits: u16,
     /// Size of each receive buffer in bytes.
     pub buffer: u32,
-    /// A random id of the sending transport, which changes when its process restarts.
-    pub incarnation: u64,
 }
 
 /// The destination of a peer's RDMA WRITEs to a region.
@@ -92,14 +102,14 @@ pub enum Target {
 /// A message of the control channel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// Starts the handshake with the connecting side's queue pair parameters.
-    Offer {
-        endpoint: Endpoint,
-        /// The number of earlier attempts to reach this peer. The accepting side uses it to select another RDMA port.
-        attempt: u32,
-        /// The payload that the peer passed to `connect`; untrusted.
-        hello: Vec<u8>,
-    },
+    /// Starts the handshake with the payload that the peer passed to `connect`; untrusted.
+    Hello(Vec<u8>),
+    /// The accepting side's ports, best first.
+    Ports(Vec<OfferedPort>),
+    /// The connecting side's queue pair, and the port on which the accepting side is to create its own.
+    Offer { endpoint: Endpoint, port: String },
+    /// Why the accepting side cannot connect to the offered queue pair.
+    Decline(String),
     /// The accepting side's queue pair.
     Reply(Endpoint),
     /// The connecting side's queue pair is ready.
@@ -119,7 +129,6 @@ pub enum Control {
 
 impl Endpoint {
     fn put(&self, out: &mut Vec<u8>) {
-        out.push(VERSION);
         out.push(u8::from(self.ethernet));
         out.extend(self.gid);
         out.extend(self.lid.to_le_bytes());
@@ -128,14 +137,10 @@ impl Endpoint {
         out.extend(self.mtu.to_le_bytes());
         out.extend(self.credits.to_le_bytes());
         out.extend(self.buffer.to_le_bytes());
-        out.extend(self.incarnation.to_le_bytes());
     }
 
     fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
-        let (version, ethernet) = (fields.u8()?, fields.u8()?);
-        if version != VERSION {
-            return Err(Violation("verbs protocol versions do not match"));
-        }
+        let ethernet = fields.u8()?;
         if ethernet > 1 {
             return Err(Violation("the peer's queue pair description sets unknown flags"));
         }
@@ -148,7 +153,6 @@ impl Endpoint {
             mtu: fields.u16()?,
             credits: fields.u16()?,
             buffer: fields.u32()?,
-            incarnation: fields.u64()?,
         };
         if endpoint.queue_pair >= 1 << 24 || endpoint.first_psn >= 1 << 24 {
             return Err(Violation("endpoint's queue pair number or PSN exceeds 24 bits"));
@@ -160,6 +164,47 @@ impl Endpoint {
             return Err(Violation("endpoint has no credits or an invalid receive buffer size"));
         }
         Ok(endpoint)
+    }
+}
+
+impl OfferedPort {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_text(&self.name, out);
+        out.push(u8::from(self.ethernet));
+        out.extend(self.gid);
+        out.push(self.subnets.len() as u8);
+        for (first, bits) in self.subnets.iter().map(|subnet| subnet.parts()) {
+            out.extend(first);
+            out.push(bits);
+        }
+    }
+
+    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
+        let (name, ethernet, gid, count) = (read_text(fields)?, fields.u8()?, fields.take()?, fields.u8()?);
+        if ethernet > 1 || usize::from(count) > MAX_SUBNETS {
+            return Err(Violation("the description of a port is malformed"));
+        }
+        let subnet = |_| {
+            let (first, bits) = (fields.take::<16>()?, fields.u8()?);
+            let subnet = Subnet::new(first.into(), bits).filter(|subnet| subnet.parts().0 == first);
+            subnet.ok_or(Violation("a port's subnet is malformed"))
+        };
+        Ok(Self { name, ethernet: ethernet == 1, gid, subnets: (0..count).map(subnet).collect::<Result<_, _>>()? })
+    }
+}
+
+/// Appends at most 255 characters. Texts appear in the peer's log, so they are restricted to printable ASCII.
+fn put_text(text: &str, out: &mut Vec<u8>) {
+    let printable = |byte: u8| if byte.is_ascii_graphic() { byte } else { b' ' };
+    out.push(text.len().min(255) as u8);
+    out.extend(text.bytes().take(255).map(printable));
+}
+
+fn read_text(fields: &mut Fields<'_>) -> Result<String, Violation> {
+    let text = fields.text()?;
+    match text.iter().all(|byte| byte.is_ascii_graphic() || *byte == b' ') {
+        true => Ok(text.iter().copied().map(char::from).collect()),
+        false => Err(Violation("a text in a control message is not printable")),
     }
 }
 
@@ -229,11 +274,22 @@ impl Control {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(1 + ENDPOINT.max(TARGET) + 4);
         match self {
-            Self::Offer { endpoint, attempt, hello } => {
+            Self::Hello(hello) => {
+                out.extend([HELLO, VERSION]);
+                out.extend(hello);
+            }
+            Self::Ports(ports) => {
+                out.extend([PORTS, ports.len() as u8]);
+                ports.iter().for_each(|port| port.put(&mut out));
+            }
+            Self::Offer { endpoint, port } => {
                 out.push(OFFER);
                 endpoint.put(&mut out);
-                out.extend(attempt.to_le_bytes());
-                out.extend(hello);
+                put_text(port, &mut out);
+            }
+            Self::Decline(reason) => {
+                out.push(DECLINE);
+                put_text(reason, &mut out);
             }
             Self::Reply(endpoint) => {
                 out.push(REPLY);
@@ -263,14 +319,23 @@ impl Control {
     pub fn decode(bytes: &[u8]) -> Result<Self, Violation> {
         let mut fields = Fields(bytes);
         let message = match fields.u8()? {
-            OFFER => {
-                let endpoint = Endpoint::read(&mut fields)?;
-                let attempt = fields.u32()?;
+            HELLO => {
+                if fields.u8()? != VERSION {
+                    return Err(Violation("verbs protocol versions do not match"));
+                }
                 if fields.0.len() > crate::MAX_SEND {
                     return Err(Violation("handshake payload (hello) exceeds the size limit"));
                 }
-                Self::Offer { endpoint, attempt, hello: fields.rest().to_vec() }
+                Self::Hello(fields.rest().to_vec())
             }
+            PORTS => match usize::from(fields.u8()?) {
+                count @ ..=MAX_PORTS => {
+                    Self::Ports((0..count).map(|_| OfferedPort::read(&mut fields)).collect::<Result<_, _>>()?)
+                }
+                _ => return Err(Violation("the peer offers too many ports")),
+            },
+            OFFER => Self::Offer { endpoint: Endpoint::read(&mut fields)?, port: read_text(&mut fields)? },
+            DECLINE => Self::Decline(read_text(&mut fields)?),
             REPLY => Self::Reply(Endpoint::read(&mut fields)?),
             READY => Self::Ready,
             READY_ACK => Self::ReadyAck,
@@ -420,7 +485,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn endpoint() -> impl Strategy<Value = Endpoint> {
-        let numbers = (0u32..1 << 24, 0u32..1 << 24, 8u32..13, 1u16.., 256u32..1 << 20, any::<u64>());
+        let numbers = (0u32..1 << 24, 0u32..1 << 24, 8u32..13, 1u16.., 256u32..1 << 20);
         (any::<bool>(), any::<[u8; 16]>(), any::<u16>(), numbers).prop_map(|(ethernet, gid, lid, n)| Endpoint {
             ethernet,
             gid,
@@ -430,8 +495,13 @@ mod tests {
             mtu: 1 << n.2,
             credits: n.3,
             buffer: n.4,
-            incarnation: n.5,
         })
+    }
+
+    fn port() -> impl Strategy<Value = OfferedPort> {
+        let subnet = (any::<[u8; 16]>(), 0..=128u8).prop_map(|(first, bits)| Subnet::new(first.into(), bits).unwrap());
+        ("[ -~]{0,70}", any::<bool>(), any::<[u8; 16]>(), prop::collection::vec(subnet, 0..=MAX_SUBNETS))
+            .prop_map(|(name, ethernet, gid, subnets)| OfferedPort { name, ethernet, gid, subnets })
     }
 
     fn control() -> impl Strategy<Value = Control> {
@@ -445,8 +515,10 @@ mod tests {
                 .prop_map(|(address, rkey, slot, slots)| Target::Staging { address, rkey, slot, slots }),
         ];
         prop_oneof![
-            (endpoint(), any::<u32>(), prop::collection::vec(any::<u8>(), 0..100))
-                .prop_map(|(endpoint, attempt, hello)| Control::Offer { endpoint, attempt, hello }),
+            prop::collection::vec(any::<u8>(), 0..100).prop_map(Control::Hello),
+            prop::collection::vec(port(), 0..4).prop_map(Control::Ports),
+            (endpoint(), "[ -~]{0,70}").prop_map(|(endpoint, port)| Control::Offer { endpoint, port }),
+            "[ -~]{0,255}".prop_map(Control::Decline),
             endpoint().prop_map(Control::Reply),
             Just(Control::Ready),
             Just(Control::ReadyAck),
@@ -461,12 +533,12 @@ mod tests {
         fn control_messages_round_trip(message in control()) {
             let bytes = message.encode();
             prop_assert_eq!(Control::decode(&bytes), Ok(message.clone()));
-            let hello_may_be_shorter = matches!(message, Control::Offer { .. });
+            let hello_may_be_shorter = matches!(message, Control::Hello(_));
             prop_assert!(hello_may_be_shorter || Control::decode(&bytes[..bytes.len() - 1]).is_err());
         }
 
         #[test]
-        fn decoded_control_messages_encode_to_the_same_bytes(bytes in prop::collection::vec(0u8..8, 0..64)) {
+        fn decoded_control_messages_encode_to_the_same_bytes(bytes in prop::collection::vec(0u8..11, 0..64)) {
             if let Ok(message) = Control::decode(&bytes) {
                 prop_assert_eq!(message.encode(), bytes);
             }

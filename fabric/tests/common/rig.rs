@@ -44,6 +44,14 @@ pub fn live_objects() -> u64 {
     unsafe { library.get::<unsafe extern "C" fn() -> u64>(b"software_hca_living").unwrap()() }
 }
 
+/// Returns the bytes that are registered with the software HCA.
+pub fn registered_bytes() -> u64 {
+    // SAFETY: the software HCA has no load-time initializers of its own.
+    let library = unsafe { libloading::Library::new(hca_path::path()) }.unwrap();
+    // SAFETY: the signature matches `software_hca_registered`.
+    unsafe { library.get::<unsafe extern "C" fn() -> u64>(b"software_hca_registered").unwrap()() }
+}
+
 /// Returns the number of send work requests posted so far, and how many of them stalled on RNR (no receive posted).
 pub fn requests() -> (u64, u64) {
     let mut counts = [0u64; 10];

@@ -48,6 +48,12 @@ fn structs() -> Vec<Layout> {
         }),
         layout!(fi_ops_cq, "struct fi_ops_cq", Grows, { size, read, readfrom, readerr }),
         layout!(fid_cq, "struct fid_cq", Grows, { fid, ops }),
+        layout!(fi_eq_attr, "struct fi_eq_attr", Whole, { size, flags, wait_obj, signaling_vector, wait_set }),
+        layout!(fi_eq_err_entry, "struct fi_eq_err_entry", Whole, {
+            fid, context, data, err, prov_errno, err_data, err_data_size,
+        }),
+        layout!(fi_ops_eq, "struct fi_ops_eq", Grows, { size, read, readerr }),
+        layout!(fid_eq, "struct fid_eq", Grows, { fid, ops }),
         layout!(fi_ops_cm, "struct fi_ops_cm", Grows, { size, setname, getname }),
         layout!(fi_ops_msg, "struct fi_ops_msg", Grows, { size, recv, recvv, recvmsg, send }),
         layout!(fid_ep, "struct fid_ep", Grows, { fid, ops, cm, msg }),
@@ -81,6 +87,9 @@ fn constant_values() -> Vec<(&'static str, u64)> {
         FI_ADDR_UNSPEC,
         FI_EAGAIN,
         FI_ENODATA,
+        FI_ECONNABORTED,
+        FI_ENOTCONN,
+        FI_EHOSTUNREACH,
         FI_EAVAIL
     ]
 }

@@ -269,7 +269,8 @@ impl Hca {
         let ah = &from.attr.ah_attr;
         let addressed = if ah.is_global == 0 { ah.dlid == target.lid } else { ah.grh.dgid == to.gid };
         let keys = source.pkey(from.attr.pkey_index).zip(target.pkey(to.attr.pkey_index));
-        addressed && keys.is_some_and(|(local, remote)| pkeys_match(local, remote))
+        let is_same_rail = self.devices[from.device].rail == self.devices[to.device].rail;
+        addressed && is_same_rail && keys.is_some_and(|(local, remote)| pkeys_match(local, remote))
     }
 
     /// Resolves the payload of a request. Returns `None` on a local protection error.

@@ -7,7 +7,7 @@ use std::ffi::c_int;
 use distkv_fabric::verbs::sys::*;
 
 use crate::addresses::{Addresses, GIDS, PKEYS};
-use crate::state::{Counts, Device, Hca, lock};
+use crate::state::{Counts, Device, Hca, Key, lock};
 
 fn change(device: c_int, change: impl FnOnce(&mut Hca, usize)) -> c_int {
     let mut hca = lock();
@@ -55,6 +55,18 @@ extern "C" fn software_hca_silent(device: c_int, on: c_int) -> c_int {
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_full(device: c_int, on: c_int) -> c_int {
     change(device, |hca, at| set(hca, at, |device| device.full = on != 0))
+}
+
+/// Moves the device to a network of its own, which it shares with the devices that have the same `rail`.
+#[unsafe(no_mangle)]
+extern "C" fn software_hca_rail(device: c_int, rail: c_int) -> c_int {
+    change(device, |hca, at| set(hca, at, |device| device.rail = rail as u8))
+}
+
+/// Returns the bytes that are registered with all devices.
+#[unsafe(no_mangle)]
+extern "C" fn software_hca_registered() -> u64 {
+    lock().keys.iter().map(|(_, key)| if let Key::Region(region) = key { region.len } else { 0 }).sum()
 }
 
 /// Takes the device's port down or brings it up, and raises the port event on all its contexts.

@@ -10,6 +10,7 @@
 //! - Destroying a QP removes its unpolled send and receive completions from the CQs (as on mlx5).
 //! - A request to an unreachable peer fails once its retries are exhausted, in real time. A request to a peer with no
 //!   posted receive is retried (RNR, receiver not ready).
+//! - Connecting a RoCE queue pair to a device on another rail blocks for a second, and then fails with `ETIMEDOUT`.
 //! - Binding a freed memory window, or binding to a deregistered memory region, moves the QP to the error state. A
 //!   region with bound windows cannot be deregistered.
 //! - Destroying an object that is in use fails with `EBUSY`. Destruction blocks until the object's events have been

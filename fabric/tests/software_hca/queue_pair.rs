@@ -170,11 +170,26 @@ fn valid_attributes(attr: &ibv_qp_attr, mask: c_int, addresses: &Addresses) -> b
     checks.iter().all(|(bit, valid)| mask & bit == 0 || *valid)
 }
 
+/// How long Linux waits for the MAC address of a RoCE peer (`ib_resolve_unicast_gid_dmac`).
+const ARP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// Returns true if a RoCE queue pair's destination is a device that its ARP requests do not reach.
+fn is_on_another_rail(hca: &Hca, qp: &Qp, ah: &ibv_ah_attr) -> bool {
+    let own = &hca.devices[qp.device];
+    let mut owners = hca.devices.iter().filter(|device| device.addresses.gids.contains(&ah.grh.dgid));
+    own.addresses.lid == 0 && owners.any(|device| device.rail != own.rail)
+}
+
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_modify_qp(qp: *mut ibv_qp, attr: *mut ibv_qp_attr, mask: c_int) -> c_int {
     // SAFETY: the caller passes a live `qp` and valid attributes.
     let (number, new) = unsafe { ((*qp).qp_num, *attr) };
     let mut hca = lock();
+    if mask & IBV_QP_AV != 0 && hca.qps.get(number).is_some_and(|qp| is_on_another_rail(&hca, qp, &new.ah_attr)) {
+        drop(hca);
+        std::thread::sleep(ARP_TIMEOUT);
+        return libc::ETIMEDOUT;
+    }
     let Some(addresses) = hca.qps.get(number).map(|qp| hca.devices[qp.device].addresses) else { return libc::EINVAL };
     let Some(this) = hca.qps.get_mut(number) else { return libc::EINVAL };
     let to = if mask & IBV_QP_STATE != 0 { new.qp_state } else { this.state };

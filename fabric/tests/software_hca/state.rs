@@ -61,6 +61,8 @@ pub struct Device {
     pub silent: bool,
     /// Memory registration fails with `ENOMEM`.
     pub full: bool,
+    /// Only devices of the same rail reach each other.
+    pub rail: u8,
     pub addresses: Addresses,
 }
 
@@ -313,7 +315,7 @@ pub fn lock() -> MutexGuard<'static, Hca> {
     static HCA: OnceLock<Mutex<Hca>> = OnceLock::new();
     let hca = HCA.get_or_init(|| {
         let (cut, held, silent, full) = Default::default();
-        let device = |at| Device { up: true, cut, held, silent, full, addresses: Addresses::initial(at) };
+        let device = |at| Device { up: true, cut, held, silent, full, rail: 0, addresses: Addresses::initial(at) };
         Mutex::new(Hca { devices: (0..Settings::get().devices).map(device).collect(), ..Hca::default() })
     });
     hca.lock().unwrap_or_else(PoisonError::into_inner)

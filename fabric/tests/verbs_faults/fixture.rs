@@ -28,6 +28,7 @@ impl Drop for Devices {
             rig::knob("software_hca_port", (device, 1));
             rig::knob("software_hca_silent", (device, 0));
             rig::knob("software_hca_full", (device, 0));
+            rig::knob("software_hca_rail", (device, 0));
             rig::knob("software_hca_lid", (device, 0));
             rig::knob("software_hca_gid", (device, 0));
             rig::knob("software_hca_pkey", (device, 0xffff));

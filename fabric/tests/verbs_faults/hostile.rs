@@ -335,7 +335,10 @@ fn rkey_of_another_connection_is_rejected() {
 fn unexpected_control_message_closes_the_connection() {
     const UNEXPECTED: &str = "control message is invalid in this connection state";
     check_violations(&[
-        (UNEXPECTED, |s| s.raw.send_control(&s.raw.offer(b"again"))),
+        (UNEXPECTED, |s| s.raw.send_control(&s.raw.offer())),
+        (UNEXPECTED, |s| s.raw.send_control(&Control::Hello(b"again".to_vec()))),
+        (UNEXPECTED, |s| s.raw.send_control(&Control::Ports(Vec::new()))),
+        (UNEXPECTED, |s| s.raw.send_control(&Control::Decline("no".into()))),
         (UNEXPECTED, |s| s.raw.send_control(&Control::Reply(s.raw.endpoint()))),
         (UNEXPECTED, |s| s.raw.send_control(&Control::Ready)),
         (UNEXPECTED, |s| s.raw.send_control(&Control::ReadyAck)),
@@ -380,7 +383,8 @@ fn bye_during_the_handshake_aborts_it() {
     for offered in [false, true] {
         let mut raw = RawPeer::connect(&host);
         if offered {
-            raw.send_control(&raw.offer(b"hand"));
+            raw.send_control(&Control::Hello(b"hand".to_vec()));
+            raw.send_control(&raw.offer());
         }
         raw.send_control(&Control::Bye { posts: 0 });
         let errors = host.transport.stats().protocol_errors;

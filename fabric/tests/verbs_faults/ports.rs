@@ -10,7 +10,7 @@ use super::fixture::{
     Verbs, assert_lost, check_reconnect, check_traffic, config, devices, node, pair, secret, two_rails, wait_closed,
 };
 use crate::common::node::{bytes, drive, join, pattern, write};
-use crate::common::rig::{knob, lib};
+use crate::common::rig::{knob, lib, live_objects};
 
 fn port(device: c_int, up: bool) {
     knob("software_hca_port", (device, c_int::from(up)));
@@ -70,8 +70,12 @@ fn an_address_that_changed_while_the_port_was_down_is_found() {
 fn address_change_during_the_handshake_aborts_it() {
     let _devices = devices();
     let (mut a, mut b, ..) = pair(&config());
-    let offered = a.transport.connect(&b.transport.address(), b"offered").unwrap();
-    // The GID changes after the offer has been prepared, and before the peer replies to it.
+    let (offered, objects) = (a.transport.connect(&b.transport.address(), b"offered").unwrap(), live_objects());
+    // The GID changes after the offer's queue pair has been created, and before the peer replies to it.
+    while live_objects() == objects {
+        b.poll();
+        a.poll();
+    }
     knob("software_hca_gid", (0, 4));
     drive([&mut a, &mut b], |[a, _]| !a.closed().is_empty());
     let (peer, reason) = a.closed().remove(0);
@@ -119,10 +123,11 @@ fn partitions_are_isolated_and_nonmember_ports_are_skipped() {
     let _devices = devices();
     pkey(0, 2, 0x8001);
     let (mut a, mut b) = (node(in_partition(0x8001)), node(config()));
-    let (to_b, to_a) = join(&mut a, &mut b, b"by tcp they meet");
-    a.transport.send(to_b, b"not by RDMA").unwrap();
-    let (reason, _) = wait_closed(&mut a, &mut b, to_b, to_a);
-    assert_lost(&reason, "retries exceeded");
+    a.transport.connect(&b.transport.address(), b"by tcp they meet, but not by RDMA").unwrap();
+    drive([&mut a, &mut b], |[a, _]| !a.closed().is_empty());
+    let (_, reason) = a.closed().remove(0);
+    assert!(matches!(&reason, Error::Unreachable(_, why) if why.contains("retries exceeded")), "{reason:?}");
+    assert_eq!(b.accepted(), []);
     let outside = VerbsTransport::with_library(lib(), ([127, 0, 0, 1], 0).into(), secret(), in_partition(0x8002));
     let why = outside.err().unwrap().to_string();
     assert!(why.contains("soft0:1: the port is not in partition 0x8002; its P_Keys: 0xffff, 0x8001"), "{why}");

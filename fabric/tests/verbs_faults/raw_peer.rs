@@ -49,19 +49,19 @@ impl RawPeer {
             mtu: 4096,
             credits: 8,
             buffer: 256,
-            incarnation: 1,
         }
     }
 
-    pub fn offer(&self, hello: &[u8]) -> Control {
-        Control::Offer { endpoint: self.endpoint(), attempt: 0, hello: hello.to_vec() }
+    pub fn offer(&self) -> Control {
+        Control::Offer { endpoint: self.endpoint(), port: "soft0:1".into() }
     }
 
     /// Connects and completes a valid handshake.
     pub fn join(host: &mut Verbs, hello: &[u8]) -> Self {
         let mut raw = Self::connect(host);
         let before = host.accepted().len();
-        raw.send_control(&raw.offer(hello));
+        raw.send_control(&Control::Hello(hello.to_vec()));
+        raw.send_control(&raw.offer());
         let remote = raw.wait_control(host, |m| if let Control::Reply(remote) = m { Some(*remote) } else { None });
         raw.end.connect(raw.end.qp, &Params { psn: remote.first_psn, ..PARAMS }, remote.queue_pair);
         raw.send_control(&Control::Ready);

@@ -115,7 +115,9 @@ pub struct Targets {
 
 impl Targets {
     pub fn new(config: &ModelConfig, weights: &dyn WeightSource, limits: AdapterLimits) -> Self {
-        let params = possible_params(config).filter(|param| matches!(param, Param::Layer(_, it) if is_adaptable(*it)));
+        let params = possible_params(config).filter(
+            |param| matches!(*param, Param::Layer(layer, it) if layer < config.model_layers() && is_adaptable(it)),
+        );
         let target = |param| weights.get(param).map(|it| Target { param, outputs: it.rows, inputs: it.cols });
         // The head comes last, because the indices are part of an adapter's id. It is a target even if it is tied.
         let head = Target { param: Param::LmHead, outputs: config.vocab, inputs: config.hidden };

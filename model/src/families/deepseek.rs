@@ -45,6 +45,7 @@ pub(super) const V3: Description = Description {
     bos: Some(0),
     eos: &[1],
     naming: Naming { has_mtp_layers: true, ..Naming::LLAMA },
+    head: Some(HeadNaming::DEEPSEEK),
     gguf_matches: |reader| reader.has_sigmoid_router(has_correction(reader)).unwrap_or(true),
     describe: |reader| {
         reader.require("scoring_func", "sigmoid")?;

@@ -44,6 +44,7 @@ pub(super) const GLM4_MOE: Description = Description {
     bos: None,
     eos: &[],
     naming: Naming { has_mtp_layers: true, ..Naming::LLAMA },
+    head: Some(HeadNaming::DEEPSEEK),
     gguf_names: &["glm4moe"],
     gguf_keys: &[moe::DEEPSEEK_KEYS],
     gguf_fields: |reader| Ok(json!({"use_qk_norm": reader.has_tensor(0, "attn_q_norm.weight")})),

@@ -28,6 +28,7 @@ pub(super) const BASE: Description = Description {
     eos: &[2],
     activation: ("hidden_act", &["silu", "swish"]),
     naming: Naming::LLAMA,
+    head: None,
     gguf_names: &[],
     gguf_matches: |_| true,
     gguf_keys: &[],

@@ -6,6 +6,7 @@
 
 mod apertus;
 mod deepseek;
+pub(crate) mod encoders;
 mod gemma3;
 mod gemma4;
 mod glm;
@@ -34,7 +35,7 @@ use crate::fields::GgufKey;
 use crate::gguf::names::Naming as GgufNaming;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
-use crate::safetensors::{ExpertTensors, Naming};
+use crate::safetensors::{ExpertTensors, HeadNaming, Naming};
 use crate::weights::LayerParam as P;
 use llama::{BASE, LLAMA};
 pub(crate) use mamba::MAMBA_INPUTS;
@@ -84,6 +85,8 @@ pub(crate) struct Description {
     pub activation: (&'static str, &'static [&'static str]),
     /// Tensor names in safetensors files.
     pub naming: Naming,
+    /// Set if the family's checkpoints may have a [prediction head](ModelConfig::with_head).
+    pub head: Option<HeadNaming>,
 
     /// The values of `general.architecture` that llama.cpp's converter writes for this family.
     pub gguf_names: &'static [&'static str],
@@ -105,7 +108,8 @@ impl Description {
 }
 
 pub(crate) fn of(family: Family) -> &'static Description {
-    ALL.iter().find(|description| description.family == family).expect("every family has a description")
+    let mut all = ALL.iter().chain(encoders::ENCODERS.iter().map(|encoder| &encoder.common));
+    all.find(|description| description.family == family).expect("every family has a description")
 }
 
 /// For a family with sliding windows. In GGUF files of other families, the key is an error.

@@ -19,6 +19,10 @@ pub(super) const QWEN3_5: Description = Description {
     bos: None,
     eos: &[],
     naming: Naming { shared_expert: "mlp.shared_expert", ..Naming::LLAMA },
+    head: Some(HeadNaming {
+        blocks: Some("mtp.layers"),
+        params: ["mtp.pre_fc_norm_embedding", "mtp.pre_fc_norm_hidden", "mtp.fc", "mtp.norm"],
+    }),
     gguf_names: &["qwen35"],
     gguf_keys: &[KEYS],
     gguf_fields,

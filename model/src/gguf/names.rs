@@ -52,6 +52,9 @@ impl Locator<'_> {
             Param::TokenInputs => "per_layer_token_embd.weight",
             Param::ContextInputs => "per_layer_model_proj.weight",
             Param::InputsNorm => "per_layer_proj_norm.weight",
+            Param::Layer(layer, P::HeadNorm) if !(self.has_tensor)(&self.in_layer(layer, P::HeadNorm, rows).tensor) => {
+                "output_norm.weight"
+            }
             Param::Layer(layer, P::V) if self.config.values_are_keys(layer) => return self.in_layer(layer, P::K, rows),
             Param::Layer(layer, param) => return self.in_layer(layer, param, rows),
         };
@@ -59,7 +62,9 @@ impl Locator<'_> {
     }
 
     fn in_layer(&self, layer: usize, param: P, rows: usize) -> Location {
-        let block = self.config.stored_block_of(layer, param);
+        // A prediction head is one block, even where the model's mixers and feed-forward blocks are separate ones.
+        let is_head = self.config.head_layer() == Some(layer);
+        let block = if is_head { self.config.stored_block(layer) } else { self.config.stored_block_of(layer, param) };
         let in_block = |name: &str| format!("blk.{block}.{name}");
         let rows_of = |part: &P| self.params.shape(self.config, Param::Layer(layer, *part)).map_or(0, |(rows, _)| rows);
         let fused: Option<(&str, &[P])> = match param {
@@ -92,7 +97,9 @@ impl Locator<'_> {
 
     /// The name of a parameter that is not fused with others.
     fn name(&self, layer: usize, param: P) -> &'static str {
-        if let Some((_, name)) = self.naming.renamed.iter().find(|(of, _)| *of == param) {
+        let is_joined = self.config.head_layer() == Some(layer) && !self.config.extras.feed_forwards.is_empty();
+        let naming = if is_joined { Naming::POST_ATTENTION_NORM } else { self.naming };
+        if let Some((_, name)) = naming.renamed.iter().find(|(of, _)| *of == param) {
             return name;
         }
         let shared = self.config.experts(layer).is_some_and(|mixture| !mixture.parallel);
@@ -165,6 +172,10 @@ impl Locator<'_> {
             P::XieluPositive | P::XieluNegative | P::XieluBeta | P::XieluEps => {
                 unreachable!("{param:?} is in the metadata")
             }
+            P::HeadEmbeddingNorm => "nextn.enorm.weight",
+            P::HeadHiddenNorm => "nextn.hnorm.weight",
+            P::HeadProjection => "nextn.eh_proj.weight",
+            P::HeadNorm => "nextn.shared_head_norm.weight",
             P::DeltaBa => "ssm_ba.weight",
             P::DeltaConv => "ssm_conv1d.weight",
             P::DeltaRate | P::DeltaLogRate => "ssm_a",

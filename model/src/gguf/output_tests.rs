@@ -8,15 +8,17 @@ use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_compute::device::tensor::DType;
-use distkv_compute::device::{AttnSeq, DeltaShape, RowSlot, StepImages, StepInput, UpdateRule};
+use distkv_compute::device::{AttnSeq, DeltaShape, HeadRows, RowSlot, StepImages, StepInput, StepKind, UpdateRule};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun};
+use distkv_kv::step::NOT_SAVED;
 use serde_json::{Value, json};
 
 use super::family_tests::interleave_rows;
 use super::testing::{Field, write};
 use crate::adapter::AdapterReader;
 use crate::config::{Family, Mixer};
+use crate::hf::Overrides;
 use crate::hook::LocalOnly;
 use crate::load::{self, ModelFiles};
 use crate::rope::RopeScaling;
@@ -28,7 +30,7 @@ use crate::weights::{LayerParam as P, Param};
 const TOKENS: u32 = 80;
 const BLOCK_TOKENS: u32 = 16;
 
-/// The logits at every position of a fixed prompt.
+/// The logits at every position of a fixed prompt, and those of a draft if the model has a prediction head.
 fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
     let (config, rows, blocks) = (&files.config, TOKENS as usize, TOKENS / BLOCK_TOKENS);
     let options = CpuOptions { threads: 1, pin: false, math: Math::Exact, max_rows: rows, ..CpuOptions::default() };
@@ -39,6 +41,9 @@ fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
         model.reserve_adapters(&mut device, limits).unwrap();
         model.load_adapter(&mut device, 0, &AdapterReader::new(files, limits).read(path).unwrap()).unwrap();
     }
+    model.reserve_head(&mut device, 1).unwrap();
+    let saved = [vec![NOT_SAVED; rows - 1], vec![0]].concat();
+    let head = &HeadRows { kind: StepKind::Model, next_tokens: (0..TOKENS).collect(), saved };
     let shape = config.kv_shape(BLOCK_TOKENS as usize, KvDtype::F32);
     let groups = config.layer_groups().local(&shape);
     let pool = KvPool::new(shape, groups.pool_blocks(blocks as usize, 1) as u32).unwrap();
@@ -55,12 +60,35 @@ fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &vec![0; rows * usize::from(adapter.is_some())],
+        head: if config.extras.has_head { head } else { HeadRows::NONE },
     };
     let local_groups = &groups.unscheduled(&step, pool.blocks(), 0..1);
     model.forward(&mut device, &pool, &StepInput { local_groups, ..step }, &mut LocalOnly).unwrap();
     let mut logits = vec![0.0; rows * config.vocab];
     model.logits(&mut device, rows, &mut logits).unwrap();
+    if config.extras.has_head {
+        let draft = StepInput {
+            tokens: &[5],
+            slots: &[slot(TOKENS - 1)],
+            seqs: &[AttnSeq { rows: 1, position: TOKENS - 1, ..step.seqs[0] }],
+            decoding: 1,
+            logit_rows: &[0],
+            head: &HeadRows { kind: StepKind::Draft, next_tokens: Vec::new(), saved: vec![0] },
+            ..step
+        };
+        let local_groups = &groups.unscheduled(&draft, pool.blocks(), 0..1);
+        model.forward(&mut device, &pool, &StepInput { local_groups, ..draft }, &mut LocalOnly).unwrap();
+        logits.resize((rows + 1) * config.vocab, 0.0);
+        model.logits(&mut device, 1, &mut logits[rows * config.vocab..]).unwrap();
+    }
     logits
+}
+
+/// Opens a model with its prediction head if it `wants_head`, which it must then have.
+fn open(path: &Path, wants_head: bool) -> crate::error::Result<ModelFiles> {
+    let mut overrides = Overrides::default();
+    overrides.wants_head = wants_head;
+    load::open_with(path, &overrides).inspect(|files| assert_eq!(files.config.extras.has_head, wants_head))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -70,6 +98,8 @@ enum Layout {
     Legacy,
     /// With every optional fusion.
     Fused,
+    /// The usual layout, with the prediction head.
+    Head,
 }
 
 /// A golden model and its conversion.
@@ -94,7 +124,7 @@ impl Conversion {
         }
         let dir = tempfile::tempdir().unwrap();
         synth_to(dir.path(), &json, 1, DType::F32).unwrap();
-        let files = load::open(dir.path()).unwrap();
+        let files = open(dir.path(), layout == Layout::Head).unwrap();
         let arch = match files.config.family {
             Family::Olmo2 | Family::Olmo3 => "olmo2",
             Family::SmolLm3 => "smollm3",
@@ -119,6 +149,9 @@ impl Conversion {
             Self { files, layout, arch, keys: BTreeMap::new(), tensors: BTreeMap::new(), scalars: HashMap::new(), dir };
         this.add_common_keys(&json);
         this.add_mixer_keys(&json);
+        if layout == Layout::Head {
+            this.add_counts([("nextn_predict_layers", 1)]);
+        }
         let all: Vec<_> = this.files.params.all(&this.files.config).collect();
         all.into_iter().for_each(|(param, (_, cols))| this.add_param(param, cols));
         this
@@ -208,7 +241,7 @@ impl Conversion {
             self.add_counts([(key, shape.qk_dim()), (value, shape.value_dim)]);
             let all_dims = json["rope_parameters"]["mscale_all_dim"].as_f64();
             self.keys.extend(all_dims.map(|x| ("rope.scaling.yarn_log_multiplier", Field::F32(0.1 * x as f32))));
-            let has_indexer = config.mixers.iter().map(|mixer| mixer.indexer().is_some());
+            let has_indexer = config.mixers[..config.model_layers()].iter().map(|mixer| mixer.indexer().is_some());
             list = (self.arch == "glm-dsa").then(|| ("attention.indexer.types", has_indexer.collect()));
         } else if let Some(shape) = config.delta_shape().filter(|shape| shape.rule == UpdateRule::Mamba2) {
             self.add_mamba_keys(shape);
@@ -219,11 +252,14 @@ impl Conversion {
                 ("ssm.group_count", shape.key_heads),
                 ("ssm.time_step_rank", shape.value_heads),
                 ("ssm.inner_size", shape.value_width()),
-                ("block_count", config.layers + 1),
+                ("block_count", config.model_layers() + 1),
                 ("nextn_predict_layers", 1),
             ]);
-            self.tensors.insert(format!("blk.{}.nextn.enorm.weight", config.layers), (1, vec![1.0]));
-            let is_recurrent = config.mixers.iter().map(|mixer| matches!(mixer, Mixer::Recurrent(_)));
+            if !config.extras.has_head {
+                self.tensors.insert(format!("blk.{}.nextn.enorm.weight", config.layers), (1, vec![1.0]));
+            }
+            let is_recurrent =
+                config.mixers[..config.model_layers()].iter().map(|mixer| matches!(mixer, Mixer::Recurrent(_)));
             list = Some(("attention.recurrent_layers", is_recurrent.chain([false]).collect()));
         } else if let Some(has_rope) = json["no_rope_layers"].as_array() {
             list = Some(("attention.rope_pattern", has_rope.iter().map(|entry| entry == 1).collect()));
@@ -235,7 +271,7 @@ impl Conversion {
 
     fn add_mamba_keys(&mut self, shape: DeltaShape) {
         let config = self.files.config.clone();
-        let blocks = config.stored_block(config.layers);
+        let blocks = config.stored_block(config.model_layers()) + usize::from(config.extras.has_head);
         self.add_counts([
             ("ssm.conv_kernel", shape.taps),
             ("ssm.state_size", shape.key_dim),
@@ -250,14 +286,23 @@ impl Conversion {
                 kv_heads[config.stored_block(layer)] = config.attention.kv_heads as i32;
             }
             if config.has_feed_forward(layer) {
-                widths[config.stored_block_of(layer, P::Up)] =
-                    config.mixture.as_ref().map_or(config.ffn, |it| it.ffn) as i32;
+                widths[self.block(layer, P::Up)] = config.mixture.as_ref().map_or(config.ffn, |it| it.ffn) as i32;
             }
         }
         self.keys.insert("attention.head_count_kv", Field::I32s(kv_heads));
         self.keys.insert("rope.scaling.finetuned", Field::Bool(false));
         if config.family == Family::NemotronH {
             self.keys.insert("feed_forward_length", Field::I32s(widths));
+        }
+    }
+
+    /// A prediction head is one block in every family.
+    fn block(&self, layer: usize, param: P) -> usize {
+        let config = &self.files.config;
+        if config.head_layer() == Some(layer) {
+            config.stored_block(layer)
+        } else {
+            config.stored_block_of(layer, param)
         }
     }
 
@@ -268,7 +313,10 @@ impl Conversion {
 
     fn add_param(&mut self, param: Param, mut cols: usize) {
         let (config, mut values) = (self.files.config.clone(), dequantize(&self.files.weights.get(param).unwrap()));
-        if matches!(param, Param::FinalNorm | Param::Layer(_, P::AttentionNorm | P::MlpNorm | P::QNorm | P::KNorm)) {
+        let is_head_norm = matches!(param, Param::Layer(_, P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadNorm));
+        let is_norm =
+            matches!(param, Param::FinalNorm | Param::Layer(_, P::AttentionNorm | P::MlpNorm | P::QNorm | P::KNorm));
+        if is_norm || is_head_norm {
             values.iter_mut().for_each(|value| *value += config.extras.norm_offset);
         }
         let (layer, param) = match param {
@@ -277,7 +325,7 @@ impl Conversion {
             Param::FinalNorm => return self.append("output_norm.weight".into(), cols, values),
             _ => return self.append("output.weight".into(), cols, values),
         };
-        let block = config.stored_block_of(layer, param);
+        let block = self.block(layer, param);
         let (at, is_legacy) = (|name: &str| format!("blk.{block}.{name}"), self.layout == Layout::Legacy);
         match (param, config.mixers[layer]) {
             (P::XieluPositive | P::XieluNegative | P::XieluBeta | P::XieluEps, _) => {
@@ -342,6 +390,13 @@ impl Conversion {
             P::IndexWeights => "indexer.proj",
             P::ExpertsIn => "ffn_latent_down",
             P::ExpertsOut => "ffn_latent_up",
+            P::HeadEmbeddingNorm => "nextn.enorm",
+            P::HeadHiddenNorm => "nextn.hnorm",
+            P::HeadProjection => "nextn.eh_proj",
+            P::HeadNorm => "nextn.shared_head_norm",
+            P::MlpNorm if self.arch.starts_with("nemotron") && self.files.config.head_layer() == Some(layer) => {
+                "post_attention_norm"
+            }
             P::MlpNorm if self.arch.starts_with("nemotron") => "attn_norm",
             P::Q | P::K | P::V if is_fused && self.arch.starts_with("qwen") => "attn_qkv",
             P::ExpertGate(_) | P::ExpertUp(_) if is_fused => "ffn_gate_up_exps",
@@ -403,7 +458,7 @@ impl Conversion {
         });
         let path = self.dir.path().join("model.gguf");
         std::fs::write(&path, write(&fields, &tensors.collect::<Vec<_>>())).unwrap();
-        load::open(&path)
+        open(&path, self.layout == Layout::Head)
     }
 }
 
@@ -501,6 +556,21 @@ fn mamba_hybrids_match_their_checkpoints() {
 fn sparse_models_match_their_checkpoints() {
     assert_same_logits("deepseek-v3.2", &json!({}), &[Layout::Usual]);
     assert_same_logits("glm5", &json!({"routed_scaling_factor": 2.5}), &[Layout::Usual]);
+}
+
+#[test]
+fn prediction_heads_match_their_checkpoints() {
+    let announced = json!({"num_nextn_predict_layers": 1});
+    for golden in ["qwen3.5", "qwen3.5-moe", "qwen3-next", "glm4-moe", "deepseek-v3.2", "nemotron3"] {
+        assert_same_logits(golden, &announced, &[Layout::Head]);
+    }
+    for (golden, scale) in [("glm4-moe-lite", 1.8), ("glm5", 2.5)] {
+        assert_same_logits(
+            golden,
+            &json!({"num_nextn_predict_layers": 1, "routed_scaling_factor": scale}),
+            &[Layout::Head],
+        );
+    }
 }
 
 #[test]

@@ -30,6 +30,8 @@ pub(crate) struct Located {
     /// The parameters that the metadata holds, as little-endian f32.
     scalars: HashMap<Param, [u8; 4]>,
     total: u64,
+    /// See [`WeightSource::unused_head_bytes`].
+    unused_head: u64,
 }
 
 impl GgufWeights {
@@ -65,6 +67,10 @@ impl WeightSource for GgufWeights {
             Some(RepackInput { stored: tensor.stored?, bytes: tensor.bytes, encoding })
         };
         self.located.nvfp4.get(&param).and_then(input).into_iter().collect()
+    }
+
+    fn unused_head_bytes(&self) -> u64 {
+        self.located.unused_head
     }
 
     fn total_bytes(&self) -> u64 {
@@ -106,7 +112,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         nvfp4.insert(param, nvfp4::Matrix { rows, cols, global_scale: factor });
         companions.extend(nvfp4::companion_names(tensor.name));
     }
-    // The trailing blocks for multi-token prediction (MTP) are skipped.
+    // The trailing blocks for multi-token prediction (MTP) are skipped, unless one is the model's head.
     let arch = gguf.get("general.architecture").and_then(|name| name.as_str()).unwrap_or_default();
     let blocks = gguf.get(&format!("{arch}.block_count")).and_then(|count| count.as_u64()).unwrap_or(0) as usize;
     for tensor in &gguf.tensors {
@@ -114,7 +120,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
             continue;
         }
         let layer = tensor.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-        if layer.is_some_and(|layer| (config.stored_block(config.layers)..blocks).contains(&layer)) {
+        if layer.is_some_and(|layer| (config.stored_block(config.model_layers())..blocks).contains(&layer)) {
             continue;
         }
         // Some converters give an indexer to the layers that share a selection, too.
@@ -128,7 +134,18 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         }
         tracing::debug!(file = gguf.file, tensor = tensor.name, "ignoring unused tensor");
     }
-    Ok(Located { tensors, nvfp4, scalars, total })
+    Ok(Located { tensors, nvfp4, scalars, total, unused_head: unused_head_bytes(gguf, config) })
+}
+
+fn unused_head_bytes(gguf: &Gguf<'_>, config: &ModelConfig) -> u64 {
+    let block = format!("blk.{}.", config.stored_block(config.layers));
+    if config.with_head().is_none() || gguf.tensor(&format!("{block}nextn.hnorm.weight")).is_none() {
+        return 0;
+    }
+    // The head uses the model's embedding and LM head, of which some files have copies.
+    let is_own =
+        |name: &str| name.starts_with(&block) && !name.contains("embed_tokens") && !name.contains("_head_head");
+    gguf.tensors.iter().filter(|tensor| is_own(tensor.name)).map(|tensor| tensor.len.unwrap_or(0) as u64).sum()
 }
 
 /// Reads the value of `layer` from a key with one number for each layer, or one for all.

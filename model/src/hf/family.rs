@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::error::Result;
+use crate::families::encoders::ENCODERS;
 use crate::families::{ALL, Description};
 use crate::fields::{Fields, show};
 
@@ -54,7 +55,11 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<&'static Descripti
         ALL.iter().find(|family| family.names.iter().any(|names| pick(names) == name)).ok_or_else(|| {
             let mut supported: Vec<_> = supported().map(pick).collect();
             supported.dedup();
-            fields.error(field, format!("\"{given}\" is not supported; supported: {}", supported.join(", ")))
+            let encoders: Vec<_> = ENCODERS.iter().map(|family| family.common.names[0].0).collect();
+            let (supported, encoders) = (supported.join(", "), encoders.join(", "));
+            let problem =
+                format!("\"{given}\" is not supported; supported: {supported}; and encoders of the types {encoders}");
+            fields.error(field, problem)
         })
     };
     let by_class = class.map(|name| {

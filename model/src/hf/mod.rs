@@ -1,5 +1,6 @@
 //! Parses `config.json` and `generation_config.json` as written by Hugging Face transformers v4 and v5.
 
+mod expected;
 mod family;
 mod overrides;
 mod quantization;
@@ -13,6 +14,7 @@ use crate::families::{Description, ParsedConfig, Reader};
 use crate::fields::{Fields, show};
 use crate::safetensors::Packing;
 
+pub(crate) use expected::ExpectedWeights;
 pub use overrides::Overrides;
 pub(crate) use overrides::suggest_overrides;
 pub use quantization::check_modelopt;
@@ -153,7 +155,7 @@ pub fn parse_generation(generation: &Value) -> Result<GenerationDefaults> {
     })
 }
 
-fn reject_unknown(fields: &Fields<'_>, family: &Description) -> Result<()> {
+pub(crate) fn reject_unknown(fields: &Fields<'_>, family: &Description) -> Result<()> {
     for (name, value) in fields.iter() {
         let off = match value {
             Value::Null | Value::Bool(false) => true,

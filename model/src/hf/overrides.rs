@@ -5,27 +5,37 @@ use std::str::FromStr;
 use serde_json::{Map, Value};
 
 use crate::error::ModelError;
+use crate::load::Conversion;
 
-/// The fields that `--hf-overrides` sets.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Overrides(Map<String, Value>);
+/// The fields that `--hf-overrides` sets, and what the model is served as.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Overrides {
+    fields: Map<String, Value>,
+    pub conversion: Conversion,
+    /// Open the model with its [prediction head](crate::config::ModelConfig::with_head), if it has one.
+    pub wants_head: bool,
+}
+
+// A conversion has no NaN.
+impl Eq for Overrides {}
 
 impl FromStr for Overrides {
     type Err = serde_json::Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        serde_json::from_str(text).map(Self)
+        serde_json::from_str(text).map(|fields| Self { fields, ..Self::default() })
     }
 }
 
 impl Overrides {
+    /// True if no field is set.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.fields.is_empty()
     }
 
     /// As in vLLM, a value replaces the field, except in the configuration of a part of the model, such as `text_config`.
     pub fn apply(&self, config: &mut Value) {
-        merge(&self.0, config);
+        merge(&self.fields, config);
     }
 }
 

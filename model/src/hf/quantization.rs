@@ -15,7 +15,7 @@
 //! Power-of-two scales (`scale_fmt` of DeepSeek-V3.1) need no special handling.
 //!
 //! In every FP8 format a weight is `fp8 · scale`, also with `weight_scale_inv`. Unquantized layers are recognized by
-//! their dtype, so `ignore` and `modules_to_not_convert` are not read. Settings for quantizing activations
+//! their dtype, so `ignore` and `modules_to_not_convert` are not read here. Settings for quantizing activations
 //! (`activation_scheme`, `input_activations`, `input_scale`) and the KV cache (`kv_cache_scheme`, `k_scale`) are
 //! ignored too: they only round values to FP8, and the result is more accurate without them.
 

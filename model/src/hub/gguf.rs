@@ -12,6 +12,7 @@ use anyhow::{Result, bail};
 use super::HubModel;
 use super::cache::create;
 use super::client::{Client, RemoteFile, Transient, with_retries};
+use crate::hf::Overrides;
 use crate::load::{self, ModelFiles};
 use crate::{gguf, mapping::Mapping};
 
@@ -86,12 +87,14 @@ fn has_tag(path: &str, tag: &str) -> bool {
 }
 
 /// Opens the model without its weights, from sparse copies of its files that hold only the headers.
-pub(super) fn preview(client: &Client, parts: &[&RemoteFile]) -> Result<ModelFiles> {
+pub(super) fn preview(client: &Client, parts: &[&RemoteFile], wants_head: bool) -> Result<ModelFiles> {
     let folder = tempfile::tempdir()?;
     for part in parts {
         copy_header(client, part, &folder.path().join(&part.path))?;
     }
-    Ok(load::open_without_weights(&folder.path().join(&parts[0].path), &Default::default())?)
+    let mut overrides = Overrides::default();
+    overrides.wants_head = wants_head;
+    Ok(load::open_without_weights(&folder.path().join(&parts[0].path), &overrides)?)
 }
 
 pub(super) fn copy_header(client: &Client, part: &RemoteFile, path: &Path) -> Result<()> {

@@ -21,7 +21,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use distkv_support::log::status_line;
 
 use crate::load::{self, ModelFiles};
-use crate::safetensors::weight_files;
+use crate::safetensors::{HEAD_FILES, weight_files};
 use crate::vision::preferred_mmproj;
 use cache::{Check, Repository};
 use client::{Client, Listing, RemoteFile, Unreachable};
@@ -159,7 +159,19 @@ impl Listing {
     /// The files that a model in the Hugging Face format needs, other than the weights.
     fn metadata(&self) -> Vec<&RemoteFile> {
         let tokenizer = load::TOKENIZER_FILES.iter().find_map(|name| self.file(name).ok());
-        load::METADATA_FILES.iter().filter_map(|name| self.file(name).ok()).chain(tokenizer).collect()
+        let files = load::METADATA_FILES.iter().filter_map(|name| self.file(name).ok());
+        files.chain(tokenizer).chain(self.of_dense_modules(CONFIG)).collect()
+    }
+
+    /// The files with this name in the folders of sentence-transformers' `Dense` modules.
+    fn of_dense_modules(&self, name: &'static str) -> impl Iterator<Item = &RemoteFile> {
+        let is_wanted = move |(folder, file): (&str, &str)| load::is_dense_folder(folder) && file == name;
+        self.files.iter().filter(move |file| file.path.split_once('/').is_some_and(is_wanted))
+    }
+
+    /// The files of a prediction head that no index lists, if `model` is wanted with its head.
+    fn head(&self, model: &HubModel) -> Vec<&RemoteFile> {
+        HEAD_FILES.iter().filter(|_| model.overrides.wants_head).filter_map(|name| self.file(name).ok()).collect()
     }
 
     /// The weights of the chosen model. The shards of the Hugging Face format are known once `snapshot` has the index.
@@ -170,7 +182,8 @@ impl Listing {
             None if self.file(SAFETENSORS[0]).is_ok() => vec![SAFETENSORS[0].to_owned()],
             None => weight_files(snapshot)?.iter().map(file_name).collect(),
         };
-        names.iter().map(|name| self.file(name)).collect()
+        let dense = self.of_dense_modules(SAFETENSORS[0]).filter(|_| gguf_parts.is_none());
+        names.iter().map(|name| self.file(name)).chain(dense.map(Ok)).collect()
     }
 }
 
@@ -183,7 +196,7 @@ struct Cached {
     /// False if the cache has no listing of the commit. Most missing and damaged files are then unknown.
     is_listed: bool,
     has_weights: bool,
-    /// Does not include weights.
+    /// The metadata and prediction head files that the cache lacks.
     missing: Vec<String>,
     damaged: Vec<String>,
     edited: Vec<PathBuf>,
@@ -216,7 +229,9 @@ impl Cached {
         let weights = listing.weights(parts.as_deref(), &snapshot).unwrap_or_default();
         let (path, metadata) = match parts {
             Some(parts) => (snapshot.join(&parts[0]), Vec::new()),
-            None => listing.file(CONFIG).ok().map(|_| (snapshot, listing.metadata()))?,
+            None => {
+                listing.file(CONFIG).ok().map(|_| (snapshot, [listing.metadata(), listing.head(model)].concat()))?
+            }
         };
         let exists = |file: &RemoteFile| repository.in_snapshot(file).exists();
         let paths = |files: &[&RemoteFile], test: &dyn Fn(&RemoteFile) -> bool| -> Vec<String> {
@@ -300,7 +315,7 @@ impl<'a> Remote<'a> {
         let Self { client, repository, listing, .. } = self;
         let snapshot = repository.snapshot(&listing.commit);
         if let Some(parts) = self.gguf_parts.as_deref() {
-            return gguf::preview(client, &listing.weights(Some(parts), &snapshot)?);
+            return gguf::preview(client, &listing.weights(Some(parts), &snapshot)?, self.model.overrides.wants_head);
         }
         listing.file(CONFIG)?;
         if SAFETENSORS.iter().all(|name| listing.file(name).is_err()) {
@@ -319,7 +334,11 @@ impl<'a> Remote<'a> {
     /// Downloads the weights after [`configuration`](Self::configuration), and returns the model's path.
     fn weights(&self, check: Check) -> Result<PathBuf> {
         let Self { client, repository, model, listing, gguf_parts } = self;
-        let files = listing.weights(gguf_parts.as_deref(), &repository.snapshot(&listing.commit))?;
+        let mut files = listing.weights(gguf_parts.as_deref(), &repository.snapshot(&listing.commit))?;
+        for file in listing.head(model).into_iter().filter(|_| gguf_parts.is_none()) {
+            files.retain(|listed| listed.path != file.path);
+            files.push(file);
+        }
         download::announce(model, repository, &files)?;
         download::fetch(client, repository, &files, check)?;
         repository.set_revision(&model.revision, listing)?;

@@ -1,5 +1,11 @@
 //! Opens a model: a Hugging Face directory, a GGUF file, or a directory that contains one GGUF model.
 
+mod conversion;
+mod encoder;
+pub(crate) mod head;
+mod modules;
+mod pooler;
+mod score_head;
 mod sentence_transformers;
 
 use std::borrow::Cow;
@@ -11,6 +17,7 @@ use serde_json::Value;
 
 use crate::chat::ChatTemplate;
 use crate::config::ModelConfig;
+use crate::encoder::EncoderModel;
 use crate::error::{ModelError, Result};
 use crate::families::ParsedConfig;
 use crate::gguf::{self, GgufWeights};
@@ -23,6 +30,12 @@ use crate::tokenizer::Tokenizer;
 use crate::vision::{PROCESSOR_FILES, Vision, is_mmproj};
 use crate::weights::{Param, WeightSource};
 
+pub use crate::encoder::{Pooling, PoolingMode};
+pub use conversion::{Conversion, Convert, PoolerConfig, Task};
+pub use encoder::Classifier;
+pub(crate) use modules::is_dense_folder;
+pub use pooler::{Activation, PairFormat, Pooler};
+pub use score_head::ScoreHead;
 pub use sentence_transformers::EmbeddingConfig;
 
 /// The files of a Hugging Face directory that are read, other than the tokenizer and the weights.
@@ -62,12 +75,33 @@ pub struct ModelFiles {
     pub name: String,
     /// Sampling defaults recommended by the model's author.
     pub generation: GenerationDefaults,
-    /// Set for an embedding model.
+    /// Set for an embedding model, and for every encoder.
     pub embedding: Option<EmbeddingConfig>,
+    /// Set for an encoder. Then `config` has only its sizes, and `weights` only their total.
+    pub encoder: Option<EncoderModel>,
+    pub pooler: Pooler,
+    /// Set for a decoder that classifies, if it is opened with its weights.
+    pub score_head: Option<Arc<ScoreHead>>,
     /// `config.json`, if it describes a vision tower.
     pub multimodal_config: Option<Value>,
     /// The tower, if the caller has [opened](crate::vision::open) it.
     pub vision: Option<Arc<Vision>>,
+    pub expected: Expected,
+}
+
+/// What is known of the weights without their files; see [`ModelFiles::expected_weights`].
+pub enum Expected {
+    /// A `quantization_config`, or null.
+    Config(Value),
+    /// The tensors of GGUF files of which only the headers may have been downloaded.
+    Headers(Arc<dyn WeightSource>),
+}
+
+impl Expected {
+    fn of_config(config: &Value) -> Self {
+        let found = [config, &config["text_config"]].into_iter().find_map(|it| it.get("quantization_config"));
+        Self::Config(found.cloned().unwrap_or_default())
+    }
 }
 
 impl ModelFiles {
@@ -85,11 +119,24 @@ impl ModelFiles {
             name,
             generation,
             embedding: None,
+            encoder: None,
+            pooler: Pooler::default(),
+            score_head: None,
             multimodal_config: None,
             vision: None,
+            expected: Expected::Config(Value::Null),
             path: PathBuf::new(),
             overrides: Overrides::default(),
         }
+    }
+
+    /// The weights, or without their files, ones of the same shapes and types whose values mean nothing.
+    pub fn expected_weights(&self) -> Result<Arc<dyn WeightSource>> {
+        Ok(match &self.expected {
+            _ if self.weights.total_bytes() > 0 => self.weights.clone(),
+            Expected::Config(config) => Arc::new(hf::ExpectedWeights::new(&self.config, &self.params, config)?),
+            Expected::Headers(weights) => weights.clone(),
+        })
     }
 
     /// Returns the chat template, or an error if the model has none.
@@ -157,8 +204,16 @@ pub fn open_config(path: &Path, overrides: &Overrides) -> Result<Option<ModelFil
         // Ignore the other files in the directory: they may belong to another model.
         let mut config = read_json(path)?.ok_or_else(|| ModelError::path(path, "the file was not found"))?;
         overrides.apply(&mut config);
-        let parsed = hf::parse(&config, None).map_err(hf::suggest_overrides)?;
-        return Ok(Some(ModelFiles::new(name(path), parsed, Arc::new(NoWeights))));
+        if let Some(family) = encoder::family(&config) {
+            return Ok(Some(ModelFiles { name: name(path), ..encoder::open(family, config, None, false)? }));
+        }
+        let (config, _) = overrides.conversion.prepare(config, false)?;
+        let mut parsed = hf::parse(&config, None).map_err(hf::suggest_overrides)?;
+        if overrides.wants_head {
+            head::expect(&mut parsed.model, &config);
+        }
+        let files = ModelFiles::new(name(path), parsed, Arc::new(NoWeights));
+        return Ok(Some(ModelFiles { expected: Expected::of_config(&config), ..files }));
     }
     let dir = if is_config { path.parent().unwrap_or(path) } else { path };
     let Ok(entries) = std::fs::read_dir(dir) else { return Ok(None) };
@@ -175,23 +230,46 @@ pub fn open_without_weights(path: &Path, overrides: &Overrides) -> Result<ModelF
     if path.is_dir() { open_hf(path, overrides, false) } else { open_gguf(path, overrides, false) }
 }
 
-/// Opens a directory that has only safetensors files, as the weights of a model that is already known.
-pub fn open_weights(dir: &Path, model: &ModelConfig, params: OptionalParams) -> Result<ModelFiles> {
-    let weights = Arc::new(SafetensorsWeights::open(dir, model, params)?);
-    let parsed = ParsedConfig { model: model.clone(), params, scaling: RopeScaling::Default };
+/// Opens a directory that has only safetensors files, as the weights of a model that is already known. The result has that
+/// model's prediction head only if the files have it.
+pub fn open_weights(dir: &Path, known: &ModelConfig, params: OptionalParams) -> Result<ModelFiles> {
+    let mut model = known.without_head();
+    let mut weights = open_safetensors(dir, &model, params)?;
+    if known.extras.has_head {
+        head::add_from(dir, &mut model, params, &mut weights)?;
+    }
+    let parsed = ParsedConfig { model, params, scaling: RopeScaling::Default };
     Ok(ModelFiles { path: dir.into(), ..ModelFiles::new(name(dir), parsed, weights) })
+}
+
+fn open_safetensors(dir: &Path, config: &ModelConfig, params: OptionalParams) -> Result<Arc<dyn WeightSource>> {
+    Ok(Arc::new(SafetensorsWeights::open(dir, config, params)?))
 }
 
 fn open_hf(dir: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFiles> {
     let mut config = read_json(&dir.join("config.json"))?
         .ok_or_else(|| ModelError::path(dir, "the directory has no config.json"))?;
     overrides.apply(&mut config);
+    let (mut files, head) = match encoder::family(&config) {
+        Some(family) => (encoder::open(family, config.clone(), Some(dir), weights)?, None),
+        None => {
+            let (decoder, head) = overrides.conversion.prepare(config.clone(), dir.join("1_Pooling").exists())?;
+            (open_decoder(dir, decoder, weights, overrides.wants_head)?, head)
+        }
+    };
+    overrides.conversion.apply(&mut files, &config, head)?;
+    Ok(ModelFiles { overrides: overrides.clone(), ..files })
+}
+
+fn open_decoder(dir: &Path, config: Value, has_weights: bool, wants_head: bool) -> Result<ModelFiles> {
     let generation = read_json(&dir.join("generation_config.json"))?;
     let mut parsed = hf::parse(&config, generation.as_ref()).map_err(hf::suggest_overrides)?;
-    if let Some(file) = read_json(&dir.join("hf_quant_config.json"))? {
+    let mut expected = Expected::of_config(&config);
+    if let Some(mut file) = read_json(&dir.join("hf_quant_config.json"))? {
         hf::check_modelopt(&file)?;
+        expected = Expected::Config(file["quantization"].take());
     }
-    let tokenizer = Tokenizer::open(dir)?;
+    let tokenizer = sentence_transformers::with_case(dir, Tokenizer::open(dir)?)?;
     // Also stop at the tokenizer's EOS token, if it is within the model's vocabulary.
     let eos = tokenizer.as_ref().and_then(Tokenizer::eos).filter(|id| (*id as usize) < parsed.model.vocab);
     if let Some(eos) = eos.filter(|eos| !parsed.model.eos.contains(eos)) {
@@ -203,21 +281,24 @@ fn open_hf(dir: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFile
     parsed.model.tied_embeddings |= embedding.is_some();
     // In a multimodal model, the top-level and text configurations may disagree on tied embeddings, so look for an
     // `lm_head` tensor.
-    if weights && !parsed.model.tied_embeddings && config["tie_word_embeddings"] == true {
+    if has_weights && !parsed.model.tied_embeddings && config["tie_word_embeddings"] == true {
         parsed.model.tied_embeddings = !has_lm_head(dir)?;
     }
-    let weights: Arc<dyn WeightSource> = match weights {
-        true => Arc::new(SafetensorsWeights::open(dir, &parsed.model, parsed.params)?),
-        false => Arc::new(NoWeights),
-    };
+    let mut weights =
+        if has_weights { open_safetensors(dir, &parsed.model, parsed.params)? } else { Arc::new(NoWeights) };
+    match (wants_head && embedding.is_none(), has_weights) {
+        (true, true) => head::add_from(dir, &mut parsed.model, parsed.params, &mut weights)?,
+        (true, false) => head::expect(&mut parsed.model, &config),
+        (false, _) => {}
+    }
     let generation = generation.as_ref().map(hf::parse_generation).transpose()?.unwrap_or_default();
     Ok(ModelFiles {
         tokenizer,
         chat,
         generation,
         embedding,
+        expected,
         path: dir.into(),
-        overrides: overrides.clone(),
         multimodal_config: Some(config).filter(|config| !config["vision_config"].is_null()),
         ..ModelFiles::new(name(dir), parsed, weights)
     })
@@ -248,11 +329,15 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
         );
         return Err(ModelError::field(mapping.name(), "split.count", problem));
     }
-    let config = gguf::read_config(&parsed)?;
-    let weights: Arc<dyn WeightSource> = match weights {
-        true => Arc::new(GgufWeights::new(files.clone(), &parsed, &config.model, config.params)?),
-        false => Arc::new(NoWeights),
+    let mut config = gguf::read_config(&parsed)?;
+    let open = |model: &ModelConfig| -> Result<Arc<dyn WeightSource>> {
+        Ok(Arc::new(GgufWeights::new(files.clone(), &parsed, model, config.params)?))
     };
+    let mut tensors = open(&config.model)?;
+    if overrides.wants_head {
+        head::add(&mut config.model, &mut tensors, open)?;
+    }
+    let weights = if weights { tensors.clone() } else { Arc::new(NoWeights) };
     let tokenizer = Tokenizer::from_gguf(&parsed)?;
     let template = parsed.get("tokenizer.chat_template").and_then(|v| v.as_str());
     let chat = match (template, &tokenizer) {
@@ -262,7 +347,7 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
     // Release the header's pages; the vocabulary strings are not read again.
     let header = parsed.tensors.iter().filter(|t| t.file == 0).map(|t| t.start).min().unwrap_or(mapping.bytes().len());
     mapping.release(0, header);
-    Ok(ModelFiles {
+    let mut files = ModelFiles {
         config: config.model,
         params: config.params,
         scaling: config.scaling,
@@ -274,9 +359,15 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
         name: name(path),
         generation: gguf::read_sampling(&parsed)?,
         embedding: config.is_embedding.then(EmbeddingConfig::default),
+        encoder: None,
+        pooler: Pooler::default(),
+        score_head: None,
         multimodal_config: None,
         vision: None,
-    })
+        expected: Expected::Headers(tensors),
+    };
+    overrides.conversion.apply(&mut files, &Value::Null, None)?;
+    Ok(files)
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.

@@ -1,18 +1,19 @@
-//! Embedding models as sentence-transformers saves them: a decoder, last-token pooling and optional normalization.
-//! A setting that would change the vectors is either applied or rejected.
+//! The settings of embedding models and cross-encoders, as sentence-transformers saves them. A setting that would change
+//! the results is either applied or rejected.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::read_json;
+use super::modules::{MODULES, Modules, POOLING};
+use super::{Classifier, Pooling, PoolingMode, read_json};
 use crate::chat::{Chat, Ending};
 use crate::error::{ModelError, Result};
 use crate::fields::{Fields, show};
+use crate::tokenizer::Tokenizer;
 
-const MODULES: &str = "modules.json";
-const POOLING: &str = "1_Pooling/config.json";
 const TRANSFORMER: &str = "sentence_bert_config.json";
 const MODEL: &str = "config_sentence_transformers.json";
 
@@ -29,6 +30,11 @@ pub struct EmbeddingConfig {
     pub dimensions: Option<usize>,
     /// Vectors are not normalized, because the model's similarity function depends on their length.
     pub keeps_length: bool,
+    /// The prompts that the model's author has named, such as `query`.
+    pub prompts: BTreeMap<String, String>,
+    pub pooling: Pooling,
+    /// Set if the model returns logits instead of an embedding.
+    pub classifier: Option<Classifier>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -48,12 +54,10 @@ impl EmbeddingConfig {
     }
 }
 
-/// Returns `None` if `dir` is not an embedding model. `config` is its `config.json`.
+/// Reads the settings of a decoder. Returns `None` if `dir` is not an embedding model. `config` is its `config.json`.
 pub(super) fn read(dir: &Path, config: &Value, has_template: bool) -> Result<Option<EmbeddingConfig>> {
-    let modules = read_json(&dir.join(MODULES))?;
-    let list = modules.as_ref().and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-    let pooling = read_json(&dir.join(POOLING))?;
-    if pooling.is_none() && !list.iter().any(|module| class(module) == Some("Pooling")) {
+    let modules = if Modules::score_logits(dir)? { None } else { Modules::read(dir)? };
+    let Some(Modules { pooling, stages, normalizes }) = modules else {
         return match config["architectures"][0].as_str().filter(|class| class.ends_with("Model")) {
             Some(class) => {
                 let problem = format!("{class} has no LM head, and without {POOLING} it is not an embedding model");
@@ -61,80 +65,95 @@ pub(super) fn read(dir: &Path, config: &Value, has_template: bool) -> Result<Opt
             }
             None => Ok(None),
         };
+    };
+    if !stages.is_empty() {
+        return Err(ModelError::file(MODULES, "only a final Normalize may follow the pooling of a decoder"));
     }
-    check_modules(list)?;
-    check_pooling(&pooling.ok_or_else(|| ModelError::file(POOLING, "the file is missing"))?)?;
+    if pooling.modes != [PoolingMode::LastToken] {
+        let problem = format!("{:?} is not supported for a decoder; expected lasttoken", pooling.modes);
+        return Err(ModelError::field(POOLING, "pooling_mode", problem));
+    }
     if config["is_causal"] == false {
         return Err(ModelError::field("config.json", "is_causal", "bidirectional attention is not supported"));
     }
-    let optional = |name: &str| read_json(&dir.join(name)).map(|json| json.unwrap_or_else(|| json!({})));
-    let (transformer, model) = (optional(TRANSFORMER)?, optional(MODEL)?);
-    let (transformer, model) = (Fields::new(TRANSFORMER, &transformer)?, Fields::new(MODEL, &model)?);
-    check_transformer(&transformer)?;
-    require(&model, "model_type", "SentenceTransformer")?;
-    // A tokenizer without a limit has 1e30, which is not read as an integer.
-    let tokenizer_limit = optional("tokenizer_config.json")?["model_max_length"].as_u64().map(|limit| limit as usize);
-    let normalizes = list.iter().any(|module| class(module) == Some("Normalize"));
     let hidden = config["hidden_size"].as_u64().map_or(usize::MAX, |hidden| hidden as usize);
-    Ok(Some(EmbeddingConfig {
+    read_settings(dir, EmbeddingConfig { pooling, ..EmbeddingConfig::default() }, (hidden, normalizes), has_template)
+        .map(Some)
+}
+
+/// Completes `known`, which has the pooling and the classifier, for a model whose modules return `len` numbers.
+pub(super) fn read_settings(
+    dir: &Path,
+    mut known: EmbeddingConfig,
+    (len, normalizes): (usize, bool),
+    has_template: bool,
+) -> Result<EmbeddingConfig> {
+    let (transformer, model) = (optional(dir, TRANSFORMER)?, optional(dir, MODEL)?);
+    let (transformer, model) = (Fields::new(TRANSFORMER, &transformer)?, Fields::new(MODEL, &model)?);
+    let task = if known.classifier.is_some() { &CLASSIFICATION } else { &EMBEDDING };
+    check_transformer(&transformer, task)?;
+    require(&model, "model_type", task.model_type)?;
+    if let Some((classifier, activation)) = known.classifier.as_mut().zip(model.string("activation_fn")?) {
+        classifier.activation = Some(activation.to_owned());
+    }
+    // A tokenizer without a limit has 1e30, which is not read as an integer.
+    let tokenizer_limit =
+        optional(dir, "tokenizer_config.json")?["model_max_length"].as_u64().map(|limit| limit as usize);
+    let prompts = model.object("prompts")?.into_iter().flat_map(|prompts| prompts.iter());
+    Ok(EmbeddingConfig {
         prompt: default_prompt(&model)?.to_owned(),
-        chat: chat_input(&transformer, has_template)?,
+        prompts: prompts.filter_map(|(name, prompt)| Some((name.to_owned(), prompt.as_str()?.to_owned()))).collect(),
+        chat: chat_input(&transformer, task, has_template)?,
         max_tokens: transformer.count("max_seq_length", usize::MAX)?.or(tokenizer_limit),
-        dimensions: model.count("truncate_dim", hidden)?,
+        dimensions: model.count("truncate_dim", len)?,
         keeps_length: !normalizes && model.string("similarity_fn_name")?.is_some_and(|name| name != "cosine"),
-    }))
+        ..known
+    })
 }
 
-/// The class name of a module, if it is part of sentence-transformers. Its package differs between versions.
-fn class(module: &Value) -> Option<&str> {
-    module["type"].as_str()?.strip_prefix("sentence_transformers.")?.rsplit('.').next()
-}
-
-fn check_modules(modules: &[Value]) -> Result<()> {
-    for (index, module) in modules.iter().enumerate() {
-        match (index, class(module), module["path"].as_str()) {
-            (0, Some("Transformer"), Some(""))
-            | (1, Some("Pooling"), Some("1_Pooling"))
-            | (2, Some("Normalize"), _) => {}
-            _ => {
-                let problem = format!(
-                    "the module {} in {} is not supported; expected Transformer in the model's directory, Pooling in \
-                     1_Pooling, and optionally Normalize",
-                    show(&module["type"]),
-                    show(&module["path"])
-                );
-                return Err(ModelError::file(MODULES, problem));
-            }
-        }
-    }
-    Ok(())
-}
-
-fn check_pooling(pooling: &Value) -> Result<()> {
-    let fields = Fields::new(POOLING, pooling)?;
-    // Older versions have one flag per mode.
-    let flags = fields.iter().filter(|(_, on)| **on == true).filter_map(|(name, _)| name.strip_prefix("pooling_mode_"));
-    let modes = match fields.raw("pooling_mode") {
-        None => flags.collect(),
-        Some(Value::String(mode)) => json!([mode]),
-        Some(modes) => modes.clone(),
-    };
-    match modes == json!(["lasttoken"]) {
-        true => Ok(()),
-        false => Err(fields.error("pooling_mode", format!("{} is not supported; expected lasttoken", show(&modes)))),
+/// Applies the setting `do_lower_case` to the tokenizer of the model in `dir`.
+pub(super) fn with_case(dir: &Path, tokenizer: Option<Tokenizer>) -> Result<Option<Tokenizer>> {
+    match Fields::new(TRANSFORMER, &optional(dir, TRANSFORMER)?)?.bool("do_lower_case")? {
+        Some(true) => tokenizer.as_ref().map(Tokenizer::lowercasing).transpose(),
+        _ => Ok(tokenizer),
     }
 }
 
-fn check_transformer(transformer: &Fields<'_>) -> Result<()> {
-    require(transformer, "transformer_task", "feature-extraction")?;
-    require(transformer, "module_output_name", "token_embeddings")?;
-    let read = ["transformer_task", "module_output_name", "modality_config", "processing_kwargs", "max_seq_length"];
+fn optional(dir: &Path, name: &str) -> Result<Value> {
+    Ok(read_json(&dir.join(name))?.unwrap_or_else(|| json!({})))
+}
+
+/// The values that sentence-transformers saves for one kind of model.
+struct Task {
+    model_type: &'static str,
+    name: &'static str,
+    module_output: &'static str,
+    method_output: &'static str,
+}
+
+const EMBEDDING: Task = Task {
+    model_type: "SentenceTransformer",
+    name: "feature-extraction",
+    module_output: "token_embeddings",
+    method_output: "last_hidden_state",
+};
+const CLASSIFICATION: Task = Task {
+    model_type: "CrossEncoder",
+    name: "sequence-classification",
+    module_output: "scores",
+    method_output: "logits",
+};
+
+fn check_transformer(transformer: &Fields<'_>, task: &Task) -> Result<()> {
+    require(transformer, "transformer_task", task.name)?;
+    require(transformer, "module_output_name", task.module_output)?;
+    let read = ["transformer_task", "module_output_name", "modality_config", "processing_kwargs"];
     // The lengths apply only to `encode_query` and `encode_document`.
     let without_effect = ["unpad_inputs", "query_length", "document_length"];
-    reject_others(transformer, &[&read[..], &without_effect].concat())
+    reject_others(transformer, &[&read[..], &["max_seq_length", "do_lower_case"], &without_effect].concat())
 }
 
-fn chat_input(transformer: &Fields<'_>, has_template: bool) -> Result<Option<ChatInput>> {
+fn chat_input(transformer: &Fields<'_>, task: &Task, has_template: bool) -> Result<Option<ChatInput>> {
     let mut ending = Ending::Message;
     if let Some(processing) = transformer.object("processing_kwargs")? {
         reject_others(&processing, &["chat_template", "image", "audio", "video"])?;
@@ -151,7 +170,7 @@ fn chat_input(transformer: &Fields<'_>, has_template: bool) -> Result<Option<Cha
     let name = if is_chat { "message" } else { "text" };
     let modality = modalities.required(name, modalities.object(name)?)?;
     require(&modality, "method", "forward")?;
-    require(&modality, "method_output_name", "last_hidden_state")?;
+    require(&modality, "method_output_name", task.method_output)?;
     match modality.string("format")? {
         _ if !is_chat => Ok(None),
         _ if !has_template => Err(modalities.error(name, "the model has no chat template")),
@@ -167,7 +186,7 @@ fn default_prompt<'a>(model: &Fields<'a>) -> Result<&'a str> {
 }
 
 /// The field must be absent or `expected`.
-fn require(fields: &Fields<'_>, name: &str, expected: &str) -> Result<()> {
+pub(super) fn require(fields: &Fields<'_>, name: &str, expected: &str) -> Result<()> {
     match fields.string(name)?.filter(|found| *found != expected) {
         Some(found) => Err(fields.error(name, format!("{found:?} is not supported; expected {expected:?}"))),
         None => Ok(()),
@@ -175,7 +194,7 @@ fn require(fields: &Fields<'_>, name: &str, expected: &str) -> Result<()> {
 }
 
 /// Rejects every field other than `known`, unless it is null, false or empty.
-fn reject_others(fields: &Fields<'_>, known: &[&str]) -> Result<()> {
+pub(super) fn reject_others(fields: &Fields<'_>, known: &[&str]) -> Result<()> {
     let is_off = |value: &Value| [Value::Null, json!(false), json!({})].contains(value);
     match fields.iter().find(|(name, value)| !known.contains(name) && !is_off(value)) {
         Some((name, value)) => Err(fields.error(name, format!("{} is not supported", show(value)))),
@@ -199,18 +218,27 @@ mod tests {
     }
 
     #[test]
+    fn a_reranker_that_scores_logits_is_opened_as_a_language_model() {
+        let modules = json!([
+            {"type": "sentence_transformers.base.modules.transformer.Transformer", "path": ""},
+            {"type": "sentence_transformers.cross_encoder.modules.logit_score.LogitScore", "path": "1_LogitScore"},
+        ]);
+        assert!(read_with(MODULES, modules).unwrap().is_none());
+    }
+
+    #[test]
     fn unsupported_settings_are_rejected_by_name() {
         let module =
             |class: &str, path: &str| json!({"type": format!("sentence_transformers.models.{class}"), "path": path});
-        let dense = json!([module("Transformer", ""), module("Pooling", "1_Pooling"), module("Dense", "2_Dense")]);
+        let dense = json!([module("Transformer", ""), module("Pooling", "1_Pooling"), module("Dense", "../Dense")]);
         for (file, content, expected) in [
-            (MODULES, dense, "models.Dense\" in \"2_Dense\""),
+            (MODULES, dense, "models.Dense\" in \"../Dense\""),
             (MODULES, json!([{"type": "custom_st.Transformer", "path": ""}]), "custom_st.Transformer"),
-            (POOLING, json!({"pooling_mode": "mean"}), "[\"mean\"]"),
-            (POOLING, json!({"pooling_mode": ["lasttoken", "max"]}), "\"max\""),
-            (POOLING, json!({"pooling_mode_lasttoken": true, "pooling_mode_cls_token": true}), "cls_token"),
+            (POOLING, json!({"pooling_mode": "mean"}), "[Mean]"),
+            (POOLING, json!({"pooling_mode": ["lasttoken", "max"]}), "Max"),
+            (POOLING, json!({"pooling_mode": "median"}), "\"median\""),
+            (POOLING, json!({"pooling_mode_lasttoken": true, "pooling_mode_cls_token": true}), "Cls"),
             ("config.json", json!({"is_causal": false}), "`is_causal`"),
-            (TRANSFORMER, json!({"do_lower_case": true}), "`do_lower_case`"),
             (TRANSFORMER, json!({"transformer_task": "fill-mask"}), "`transformer_task`"),
             (TRANSFORMER, json!({"processing_kwargs": {"text": {"add_special_tokens": false}}}), "kwargs.text`"),
             (TRANSFORMER, json!({"modality_config": {"message": {"format": "flat"}}}), "no chat template"),

@@ -4,6 +4,7 @@ use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention};
 
 use super::MixerPass;
+use super::divided::RankMerge;
 use crate::buffers::{Buffers, Slot};
 use crate::config::AttentionKind;
 use crate::hook::LayerHook;
@@ -39,6 +40,8 @@ pub struct Attention<D: Device> {
     qkv_slot: Slot,
     /// The output and its log-sum-exp.
     partial: [Slot; 2],
+    /// Set if ranks divide the tokens.
+    merge: Option<RankMerge>,
 }
 
 impl<D: Device> Attention<D> {
@@ -80,6 +83,7 @@ impl<D: Device> Attention<D> {
             gate: gate.map(|gate| (gate, loader.kept.buffer("attention gate", heads.q_width()))),
             qkv_slot: loader.scratch.buffer("QKV", row.qkv_width()),
             partial: [loader.kept.buffer("attention", heads.q_width()), loader.kept.buffer_f32("lse", heads.heads)],
+            merge: RankMerge::new(&mut loader.kept, loader.share.token_part(), heads.heads, heads.head_dim),
         })
     }
 
@@ -97,7 +101,7 @@ impl<D: Device> Attention<D> {
         })
     }
 
-    /// Ranks have equally many heads, even where they replicate KV heads, so the mean square is the mean of theirs.
+    /// Ranks have equally many heads, even where they replicate some, so the mean square is the mean of theirs.
     fn normalize_all_heads(
         &self,
         device: &mut D,
@@ -124,19 +128,13 @@ impl<D: Device> Attention<D> {
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
     ) {
-        let [qkv] = scratch.get([self.qkv_slot]);
-        self.qkv.apply(pass.device, x, pass.rows, self.qkv_bias.as_ref(), qkv);
+        self.qkv.apply(pass.device, x, pass.rows, self.qkv_bias.as_ref(), scratch.get([self.qkv_slot])[0]);
         if let Some((linear, slot)) = &self.gate {
             let [gate] = kept.get([*slot]);
             linear.apply(pass.device, x, pass.rows, None, gate);
         }
-        if self.norm_spans_heads {
-            self.normalize_all_heads(pass.device, ranks, pass.rows, scratch);
-        }
+        self.append(pass, ranks, scratch);
         let [qkv] = scratch.get([self.qkv_slot]);
-        // A KV-sharing layer appends nothing.
-        let appended = if self.row.kv_heads > 0 { self.kv } else { KvLayer::full(0) };
-        pass.device.rope_append(&self.row, self.rope, self.norms(), appended, pass.pool, qkv);
         pass.send(self.pooled, qkv);
         let (_attention, [o, lse]) = (range(c"attention"), kept.get(self.partial));
         pass.device.attention(&self.heads, self.window, self.kv, pass.pool, qkv, o, lse);
@@ -145,17 +143,59 @@ impl<D: Device> Attention<D> {
         }
     }
 
-    pub(super) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {
+    pub(super) fn store(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        x: &D::Buffer,
+        [scratch, kept]: [&mut Buffers<D>; 2],
+    ) {
+        self.qkv.apply(pass.device, x, pass.rows, self.qkv_bias.as_ref(), scratch.get([self.qkv_slot])[0]);
+        self.append(pass, ranks, scratch);
+        if pass.device.appends_in_attention() {
+            let ([qkv], [o, lse]) = (scratch.get([self.qkv_slot]), kept.get(self.partial));
+            pass.device.attention(&self.heads, self.window, self.kv, pass.pool, qkv, o, lse);
+        }
+    }
+
+    /// Normalizes and rotates the projected heads, and puts K and V into the pool.
+    fn append(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        scratch: &mut Buffers<D>,
+    ) {
+        if self.norm_spans_heads {
+            self.normalize_all_heads(pass.device, ranks, pass.rows, scratch);
+        }
+        let [qkv] = scratch.get([self.qkv_slot]);
+        // A KV-sharing layer appends nothing.
+        let appended = if self.row.kv_heads > 0 { self.kv } else { KvLayer::full(0) };
+        pass.device.rope_append(&self.row, self.rope, self.norms(), appended, pass.pool, qkv);
+    }
+
+    /// The layer's index among the pooled ones, and the buffers of its queries and of its partial.
+    pub(super) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
+        (self.pooled, self.qkv_slot, self.partial)
+    }
+
+    pub(super) fn finish(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        kept: &mut Buffers<D>,
+    ) -> Slot {
         let [o, lse] = kept.get(self.partial);
         pass.merge(self.pooled, o, lse);
-        if let Some(sinks) = &self.sinks {
+        if let Some(sinks) = self.sinks.as_ref().filter(|_| self.merge.is_none()) {
             pass.device.apply_sinks(pass.rows, sinks, lse, o);
         }
         if let Some((_, slot)) = &self.gate {
             let [gate, o] = kept.get([*slot, self.partial[0]]);
             pass.device.sigmoid_gate(gate, pass.rows, o);
         }
-        self.partial[0]
+        let Some((merge, ranks)) = self.merge.as_ref().zip(ranks) else { return self.partial[0] };
+        merge.run((pass.device, ranks), pass.rows, self.partial, self.sinks.as_ref(), kept)
     }
 }
 

@@ -11,6 +11,7 @@ use distkv_kv::index::IndexLayer;
 use distkv_kv::step::TokenPart;
 
 use super::MixerPass;
+use super::divided::Exchange;
 use crate::buffers::{Buffers, Slot};
 use crate::hook::LayerHook;
 use crate::loader::{LoadError, Loader, NormWeights};
@@ -33,7 +34,7 @@ pub struct Indexer<D: Device> {
     /// The queries, the key before and after its norm, and the heads' weights.
     slots: [Slot; 4],
     /// With several ranks: the selections of all.
-    all: Option<Slot>,
+    all: Option<(Slot, Exchange)>,
 }
 
 impl<D: Device> Indexer<D> {
@@ -51,13 +52,35 @@ impl<D: Device> Indexer<D> {
                 plan.buffer("index key", shape.dim),
                 plan.buffer_f32("index weights", shape.heads),
             ],
-            all: (part.count > 1).then(|| plan.buffer_f32("selections", part.count as usize * shape.selection_width())),
+            all: (part.count > 1).then(|| {
+                let width = shape.selection_width();
+                (plan.buffer_f32("selections", part.count as usize * width), Exchange::new_f32(plan, part, width))
+            }),
             q: loader.matrix(&[at(P::IndexQ)])?,
             k: loader.matrix(&[at(P::IndexK)])?,
             weights: loader.matrix(&[at(P::IndexWeights)])?,
             norm: NormWeights { weight: loader.vector(&[at(P::IndexNorm)])?, eps: NORM_EPS },
             norm_bias: loader.vector(&[at(P::IndexNormBias)])?,
         })
+    }
+
+    fn layer(&self, pass: &MixerPass<'_, D, impl LayerHook<D>>) -> IndexLayer {
+        let LocalGroups::Index { span } = pass.local_groups else { unreachable!("a sparse model has index blocks") };
+        IndexLayer::new(pass.pool.shape(), self.shape.dim, self.index, span, self.part)
+    }
+
+    /// Appends the index keys of the layer's input `x`, and selects nothing.
+    pub(super) fn store(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        rope: usize,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+    ) {
+        let (layer, [q, k, normed, _]) = (&self.layer(pass), scratch.get(self.slots));
+        pass.device.linear(x, pass.rows, &self.k, None, k);
+        pass.device.layer_norm(k, pass.rows, self.norm.view(), &self.norm_bias, normed);
+        pass.device.index_append(&self.shape, rope, layer, pass.pool, q, normed);
     }
 
     /// Appends the index keys of the layer's input `x`, and selects with the queries of the normalized `bottleneck`.
@@ -70,9 +93,8 @@ impl<D: Device> Indexer<D> {
         scratch: &mut Buffers<D>,
         selection: &mut D::Buffer,
     ) {
-        let (_indexer, device, rows, pool) = (range(c"indexer"), &mut *pass.device, pass.rows, pass.pool);
-        let LocalGroups::Index { span } = pass.local_groups else { unreachable!("a sparse model has index blocks") };
-        let layer = &IndexLayer::new(pool.shape(), self.shape.dim, self.index, span, self.part);
+        let (_indexer, layer) = (range(c"indexer"), &self.layer(pass));
+        let (device, rows, pool) = (&mut *pass.device, pass.rows, pass.pool);
         let [q, k, normed, weights] = self.slots;
         let [bottleneck, q, k, normed, weights] = scratch.get([bottleneck, q, k, normed, weights]);
         device.linear(bottleneck, rows, &self.q, None, q);
@@ -82,11 +104,9 @@ impl<D: Device> Indexer<D> {
         device.layer_norm(k, rows, self.norm.view(), &self.norm_bias, normed);
         device.index_append(&self.shape, rope, layer, pool, q, normed);
         device.select_keys(&self.shape, layer, pool, q, weights, selection);
-        if let Some((all, ranks)) = self.all.zip(ranks) {
-            let ([all], width) = (scratch.get([all]), self.shape.selection_width());
-            device.copy_slice(selection, rows, ranks.tensor_rank * width, all);
-            ranks.collectives.all_reduce(device, all, rows, Some(self.part.count as usize * width));
-            device.merge_selections(layer, all, rows, selection);
+        if let Some(((all, exchange), ranks)) = self.all.zip(ranks) {
+            ranks.collectives.all_gather(device, exchange.parts_of(scratch, selection, all), rows);
+            device.merge_selections(layer, scratch.get([all])[0], rows, selection);
         }
         pass.hook.keys_selected(device, selection, rows);
     }

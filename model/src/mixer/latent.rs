@@ -5,15 +5,16 @@
 //! unless attention is sparse: selected keys differ from row to row, so expanding them would not pay.
 //!
 //! Tensor-parallel ranks divide the latents by tokens. Each attends with all heads to its own, and they merge their
-//! partials after the projection to values, which has a quarter of the elements of the latent space.
+//! partials after the projection to values, which has a quarter of the elements of the latent space. For the
+//! same reason they exchange queries, if they divide that projection, before these are absorbed.
 
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{Device, KvLayer, Latent, LatentBuffers, LatentOf, LatentShape};
-use distkv_kv::step::TokenPart;
 
 use super::MixerPass;
+use super::divided::{Exchange, RankMerge};
 use super::indexer::Indexer;
 use crate::buffers::{Buffers, Slot};
 use crate::config::Sparse;
@@ -43,8 +44,10 @@ pub struct LatentAttention<D: Device> {
     inputs: [Slot; 3],
     /// The output in the latent space, its log-sum-exp, and the values.
     outputs: [Slot; 3],
-    /// With several ranks: their number, the log-sum-exps of all, and the values of this rank's heads.
-    divided: Option<(usize, [Slot; 2])>,
+    /// Set if `q` has only this rank's heads: its output, from which the queries are gathered.
+    own_queries: Option<(Slot, Exchange)>,
+    /// Set if there are several ranks.
+    merge: Option<RankMerge>,
 }
 
 impl<D: Device> LatentAttention<D> {
@@ -76,18 +79,13 @@ impl<D: Device> LatentAttention<D> {
             sparse.filter(|sparse| !sparse.is_shared).map(|sparse| Indexer::load(loader, layer, sparse.index));
         let indexer = indexer.transpose()?;
         loader.device.reserve_latent(loader.rows, &latent)?;
-        let ranks = loader.share.token_part().count as usize;
+        let (place, divides_queries) = (loader.share.token_part(), loader.share.divides_queries());
+        let own_width = heads / place.count as usize * shape.qk_dim();
         let Loader { scratch, kept, .. } = loader;
         Ok(Self {
-            divided: (ranks > 1).then(|| {
-                (
-                    ranks,
-                    [
-                        kept.buffer_f32("lse of ranks", ranks * heads),
-                        kept.buffer("own values", heads / ranks * shape.value_dim),
-                    ],
-                )
-            }),
+            own_queries: divides_queries
+                .then(|| (scratch.buffer("own queries", own_width), Exchange::new(scratch, place, own_width))),
+            merge: RankMerge::new(kept, place, heads, shape.value_dim),
             selection: sparse.map(|sparse| kept.buffer_f32("selection", sparse.index.selection_width())),
             indexer,
             inputs: [
@@ -118,21 +116,25 @@ impl<D: Device> LatentAttention<D> {
     pub(super) fn start(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
-        ranks: Option<&mut StageRanks<'_, D>>,
+        mut ranks: Option<&mut StageRanks<'_, D>>,
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
     ) {
         let (rows, pool) = (pass.rows, pass.pool);
-        let [q, kv] = scratch.get([self.inputs[0], self.inputs[1]]);
+        let projected = self.own_queries.map_or(self.inputs[0], |(own, _)| own);
+        let [q, kv] = scratch.get([projected, self.inputs[1]]);
         self.kv_down.apply(pass.device, x, rows, None, kv);
         if let Some((linear, norm, [down, normed])) = &self.q_down {
-            let [down, normed, q] = scratch.get([*down, *normed, self.inputs[0]]);
+            let [down, normed, q] = scratch.get([*down, *normed, projected]);
             linear.apply(pass.device, x, rows, None, down);
             pass.device.rms_norm(down, rows, norm.view(), normed);
             self.q.apply(pass.device, normed, rows, None, q);
         } else {
             self.q.apply(pass.device, x, rows, None, q);
+        }
+        if let Some(((own, exchange), ranks)) = self.own_queries.zip(ranks.as_mut()) {
+            ranks.collectives.all_gather(pass.device, exchange.parts(scratch, own, self.inputs[0]), rows);
         }
         if let (Some(indexer), Some(selection), Some((.., [_, normed]))) = (&self.indexer, self.selection, &self.q_down)
         {
@@ -164,6 +166,24 @@ impl<D: Device> LatentAttention<D> {
         }
     }
 
+    /// The kernels also rotate whatever the buffers of the queries hold.
+    pub(super) fn store(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+    ) {
+        self.kv_down.apply(pass.device, x, pass.rows, None, scratch.get([self.inputs[1]])[0]);
+        self.indexer.iter().for_each(|indexer| indexer.store(pass, self.rope, x, scratch));
+        let [q, kv, _] = scratch.get(self.inputs);
+        pass.device.latent_append(&self.latent, self.rope, self.kv, pass.pool, q, kv);
+    }
+
+    /// The layer's index among the pooled ones, and the buffers of its queries and of its partial.
+    pub(super) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
+        (self.pooled, self.inputs[2], [self.outputs[0], self.outputs[1]])
+    }
+
     pub(super) fn finish(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
@@ -175,16 +195,8 @@ impl<D: Device> LatentAttention<D> {
         if self.is_absorbed(pass.is_local) {
             pass.device.project_values(&self.latent, o, pass.rows, values);
         }
-        let Some(((count, [all_lse, own_values]), ranks)) = self.divided.zip(ranks) else { return self.outputs[2] };
-        let [lse, values, all_lse, own] = kept.get([self.outputs[1], self.outputs[2], all_lse, own_values]);
-        let (device, rows, rank) = (&mut *pass.device, pass.rows, ranks.tensor_rank);
-        let LatentShape { heads, value_dim, .. } = self.latent.shape;
-        device.copy_slice(lse, rows, rank * heads, all_lse);
-        ranks.collectives.all_reduce(device, all_lse, rows, Some(count * heads));
-        device.weigh_partial(all_lse, rows, TokenPart { index: rank as u32, count: count as u32 }, values);
-        ranks.collectives.all_reduce(device, values, rows, Some(heads * value_dim));
-        device.copy_slice(values, rows, rank * heads / count * value_dim, own);
-        own_values
+        let Some((merge, ranks)) = self.merge.as_ref().zip(ranks) else { return self.outputs[2] };
+        merge.run((pass.device, ranks), pass.rows, [self.outputs[2], self.outputs[1]], None, kept)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The part of a layer that mixes tokens. It runs in two phases, between which its queries are at creditors.
 
 mod attention;
+mod divided;
 mod indexer;
 mod latent;
 mod recurrent;
@@ -86,6 +87,37 @@ impl<D: Device> Mixer<D> {
         }
     }
 
+    /// Like [`start`](Self::start), but only updates the pool. The mixer must attend, to the whole context.
+    pub fn store(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        x: &D::Buffer,
+        [scratch, kept]: [&mut Buffers<D>; 2],
+    ) {
+        match self {
+            Self::Attention(attention) => attention.store(pass, ranks, x, [scratch, kept]),
+            Self::Latent(latent) => latent.store(pass, x, scratch),
+            Self::Recurrent(_) => unreachable!("a recurrent layer has no KV"),
+        }
+    }
+
+    /// Ends the layer in a step that does not attend in it. In a CUDA graph, creditors expect queries in every layer, so
+    /// they get those that an earlier layer has left in the buffer.
+    pub fn skip(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, [scratch, kept]: [&mut Buffers<D>; 2]) {
+        let (pooled, queries, partial) = match self {
+            Self::Attention(attention) => attention.exchanged(),
+            Self::Latent(latent) => latent.exchanged(),
+            Self::Recurrent(_) => return,
+        };
+        if pass.is_local || !pass.device.is_capturing() {
+            return pooled.into_iter().for_each(|pooled| pass.hook.stored(pooled));
+        }
+        pass.send(pooled, scratch.get([queries])[0]);
+        let [o, lse] = kept.get(partial);
+        pass.merge(pooled, o, lse);
+    }
+
     /// Merges the creditors' partials, and returns the input of the output projection.
     pub fn finish<'a>(
         &self,
@@ -94,7 +126,7 @@ impl<D: Device> Mixer<D> {
         kept: &'a mut Buffers<D>,
     ) -> &'a D::Buffer {
         let output = match self {
-            Self::Attention(attention) => attention.finish(pass, kept),
+            Self::Attention(attention) => attention.finish(pass, ranks, kept),
             Self::Latent(latent) => latent.finish(pass, ranks, kept),
             Self::Recurrent(recurrent) => recurrent.out,
         };

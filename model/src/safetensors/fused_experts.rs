@@ -51,7 +51,7 @@ pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Optio
         P::ExpertGateBias(_) | P::ExpertUpBias(_) | P::ExpertDownBias(_) => return Some(None),
         _ => return None,
     };
-    Some(Some((format!("model.layers.{layer}.{prefix}.{name}"), shape)))
+    Some(Some((super::names::in_layer(config, layer, format!("model.layers.{layer}.{prefix}.{name}")), shape)))
 }
 
 pub(super) fn find(
@@ -73,7 +73,8 @@ pub(super) fn find(
         _ => return Ok(None),
     };
     let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
-    let name = |end: &str| format!("model.layers.{layer}.mlp.experts.{tensor}{end}");
+    let name =
+        |end: &str| super::names::in_layer(config, layer, format!("model.layers.{layer}.mlp.experts.{tensor}{end}"));
     // Treat a bias as a matrix with one column.
     let (rows, ins) = if bias { (ins, 1) } else { (rows, ins) };
     let outs = rows * parts;

@@ -2,6 +2,7 @@
 
 mod fp4;
 mod fused_experts;
+mod head;
 mod int4;
 mod int8;
 mod names;
@@ -25,6 +26,8 @@ use repack::{Inputs, Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
 
 pub use fused_experts::fused_tensor;
+pub use head::HeadNaming;
+pub(crate) use head::{HEAD_FILES, check_head_files};
 pub use int4::Packing;
 pub(crate) use names::language_model_name;
 pub use names::{ExpertTensors, Naming, locate, tensor_name};
@@ -49,11 +52,13 @@ struct Assigned {
     /// By layer.
     kv_scales: Vec<Option<KvScales>>,
     total: u64,
+    /// See [`WeightSource::unused_head_bytes`].
+    unused_head: u64,
 }
 
 /// A tensor's entry in a file header: dtype, shape and byte range.
-struct TensorInfo {
-    file: usize,
+pub(crate) struct TensorInfo {
+    pub file: usize,
     dtype: Dtype,
     shape: Vec<usize>,
     start: usize,
@@ -88,10 +93,24 @@ impl SafetensorsWeights {
     pub fn open(dir: &Path, config: &ModelConfig, params: OptionalParams) -> Result<Self> {
         let mut files = Vec::new();
         let mut found = HashMap::new();
-        for path in weight_files(dir)? {
-            let mapping = Mapping::open(&path)?;
+        let listed = weight_files(dir)?;
+        for path in &listed {
+            let mapping = Mapping::open(path)?;
             read_header((mapping.name(), mapping.bytes()), files.len(), &mut found)?;
             files.push(mapping);
+        }
+        for path in head::unlisted_files(dir, &listed) {
+            let mut more = HashMap::new();
+            let read = |it: Mapping| read_header((it.name(), it.bytes()), files.len(), &mut more).map(|()| it);
+            match Mapping::open(&path).and_then(read) {
+                Ok(mapping) => files.push(mapping),
+                Err(error) => {
+                    tracing::warn!(%error, "ignoring the file of a prediction head");
+                    continue;
+                }
+            }
+            more.retain(|name, _| names::is_mtp_tensor(params.naming, config, name) && !found.contains_key(name));
+            found.extend(more);
         }
         let all: Vec<File<'_>> = files.iter().map(|f| (f.name(), f.bytes())).collect();
         let assigned = assign(&all, found, config, params)?;
@@ -126,6 +145,10 @@ impl WeightSource for SafetensorsWeights {
 
     fn kv_scales(&self, layer: usize) -> Option<KvScales> {
         *self.assigned.kv_scales.get(layer)?
+    }
+
+    fn unused_head_bytes(&self) -> u64 {
+        self.assigned.unused_head
     }
 
     fn total_bytes(&self) -> u64 {
@@ -178,7 +201,11 @@ pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Adds the tensors in the header of the file with this `index` to `found`.
-fn read_header((file, bytes): File<'_>, index: usize, found: &mut HashMap<String, TensorInfo>) -> Result<()> {
+pub(crate) fn read_header(
+    (file, bytes): File<'_>,
+    index: usize,
+    found: &mut HashMap<String, TensorInfo>,
+) -> Result<()> {
     let parsed = SafeTensors::deserialize(bytes)
         .map_err(|e| ModelError::file(file, format!("this is truncated or not a safetensors file: {e}")))?;
     for (name, view) in parsed.iter() {
@@ -204,10 +231,10 @@ fn assign(
     files: &[File<'_>],
     mut found: HashMap<String, TensorInfo>,
     config: &ModelConfig,
-    mut params: OptionalParams,
+    params: OptionalParams,
 ) -> Result<Assigned> {
     let mut assigned = Assigned::default();
-    if found.keys().any(|name| name != "lm_head.weight" && language_model_name(name).is_some()) {
+    if found.keys().any(|name| language_model_name(name).is_some_and(|usual| usual != *name)) {
         found = found.into_iter().filter_map(|(name, tensor)| Some((language_model_name(&name)?, tensor))).collect();
     }
     if found.contains_key("embed_tokens.weight") {
@@ -218,18 +245,16 @@ fn assign(
         let usual = |name: String| name.strip_prefix(root).map(|rest| format!("model.{rest}")).unwrap_or(name);
         found = found.into_iter().map(|(name, tensor)| (usual(name), tensor)).collect();
     }
-    if let ExpertTensors::Separate(module, _) = params.naming.experts
-        && let Some(down) = found.get(&format!("model.layers.{}.{module}.down_proj", config.layers - 1))
-    {
-        // This is how transformers holds the experts of every family, and how some checkpoints store them.
-        let is_transposed = down.shape.get(1).is_some_and(|&rows| rows != config.hidden);
-        params.naming.experts = if is_transposed { ExpertTensors::Transposed } else { ExpertTensors::stacked(module) };
-    }
+    // A prediction head may store its experts in another way than the model's layers do.
+    let [params, of_head] =
+        [config.model_layers(), config.layers].map(|end| with_experts(params, &found, config, end - 1));
     let kv_scales = |layer| scales::of_kv(files, &found, layer);
-    assigned.kv_scales = (0..config.layers).map(kv_scales).collect();
+    assigned.kv_scales = (0..config.model_layers()).map(kv_scales).collect();
     // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
     let mut used = BTreeSet::new();
     for (param, shape) in params.all(config) {
+        let is_in_head = matches!(param, Param::Layer(layer, _) if config.head_layer() == Some(layer));
+        let params = if is_in_head { of_head } else { params };
         let location = locate(&params, config, param, shape.0);
         let tensors = Tensors { files, found: &found };
         if let Some(RepackPlan { repack, file, extent, used: sources }) =
@@ -263,6 +288,7 @@ fn assign(
         assigned.tensors.insert(param, (file, extent));
     }
     found.retain(|name, _| !used.contains(name));
+    assigned.unused_head = head::unused_bytes(&found, config);
     for (name, tensor) in found.iter().filter(|(name, _)| !names::is_mtp_tensor(params.naming, config, name)) {
         reject_unexpected(files[tensor.file].0, name, config)?;
         scales::reject_unused(files[tensor.file].0, name, &found)?;
@@ -270,7 +296,31 @@ fn assign(
     Ok(assigned)
 }
 
-fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usize), linear: bool) -> Result<Extent> {
+/// `params` with the way in which the checkpoint stores the experts of `layer`.
+fn with_experts(
+    mut params: OptionalParams,
+    found: &HashMap<String, TensorInfo>,
+    config: &ModelConfig,
+    layer: usize,
+) -> OptionalParams {
+    if let ExpertTensors::Separate(module, _) = params.naming.experts
+        && let Some(down) =
+            found.get(&names::in_layer(config, layer, format!("model.layers.{layer}.{module}.down_proj")))
+    {
+        // This is how transformers holds the experts of every family, and how some checkpoints store them.
+        let is_transposed = down.shape.get(1).is_some_and(|&rows| rows != config.hidden);
+        params.naming.experts = if is_transposed { ExpertTensors::Transposed } else { ExpertTensors::stacked(module) };
+    }
+    params
+}
+
+pub(crate) fn check(
+    file: &str,
+    name: &str,
+    tensor: &TensorInfo,
+    (rows, cols): (usize, usize),
+    linear: bool,
+) -> Result<Extent> {
     let dtype = match tensor.dtype {
         Dtype::F32 => DType::F32,
         Dtype::F16 => DType::F16,
@@ -303,8 +353,10 @@ fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usiz
 /// Ignores an unused tensor, unless that would change the model's output: a bias, a norm or an extra layer.
 fn reject_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
     if names::is_beyond_last_layer(config, name) {
-        let problem =
-            format!("the configuration has only {} layers (num_hidden_layers)", config.stored_block(config.layers));
+        let problem = format!(
+            "the configuration has only {} layers (num_hidden_layers)",
+            config.stored_block(config.model_layers())
+        );
         return Err(ModelError::tensor(file, name, problem));
     }
     if name.ends_with(".bias") || name.contains("norm") {

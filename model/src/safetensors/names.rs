@@ -1,5 +1,6 @@
 //! Tensor names in Hugging Face checkpoints, and the location of parameters within fused tensors.
 
+use super::HeadNaming;
 use crate::config::ModelConfig;
 use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
@@ -19,7 +20,7 @@ pub struct Naming {
     pub ends: [&'static str; 2],
     /// What names begin with instead of `model.`.
     pub root: Option<&'static str>,
-    /// Layers after the last are for multi-token prediction (MTP), and are skipped.
+    /// Layers after the last are for multi-token prediction (MTP), and are skipped unless the head is wanted.
     pub has_mtp_layers: bool,
 }
 
@@ -137,6 +138,9 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         P::XieluNegative => "mlp.act_fn.alpha_n",
         P::XieluBeta => "mlp.act_fn.beta",
         P::XieluEps => "mlp.act_fn.eps",
+        P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadProjection | P::HeadNorm => {
+            unreachable!("each family names {param:?} in its own way")
+        }
         P::Scale => "layer_scalar",
         P::PlainPostNorm => "post_feedforward_layernorm_1.weight",
         P::ExpertsNorm => "pre_feedforward_layernorm_2.weight",
@@ -167,11 +171,23 @@ pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows:
     let Param::Layer(layer, param) = param else {
         return Location { tensor: tensor_name(params.naming, param), first: 0, rows };
     };
+    let head = HeadNaming::of_layer(config, layer);
+    if let Some(tensor) = head.and_then(|(naming, first)| naming.own_tensor(first, param)) {
+        return Location { tensor, first: 0, rows };
+    }
     let mut location = locate_in_layer(params, config, layer, param, rows);
     for (usual, own) in params.naming.modules {
         location.tensor = location.tensor.replace(&format!(".{usual}."), &format!(".{own}."));
     }
-    location
+    Location { tensor: in_layer(config, layer, location.tensor), ..location }
+}
+
+/// Maps the `name` of a tensor in `layer` to its name in the prediction head, if `layer` is the head.
+pub(super) fn in_layer(config: &ModelConfig, layer: usize, name: String) -> String {
+    match HeadNaming::of_layer(config, layer) {
+        Some((naming, first)) => naming.rename(first, name),
+        None => name,
+    }
 }
 
 fn locate_in_layer(params: &OptionalParams, config: &ModelConfig, layer: usize, of: P, rows: usize) -> Location {
@@ -212,7 +228,8 @@ pub fn language_model_name(name: &str) -> Option<String> {
     if let Some(rest) = name.strip_prefix("model.language_model.").or(name.strip_prefix("model.text_model.")) {
         return Some(format!("model.{rest}"));
     }
-    name.strip_prefix("language_model.").or((name == "lm_head.weight").then_some(name)).map(str::to_owned)
+    let is_at_top = name == "lm_head.weight" || name.starts_with("mtp.");
+    name.strip_prefix("language_model.").or(is_at_top.then_some(name)).map(str::to_owned)
 }
 
 /// Returns true for the tensors of multi-token prediction (MTP).
@@ -222,5 +239,5 @@ pub fn is_mtp_tensor(naming: Naming, config: &ModelConfig, name: &str) -> bool {
 
 pub fn is_beyond_last_layer(config: &ModelConfig, name: &str) -> bool {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-    layer.is_some_and(|layer| layer >= config.stored_block(config.layers))
+    layer.is_some_and(|layer| layer >= config.stored_block(config.model_layers()))
 }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use distkv_compute::device::{Device, Result};
+use distkv_kv::step::TokenPart;
 
 use super::Share;
 
@@ -12,6 +13,13 @@ pub trait Collectives<D: Device> {
     /// row to different experts. `rows` includes the device's padding, and the call may be captured in a CUDA graph.
     /// Without `cols`, `x` is as wide as the residual stream.
     fn all_reduce(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize, cols: Option<usize>);
+
+    /// Fills `parts.all` with the `parts.own` of the ranks that divide the tokens. Otherwise like
+    /// [`all_reduce`](Self::all_reduce).
+    fn all_gather(&mut self, device: &mut D, parts: Parts<'_, D>, rows: usize);
+
+    /// Sets `parts.own` to the sum of this rank's part of their `parts.all`.
+    fn reduce_scatter(&mut self, device: &mut D, parts: Parts<'_, D>, rows: usize);
 
     /// Fills `gathered.all` with the logits of all ranks of the stage, given this rank's `own`. Otherwise like
     /// [`all_reduce`](Self::all_reduce), on which this default implementation is built.
@@ -33,6 +41,19 @@ pub trait Collectives<D: Device> {
     /// Sends the f32 residual stream to the next stage, after the device has ended the step. All ranks of a stage have
     /// the same one.
     fn send_hidden(&mut self, device: &mut D, x: &D::Buffer, rows: usize);
+}
+
+/// The buffers of a collective among the ranks that [divide the tokens](Share::token_part). They have one dtype.
+pub struct Parts<'a, D: Device> {
+    /// This rank among them.
+    pub place: TokenPart,
+    /// The width of `own`.
+    pub cols: usize,
+    pub own: &'a mut D::Buffer,
+    /// Each row has one part for each rank.
+    pub all: &'a mut D::Buffer,
+    /// Scratch space with the shape of `all`.
+    pub staging: &'a mut D::Buffer,
 }
 
 /// One rank's index in its tensor-parallel stage, and its collectives with the other ranks.

@@ -58,21 +58,27 @@ impl Share {
         };
         // Each section, such as Q or K of a fused matrix, holds its heads in order and is divided separately.
         let heads = |sections: &[usize]| part_of_each_section(sections, rank, ranks);
+        let (group, groups) = (rank / self.split.token_ranks, self.split.head_groups());
+        let query_heads = |len: usize| part_of_each_section(&[len], group, groups);
         let kv_heads = |len: usize| {
-            let parts = model.layer_attention(layer).heads.kv_heads.min(ranks);
-            part_of_each_section(&[len], rank * parts / ranks, parts)
+            let parts = model.layer_attention(layer).heads.kv_heads.min(groups);
+            part_of_each_section(&[len], group * parts / groups, parts)
         };
         let ffn = || vec![self.split.ffn(model, layer, rank)];
         let RawTensor { rows, cols, .. } = *tensor;
         Some(match (param, model.mixers[layer]) {
             (P::Gate | P::Up, _) => Cut::Rows(ffn()),
             (P::Down | P::GateBias | P::UpBias, _) => Cut::Columns(ffn()),
-            (P::Q, Mixer::Latent { .. }) => return None,
-            (P::Q | P::DeltaQkvz | P::DeltaBa, _) => Cut::Rows(heads(&[rows])),
-            (P::O | P::QBias | P::Sinks, _) => Cut::Columns(heads(&[cols])),
+            (P::Q, Mixer::Latent { .. }) if !self.split.divides_queries => return None,
+            (P::Q, Mixer::Latent { .. }) | (P::DeltaQkvz | P::DeltaBa, _) => Cut::Rows(heads(&[rows])),
+            (P::Q, _) => Cut::Rows(query_heads(rows)),
+            (P::QBias | P::Sinks, _) => Cut::Columns(query_heads(cols)),
+            (P::O, _) => Cut::Columns(heads(&[cols])),
             (P::K | P::V, _) => Cut::Rows(kv_heads(rows)),
             (P::KBias | P::VBias, _) => Cut::Columns(kv_heads(cols)),
-            (P::QNorm, Mixer::Attention(AttentionKind { norm_spans_heads: true, .. })) => Cut::Columns(heads(&[cols])),
+            (P::QNorm, Mixer::Attention(AttentionKind { norm_spans_heads: true, .. })) => {
+                Cut::Columns(query_heads(cols))
+            }
             (P::KNorm, Mixer::Attention(AttentionKind { norm_spans_heads: true, .. })) => Cut::Columns(kv_heads(cols)),
             (P::MambaC | P::MambaB | P::MambaX, _) => Cut::Rows(heads(&[rows])),
             (P::DeltaConv | P::MambaConvBias, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => {

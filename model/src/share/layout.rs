@@ -40,6 +40,8 @@ pub enum LayoutError {
     Tensor { size: usize, reason: String, sizes: Vec<usize> },
     #[error("unsupported: pipeline-parallel size {size}, because {reason}; sizes that work: {}", up_to(*max))]
     Pipeline { size: usize, reason: String, max: usize },
+    #[error("unsupported: decode-context-parallel size {size}, because {reason}; sizes that work: {}", list(sizes))]
+    Tokens { size: usize, reason: String, sizes: Vec<usize> },
 }
 
 fn list(sizes: &[usize]) -> String {

@@ -2,8 +2,8 @@
 //!
 //! A [`Partition`] divides the layers among pipeline stages, and each stage's heads, feed-forward columns, experts and
 //! vocabulary among its tensor-parallel ranks. Norms, routers and per-layer input embeddings are replicated within a
-//! stage, and so is MLA up to its output projection, because its latents are divided by tokens. Every rank runs the same
-//! steps on a KV pool of its own.
+//! stage. Ranks that would store the same KV may [divide its tokens](Share::token_part) instead, and then have the same
+//! attention heads up to the output projection. Every rank runs the same steps on a KV pool of its own.
 
 mod alone;
 mod collectives;
@@ -19,6 +19,7 @@ mod tensor;
 use std::ops::Range;
 use std::sync::Arc;
 
+use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::step::TokenPart;
 
 use super::config::ModelConfig;
@@ -27,15 +28,17 @@ use super::weights::{LayerParam as P, Param, WeightSource};
 use tensor::TensorSplit;
 
 pub(super) use alone::Alone;
+pub use alone::Traffic;
 pub(super) use collectives::StageRanks;
-pub use collectives::{Collectives, GatheredLogits};
+pub use collectives::{Collectives, GatheredLogits, Parts};
 pub(crate) use cut::Cut;
 pub use layout::{Layout, LayoutError};
 pub use lockstep::{Lockstep, Peers};
 pub use nccl::{Nccl, NcclHandle, check_nccl};
-pub use partition::{Partition, layouts_that_fit};
+pub use partition::{Division, Partition, layouts_that_fit};
 pub(super) use slice::Input;
 pub use stages::max_stages;
+pub(crate) use stages::narrow;
 pub use tensor::tensor_sizes;
 
 /// The part of a model that one rank loads and computes.
@@ -87,10 +90,13 @@ impl Share {
     /// The tokens of each rBlock that the rank stores. Its pool's blocks hold only these tokens, so they are smaller
     /// than the blocks that a step refers to.
     pub fn token_part(&self) -> TokenPart {
-        match self.model.attention.latent {
-            Some(_) => TokenPart { index: self.tensor_rank as u32, count: self.split.ranks as u32 },
-            None => TokenPart::ALL,
-        }
+        let count = self.split.token_ranks;
+        TokenPart { index: (self.tensor_rank % count) as u32, count: count as u32 }
+    }
+
+    /// The rank projects only its own heads' queries of latent attention.
+    pub(super) fn divides_queries(&self) -> bool {
+        self.split.divides_queries
     }
 
     /// The whole model's configuration.
@@ -132,6 +138,19 @@ impl Share {
         self.cut(param, &tensor).map_or(tensor.bytes.len() as u64, |cut| cut.bytes(&tensor))
     }
 
+    /// The type and the shape of the rank's part of a parameter of the whole model, without its bytes.
+    pub fn part_of<'a>(&self, weights: &'a dyn WeightSource, param: Param) -> Option<RawTensor<'a>> {
+        let whole = RawTensor { bytes: &[], stored: None, ..self.holds(param).then(|| weights.get(param))?? };
+        let Some(cut) = self.cut(param, &whole) else { return Some(whole) };
+        let [rows, cols] = cut.ranges(&whole).map(|ranges| ranges.iter().map(Range::len).sum());
+        Some(RawTensor {
+            dtype: if cut.splits_blocks(whole.dtype) { DType::F16 } else { whole.dtype },
+            rows,
+            cols,
+            ..whole
+        })
+    }
+
     /// The byte ranges of the parameter's tensor that the rank needs, if it needs only some rows as they are stored.
     pub(super) fn row_bytes(&self, weights: &dyn WeightSource, param: Param) -> Option<Vec<Range<usize>>> {
         let tensor = weights.get(param).filter(|_| weights.repack_inputs(param).is_empty())?;
@@ -142,7 +161,11 @@ impl Share {
 
     pub(super) fn holds(&self, param: Param) -> bool {
         match param {
-            Param::Embedding => self.is_first_stage() || (self.is_last_stage() && self.model.tied_embeddings),
+            Param::Embedding => {
+                self.is_first_stage()
+                    || self.is_last_stage() && self.model.tied_embeddings
+                    || self.config.extras.has_head
+            }
             Param::TokenInputs | Param::ContextInputs | Param::InputsNorm => self.is_first_stage(),
             Param::FinalNorm | Param::LmHead => self.is_last_stage(),
             Param::Layer(layer, _) if !self.layers.contains(&layer) => false,

@@ -14,11 +14,11 @@ mod teams;
 use std::sync::Arc;
 
 use distkv_compute::device::cuda::{Buffer, CudaDevice, Element, Feature, Part, RankLinks};
-use distkv_compute::device::{DeviceError, Result, Storage};
+use distkv_compute::device::{DeviceError, LayerKernels, PartOrder, Result, Storage};
 use distkv_fabric::nccl::instance::{self, Communicators, DataType, Elements, Operation};
 
 use self::teams::Teams;
-use super::{Collectives, GatheredLogits, Layout};
+use super::{Collectives, GatheredLogits, Layout, Parts};
 
 pub use self::check::check_nccl;
 
@@ -88,11 +88,12 @@ fn check_options(device: &CudaDevice, layout: Layout) -> Result<()> {
 
 impl Nccl {
     /// Creates the id that all ranks of an instance pass to [`connect`](Self::connect). Any process that knows it can
-    /// join. This process must live until they have connected.
-    pub fn unique_id(device: &CudaDevice, layout: Layout) -> Result<Vec<u8>> {
+    /// join. This process must live until they have connected. Groups of `token_ranks` ranks
+    /// [divide the tokens](super::Share::token_part).
+    pub fn unique_id(device: &CudaDevice, (layout, token_ranks): (Layout, usize)) -> Result<Vec<u8>> {
         check_options(device, layout)?;
         device.stream().context().bind()?;
-        Teams::unique_id(layout)
+        Teams::unique_id(layout, token_ranks)
     }
 
     /// Connects rank `index` to the others, for a residual stream of size `hidden`. This blocks forever if one of them
@@ -101,16 +102,16 @@ impl Nccl {
     pub fn connect(
         device: &mut CudaDevice,
         id: &[u8],
-        layout: Layout,
+        (layout, token_ranks): (Layout, usize),
         index: usize,
         hidden: usize,
         handle: NcclHandle,
     ) -> Result<Self> {
         check_options(device, layout)?;
         device.stream().context().bind()?;
-        let nccl = Self(Teams::open(id, layout, index, handle.clone())?);
+        let nccl = Self(Teams::open(id, (layout, token_ranks), index, handle.clone())?);
         device.set_rank_links(Arc::new(handle.clone()));
-        let ready = nccl.compare_settings(device).and_then(|()| nccl.warm_up(device, hidden));
+        let ready = nccl.compare_settings(device).and_then(|()| nccl.warm_up(device, hidden, token_ranks));
         ready.inspect_err(|error| handle.abort(&error.to_string()))?;
         Ok(nccl)
     }
@@ -134,12 +135,16 @@ impl Nccl {
     }
 
     /// NCCL selects an algorithm by size, and connects and allocates when it first uses one.
-    fn warm_up(&self, device: &mut CudaDevice, hidden: usize) -> Result<()> {
+    fn warm_up(&self, device: &mut CudaDevice, hidden: usize, token_ranks: usize) -> Result<()> {
         let max_rows = device.options().max_rows;
         let x = device.buffer_f32(max_rows, hidden)?;
-        let collectives = [Operation::Sum, Operation::Gather, Operation::Broadcast];
+        let mut collectives = vec![Operation::Sum, Operation::Gather, Operation::Broadcast];
+        let own = (token_ranks > 1).then(|| device.buffer_f32(max_rows, hidden.div_ceil(token_ranks))).transpose()?;
+        collectives.extend(
+            own.iter().flat_map(|own| [Operation::GatherFrom, Operation::ScatterTo].map(|it| it(own.address()))),
+        );
         for rows in (0..=max_rows.next_power_of_two().ilog2()).map(|power| max_rows.min(1 << power)) {
-            for operation in self.0.receive().into_iter().chain(collectives).chain(self.0.send()) {
+            for operation in self.0.receive().into_iter().chain(collectives.iter().copied()).chain(self.0.send()) {
                 self.enqueue(device, operation, &x, rows);
                 device.stream().synchronize()?;
                 self.0.check()?;
@@ -156,14 +161,42 @@ impl Nccl {
             Element::F16 => DataType::F16,
         };
         let elements = Elements { address: x.address(), count: rows * x.cols(), data_type };
-        // SAFETY: `x` holds the elements. Only this stream accesses activations, and freeing them waits for it.
+        // SAFETY: `x` holds the elements, and callers name only a part that holds its share of them. Only this stream accesses activations, and freeing them waits for it.
         device.communicate(|stream| unsafe { self.0.enqueue(operation, elements, stream) });
     }
+}
+
+/// # Panics
+///
+/// Unless this rank's buffer holds its part of `rows` rows.
+fn own_address(Parts { place, own, all, staging, .. }: &Parts<'_, CudaDevice>, rows: usize) -> u64 {
+    let is_whole = |x: &Buffer| x.cols() == own.cols() * place.count as usize && x.is_f32() == own.is_f32();
+    assert!(rows <= own.rows() && is_whole(all) && is_whole(staging), "NCCL: a part does not match its array");
+    own.address()
 }
 
 impl Collectives<CudaDevice> for Nccl {
     fn all_reduce(&mut self, device: &mut CudaDevice, x: &mut Buffer, rows: usize, _: Option<usize>) {
         self.enqueue(device, Operation::Sum, x, rows);
+    }
+
+    /// The parts of a single row need no reordering.
+    fn all_gather(&mut self, device: &mut CudaDevice, parts: Parts<'_, CudaDevice>, rows: usize) {
+        let (operation, Parts { place, all, staging, .. }) = (Operation::GatherFrom(own_address(&parts, rows)), parts);
+        if rows == 1 {
+            return self.enqueue(device, operation, all, rows);
+        }
+        self.enqueue(device, operation, staging, rows);
+        device.reorder_parts(staging, rows, place.count as usize, PartOrder::ByRow, all);
+    }
+
+    fn reduce_scatter(&mut self, device: &mut CudaDevice, parts: Parts<'_, CudaDevice>, rows: usize) {
+        let (operation, Parts { place, all, staging, .. }) = (Operation::ScatterTo(own_address(&parts, rows)), parts);
+        if rows == 1 {
+            return self.enqueue(device, operation, all, rows);
+        }
+        device.reorder_parts(all, rows, place.count as usize, PartOrder::ByPart, staging);
+        self.enqueue(device, operation, staging, rows);
     }
 
     /// The ranks' parts may differ in width, and arrive one after the other instead of side by side.

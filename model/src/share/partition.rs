@@ -5,14 +5,33 @@ use std::sync::Arc;
 
 use distkv_compute::device::LayerAttention;
 use distkv_kv::groups::{LocalGroups, Windows};
-use distkv_kv::rblock::KvDtype;
+use distkv_kv::rblock::{KvDtype, KvShape};
+use serde::{Deserialize, Serialize};
 
 use super::stages::{self, StageWeights};
 use super::tensor::TensorSplit;
 use super::{Layout, LayoutError, Share, max_stages, tensor_sizes};
 use crate::config::{Mixer, ModelConfig};
+use crate::error::Indivisible;
 use crate::params::possible_params;
-use crate::weights::{Param, WeightSource};
+use crate::weights::{LayerParam, Param, WeightSource};
+
+/// How the tensor-parallel ranks of a stage divide attention, where there is a choice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Division {
+    /// This many of the ranks that would store the same KV head divide its tokens. Latents are divided among all ranks.
+    pub token_ranks: usize,
+    /// The bytes of weights that a device reads in the time of one collective. A query projection of latent attention is
+    /// divided, at the price of an all-gather, if that saves a rank more than this.
+    pub collective_bytes: u64,
+}
+
+impl Division {
+    /// A CPU core reads a few dozen KB in the time of a collective, which is less than any real model's projection.
+    pub const CPU: Self = Self { token_ranks: 1, collective_bytes: 0 };
+    /// As in the simulator, a collective over NVLink takes 5 µs and its reordering 2 µs, and an H200 reads 3.9 MB in each.
+    pub const GPU: Self = Self { token_ranks: 1, collective_bytes: 27_000_000 };
+}
 
 #[derive(Clone, Debug)]
 pub struct Partition {
@@ -52,6 +71,43 @@ impl Partition {
         Ok(Self { model, split, stages })
     }
 
+    /// Divides attention as `division` says. The stages keep their layers.
+    pub fn divide(mut self, weights: &dyn WeightSource, division: Division) -> Result<Self, LayoutError> {
+        let Division { token_ranks: size, collective_bytes } = division;
+        self.split = self.divide_tokens(size).map_err(|reason| LayoutError::Tokens {
+            size,
+            reason: reason.0,
+            sizes: self.token_sizes(),
+        })?;
+        let latent = self.model.mixers.iter().position(|mixer| matches!(mixer, Mixer::Latent { .. }));
+        let queries = latent.and_then(|layer| weights.get(Param::Layer(layer, LayerParam::Q)));
+        let saved = queries.map_or(0, |q| q.bytes.len() - q.bytes.len() / self.split.ranks);
+        self.split.divides_queries = saved as u64 > collective_bytes;
+        Ok(self)
+    }
+
+    fn divide_tokens(&self, token_ranks: usize) -> Result<TensorSplit, Indivisible> {
+        let split = self.split.divide_tokens(&self.model, token_ranks)?;
+        // The scheduler needs the instance's whole blocks to see all their tokens.
+        match token_ranks == 1 || (Self { split, ..self.clone() }).has_whole_blocks() {
+            true => Ok(split),
+            false => Err("the stages would have KV heads of different sizes".into()),
+        }
+    }
+
+    /// The pools of all ranks differ only in their number of layers, so that they can be joined into rBlocks.
+    pub fn has_whole_blocks(&self) -> bool {
+        let shape =
+            |stage| KvShape { layers: 0, ..self.share(stage * self.split.ranks).config.kv_shape(1, KvDtype::Bf16) };
+        (1..self.stages.len()).all(|stage| shape(stage) == shape(0))
+    }
+
+    /// The values of [`Division::token_ranks`] that give different layouts, ascending.
+    pub fn token_sizes(&self) -> Vec<usize> {
+        let most = if self.model.attention.latent.is_some() { 1 } else { self.split.ranks };
+        (1..=most).filter(|&size| self.divide_tokens(size).is_ok()).collect()
+    }
+
     pub fn layout(&self) -> Layout {
         Layout { tensor: self.split.ranks, pipeline: self.stages.len() }
     }
@@ -74,7 +130,11 @@ impl Partition {
             && kinds.iter().all(|kind| *kind == kinds[0])
             && !self.model.mixers.iter().any(Mixer::shares_selection);
         let cuts = self.stages.iter().skip(1).filter(|_| !is_uniform).map(|layers| layers.start as u64);
-        let format: Vec<_> = std::iter::once(self.split.ranks as u64).chain(cuts).collect();
+        let mut format: Vec<_> = std::iter::once(self.split.ranks as u64).chain(cuts).collect();
+        // Latents have one layout only. No stage begins at layer 0, so that separates the two lists.
+        if self.split.token_ranks > 1 && self.model.attention.latent.is_none() {
+            format.extend([0, self.split.token_ranks as u64]);
+        }
         if format == [1] { Vec::new() } else { format }
     }
 
@@ -130,5 +190,8 @@ fn stage_weights(share: &Share, weights: &dyn WeightSource) -> StageWeights {
         }
     }
     let head = if share.config.tied_embeddings { Param::Embedding } else { Param::LmHead };
-    StageWeights { layers, embedding: bytes(Param::Embedding), head: bytes(head) }
+    // A prediction head needs the embedding too.
+    let has_both = share.config.extras.has_head && head != Param::Embedding;
+    let embedding = bytes(Param::Embedding);
+    StageWeights { layers, embedding, head: bytes(head) + u64::from(has_both) * embedding }
 }

@@ -8,7 +8,8 @@ use crate::error::Indivisible;
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
     let shared = config.mixers.iter().filter(|mixer| mixer.shares_selection()).count();
-    if why_indivisible(config).is_some() { 1 } else { config.attention_layers().count() - shared }
+    let head = usize::from(config.extras.has_head);
+    if why_indivisible(config).is_some() { 1 } else { config.attention_layers().count() - shared - head }
 }
 
 /// The error says why the model cannot have this many stages.
@@ -33,9 +34,10 @@ fn why_indivisible(config: &ModelConfig) -> Option<&'static str> {
 }
 
 /// The configuration of a model that has only these `layers`.
-pub(super) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
+pub(crate) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
     let mut config = model.clone();
     config.layers = layers.len();
+    config.extras.has_head &= layers.end == model.layers;
     config.mixers = model.mixers[layers.clone()].to_vec();
     // These three have an entry for each layer, or none.
     config.windows = model.windows.get(layers.clone()).unwrap_or_default().to_vec();
@@ -67,7 +69,8 @@ pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u6
         let ends = u64::from(start == 0) * weights.embedding + u64::from(end == count) * weights.head;
         let attention = attending[end] - attending[start];
         // A selection does not pass from one stage to the next.
-        (attention > 0 && !config.mixers[start].shares_selection())
+        // A prediction head does not attend in the model's steps, so its stage needs another layer that does.
+        (attending[end.min(config.model_layers())] > attending[start] && !config.mixers[start].shares_selection())
             .then(|| ((bytes[end] - bytes[start] + ends) as f64, attention as f64))
     };
     let kv_load = |stage: usize, layers| {

@@ -20,13 +20,17 @@ pub fn tensor_sizes(config: &ModelConfig, weights: &dyn WeightSource) -> Vec<usi
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TensorSplit {
     pub ranks: usize,
+    /// This many consecutive ranks have the same attention heads, and divide the tokens.
+    pub token_ranks: usize,
+    /// Each rank projects only its own heads' queries of latent attention, and gathers the others.
+    pub divides_queries: bool,
     /// The columns of the dense MLPs, and of the shared experts, are divided at multiples of these.
     dense_unit: usize,
     shared_unit: usize,
 }
 
 impl TensorSplit {
-    pub const NONE: Self = Self { ranks: 1, dense_unit: 1, shared_unit: 1 };
+    pub const NONE: Self = Self { ranks: 1, token_ranks: 1, divides_queries: false, dense_unit: 1, shared_unit: 1 };
 
     /// The error says why the model cannot be divided among this many ranks.
     pub fn new(config: &ModelConfig, weights: &dyn WeightSource, ranks: usize) -> Result<Self, Indivisible> {
@@ -37,14 +41,7 @@ impl TensorSplit {
         }
         (0..config.layers).try_for_each(|layer| check_layer(config, layer, ranks))?;
         at_least(config.vocab, "tokens in its vocabulary", ranks)?;
-        // Narrower layers are packed into the pool layers of the widest.
-        let widths = || config.attention_layers().map(|layer| narrow_heads(layer.heads, ranks).kv_width());
-        let widest = widths().max().unwrap_or(0);
-        if let Some(width) = widths().find(|width| !widest.is_multiple_of(*width)) {
-            return Err(Indivisible(format!(
-                "a rank's layers would have keys of {width} and {widest} elements in one KV pool"
-            )));
-        }
+        check_widths(config, ranks)?;
         let unit = |width: usize, is_moe: bool| {
             let layers = (0..config.layers).filter(|&layer| config.experts(layer).is_some() == is_moe);
             let downs = layers.filter_map(|layer| weights.get(Param::Layer(layer, P::Down)));
@@ -55,14 +52,47 @@ impl TensorSplit {
             unit(width, blocks.max().unwrap_or(1), ranks)
         };
         let shared = config.mixture.as_ref().map_or(0, |mixture| mixture.shared);
-        Ok(Self { ranks, dense_unit: unit(config.ffn, false), shared_unit: unit(shared, true) })
+        let token_ranks = if config.attention.latent.is_some() { ranks } else { 1 };
+        let (dense_unit, shared_unit) = (unit(config.ffn, false), unit(shared, true));
+        Ok(Self { ranks, token_ranks, divides_queries: false, dense_unit, shared_unit })
+    }
+
+    /// Makes `token_ranks` of the ranks that would store the same KV head divide its tokens.
+    pub fn divide_tokens(self, config: &ModelConfig, token_ranks: usize) -> Result<Self, Indivisible> {
+        if !self.ranks.is_multiple_of(token_ranks) {
+            return Err(Indivisible(format!("it does not divide the tensor-parallel size {}", self.ranks)));
+        }
+        // Latents are always divided among all ranks.
+        if token_ranks == 1 || config.attention.latent.is_some() {
+            return Ok(self);
+        }
+        let kv_heads = config.attention_layers().map(|layer| layer.heads.kv_heads).min().unwrap_or(self.ranks);
+        let copies = (self.ranks / kv_heads).max(1);
+        if !copies.is_multiple_of(token_ranks) {
+            let ranks = if copies == 1 { "only one rank".into() } else { format!("{copies} ranks") };
+            return Err(Indivisible(format!("each of the model's {kv_heads} KV heads is on {ranks}")));
+        }
+        let groups = self.ranks / token_ranks;
+        for layer in config.attention_layers() {
+            check_kv_heads(layer.heads.kv_heads, groups)?;
+            // See `KvShape::joined`.
+            if !layer.heads.head_dim.is_multiple_of(token_ranks) {
+                return Err(Indivisible(format!("it does not divide the head dimension {}", layer.heads.head_dim)));
+            }
+        }
+        check_widths(config, groups).map(|()| Self { token_ranks, ..self })
+    }
+
+    /// The number of groups of ranks that divide the attention heads.
+    pub fn head_groups(&self) -> usize {
+        self.ranks / self.token_ranks
     }
 
     /// Reduces `config` to the heads and feed-forward columns of `rank`.
     pub fn narrow(&self, mut config: ModelConfig, rank: usize) -> ModelConfig {
         let ranks = self.ranks;
-        config.attention = narrow_heads(config.attention, ranks);
-        config.extras.full_heads = config.extras.full_heads.map(|heads| narrow_heads(heads, ranks));
+        config.attention = narrow_heads(config.attention, self.head_groups());
+        config.extras.full_heads = config.extras.full_heads.map(|heads| narrow_heads(heads, self.head_groups()));
         for mixer in &mut config.mixers {
             match mixer {
                 Mixer::Attention(_) | Mixer::Latent { .. } => {}
@@ -109,12 +139,25 @@ fn unit(len: usize, block: usize, ranks: usize) -> usize {
     [block.max(TILE), TILE, 8].into_iter().find(|unit| len / unit >= ranks).unwrap_or(1)
 }
 
-/// KV heads are replicated if there are fewer than ranks. Latents are divided by tokens, so each rank has all heads.
-fn narrow_heads(heads: AttentionShape, ranks: usize) -> AttentionShape {
-    if heads.latent.is_some() {
-        return heads;
+/// The heads of one of `groups` groups of ranks. KV heads are replicated if there are fewer than groups.
+fn narrow_heads(heads: AttentionShape, groups: usize) -> AttentionShape {
+    AttentionShape { heads: heads.heads / groups, kv_heads: heads.kv_heads.div_ceil(groups), ..heads }
+}
+
+fn check_kv_heads(kv_heads: usize, groups: usize) -> Result<(), Indivisible> {
+    match kv_heads.is_multiple_of(groups) || groups.is_multiple_of(kv_heads) {
+        true => Ok(()),
+        false => Err(Indivisible(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"))),
     }
-    AttentionShape { heads: heads.heads / ranks, kv_heads: heads.kv_heads.div_ceil(ranks), ..heads }
+}
+
+/// Narrower layers are packed into the pool layers of the widest.
+fn check_widths(config: &ModelConfig, groups: usize) -> Result<(), Indivisible> {
+    let widths = || config.attention_layers().map(|layer| narrow_heads(layer.heads, groups).kv_width());
+    let widest = widths().max().unwrap_or(0);
+    widths().find(|width| !widest.is_multiple_of(*width)).map_or(Ok(()), |width| {
+        Err(Indivisible(format!("a rank's layers would have keys of {width} and {widest} elements in one KV pool")))
+    })
 }
 
 fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), Indivisible> {
@@ -130,11 +173,7 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), I
             divides(heads, "attention heads")?;
             // See `KvShape::joined`.
             latent.map_or(Ok(()), |_| divides(shape.stored_head_dim(), "pairs of elements per latent"))?;
-            if !kv_heads.is_multiple_of(ranks) && !ranks.is_multiple_of(kv_heads) {
-                return Err(Indivisible(format!(
-                    "it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"
-                )));
-            }
+            check_kv_heads(kv_heads, ranks)?;
         }
     }
     match config.experts(layer) {

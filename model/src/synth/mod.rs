@@ -41,7 +41,7 @@ use crate::error::{ModelError, Result};
 use crate::params::Location;
 use crate::safetensors::{fused_tensor, locate};
 use crate::weights::{LayerParam, Param};
-use crate::{hf, vision};
+use crate::{hf, load, vision};
 
 pub use fp8::Scaling;
 pub use memory::synth_in_memory;
@@ -52,6 +52,8 @@ pub use text::{TOY_SPECIALS, write_tokenizer};
 const SHARD_BYTES: u64 = 4_000_000_000;
 /// Elements that a thread generates and writes at a time.
 const CHUNK: usize = 1 << 19;
+/// A hollow model has real values in smaller tensors, because FP8 scales must not be zero.
+const MIN_HOLE_ELEMENTS: u64 = 1 << 15;
 
 /// One step of splitmix64 from the state `x`.
 fn splitmix64(x: u64) -> u64 {
@@ -167,7 +169,7 @@ impl Planned {
     }
 }
 
-/// Summary of a written model.
+/// Summary of a written model, without its prediction head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Synthesized {
     pub parameters: u64,
@@ -178,27 +180,32 @@ pub struct Synthesized {
 }
 
 /// Writes a model with random weights to `dir`, creating it if needed: `config.json` without its `quantization_config`,
-/// and the weights, sharded if large. `dtype` must be f32, bf16 or f16.
+/// and the weights, sharded if large, with a prediction head if the configuration announces one. `dtype` must be f32, bf16 or f16.
 pub fn synth_to(dir: &Path, config_json: &Value, seed: u64, dtype: DType) -> Result<Synthesized> {
     if !matches!(dtype, DType::F32 | DType::F16 | DType::Bf16) {
         return Err(ModelError::path(dir, format!("cannot write {dtype}; use f32, bf16 or f16")));
     }
-    write_model(dir, config_json, seed, dtype, None)
+    write_model(dir, config_json, Some(seed), dtype, None)
 }
 
 /// Like [`synth_to`], with FP8 linear layers and the matching `quantization_config`.
 pub fn synth_fp8_to(dir: &Path, config_json: &Value, seed: u64, scaling: Scaling) -> Result<Synthesized> {
-    write_model(dir, config_json, seed, DType::Bf16, Some(Quantization::Fp8(scaling)))
+    write_model(dir, config_json, Some(seed), DType::Bf16, Some(Quantization::Fp8(scaling)))
 }
 
 /// Like [`synth_to`], with INT4 linear layers and the matching `quantization_config`.
 pub fn synth_int4_to(dir: &Path, config_json: &Value, seed: u64) -> Result<Synthesized> {
-    write_model(dir, config_json, seed, DType::Bf16, Some(Quantization::Int4))
+    write_model(dir, config_json, Some(seed), DType::Bf16, Some(Quantization::Int4))
+}
+
+/// Writes a model whose large tensors are holes in their files, so that it has its real size, but takes little space.
+pub fn synth_hollow_to(dir: &Path, config_json: &Value, quantization: Option<Quantization>) -> Result<Synthesized> {
+    write_model(dir, config_json, None, DType::Bf16, quantization)
 }
 
 /// Quantization format of the linear layers.
-#[derive(Clone, Copy)]
-enum Quantization {
+#[derive(Clone, Copy, Debug)]
+pub enum Quantization {
     Fp8(Scaling),
     Int4,
 }
@@ -212,19 +219,24 @@ impl Quantization {
     }
 }
 
+/// Without a `seed`, the model is [hollow](synth_hollow_to).
 fn write_model(
     dir: &Path,
     config_json: &Value,
-    seed: u64,
+    seed: Option<u64>,
     dtype: DType,
     quantization: Option<Quantization>,
 ) -> Result<Synthesized> {
-    let mut config_json = config_json.clone();
+    let (mut config_json, is_hollow, seed) = (config_json.clone(), seed.is_none(), seed.unwrap_or(0));
     if let Some(fields) = config_json.as_object_mut() {
         fields.remove("quantization_config");
         fields.extend(quantization.map(|format| ("quantization_config".to_owned(), format.config())));
     }
-    let config = hf::parse(&config_json, None)?;
+    let mut config = hf::parse(&config_json, None)?;
+    let layers = config.model.layers;
+    if let Some(with_head) = config.model.with_head().filter(|_| load::head::is_announced(&config_json)) {
+        config.model = with_head;
+    }
     std::fs::create_dir_all(dir).map_err(|e| ModelError::io(dir, e))?;
     let mut planned = Vec::new();
     let mut written = Synthesized { parameters: 0, bytes: 0, files: 0 };
@@ -244,9 +256,10 @@ fn write_model(
             }
         };
         let generator = Generator::new(seed, &name, shape.get(1).copied().unwrap_or(cols));
-        written.parameters += shape.iter().map(|n| *n as u64).product::<u64>();
-        // Like most quantized checkpoints, leave the LM head unquantized.
-        let tensors = match quantization.filter(|_| param.is_linear() && param != Param::LmHead && shape.len() == 2) {
+        let parameters = shape.iter().map(|n| *n as u64).product::<u64>();
+        // Like most quantized checkpoints, leave the LM head and a prediction head's projection unquantized.
+        let is_kept = matches!(param, Param::LmHead | Param::Layer(_, LayerParam::HeadProjection));
+        let tensors = match quantization.filter(|_| param.is_linear() && !is_kept && shape.len() == 2) {
             None => vec![Planned::unquantized(name, dtype, shape, generator)],
             Some(Quantization::Int4) if !int4::supports_shape(shape[0], cols) => {
                 let problem =
@@ -256,7 +269,9 @@ fn write_model(
             Some(Quantization::Int4) => int4::tensors(&name, generator, shape[0], cols),
             Some(Quantization::Fp8(scaling)) => fp8::tensors(&name, generator, scaling, shape[0], cols),
         };
-        written.bytes += tensors[0].bytes();
+        if !matches!(param, Param::Layer(layer, _) if layer == layers) {
+            (written.parameters, written.bytes) = (written.parameters + parameters, written.bytes + tensors[0].bytes());
+        }
         planned.extend(tensors);
     }
     if let Some(root) = config.params.naming.root {
@@ -274,11 +289,11 @@ fn write_model(
         }
     }
     write_json(&dir.join("config.json"), &config_json)?;
-    Ok(Synthesized { files: write_tensors(dir, planned)?, ..written })
+    Ok(Synthesized { files: write_tensors(dir, planned, is_hollow)?, ..written })
 }
 
 /// Writes `tensors` to safetensors files, and returns their number.
-fn write_tensors(dir: &Path, tensors: Vec<Planned>) -> Result<usize> {
+fn write_tensors(dir: &Path, tensors: Vec<Planned>, is_hollow: bool) -> Result<usize> {
     let (mut shards, mut filled, total) = (vec![Vec::new()], 0, tensors.iter().map(Planned::bytes).sum::<u64>());
     for tensor in tensors {
         if filled > 0 && filled + tensor.bytes() > SHARD_BYTES {
@@ -297,7 +312,7 @@ fn write_tensors(dir: &Path, tensors: Vec<Planned>) -> Result<usize> {
         weight_map.extend(shard.iter().map(|t| (t.name.clone(), Value::String(file(i)))));
     }
     let files: Vec<PathBuf> = (0..shards.len()).map(|i| dir.join(file(i))).collect();
-    write_shards(&files, &shards)?;
+    write_shards(&files, &shards, is_hollow)?;
     if shards.len() > 1 {
         let index = json!({"metadata": {"total_size": total}, "weight_map": weight_map});
         write_json(&dir.join("model.safetensors.index.json"), &index)?;
@@ -331,7 +346,7 @@ struct Chunk<'a> {
 }
 
 /// Writes all shards in parallel. Tensors are contiguous within a shard.
-fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
+fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>], is_hollow: bool) -> Result<()> {
     let mut files = Vec::new();
     for (path, tensors) in paths.iter().zip(shards) {
         files.push(begin_shard(path, tensors).map_err(|e| ModelError::io(path, e))?);
@@ -343,11 +358,14 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
             let size = tensor.element_bytes() as u64;
             for first in (0..tensor.elements()).step_by(CHUNK) {
                 let elements = (tensor.elements() - first).min(CHUNK as u64) as usize;
-                chunks.push((position, shard, Chunk { tensor, first, elements, file, at }));
+                if !is_hollow || tensor.elements() < MIN_HOLE_ELEMENTS {
+                    chunks.push((position, shard, Chunk { tensor, first, elements, file, at }));
+                }
                 at += elements as u64 * size;
                 position += 1;
             }
         }
+        file.set_len(at).map_err(|e| ModelError::io(&paths[shard], e))?;
     }
     // File systems serialize writes to one file, so spread consecutive work items over the shards.
     chunks.sort_unstable_by_key(|(position, shard, _)| (*position, *shard));

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 9] = [
+pub const SHAPES: [&str; 12] = [
     "bench-125m",
     "bench-500m",
     "qwen2.5-0.5b",
@@ -11,8 +11,11 @@ pub const SHAPES: [&str; 9] = [
     "llama-3-8b",
     "llama-3-70b",
     "qwen3-30b-a3b",
+    "qwen3-235b-a22b",
     "qwen3.5-9b",
     "deepseek-v2-lite",
+    "deepseek-v3",
+    "deepseek-v3.2",
 ];
 
 /// Returns the `config.json` of the model `name`.
@@ -61,6 +64,13 @@ pub fn shape(name: &str) -> Option<Value> {
             "max_position_embeddings": 40960, "rope_theta": 1000000.0, "tie_word_embeddings": false,
             "num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768, "norm_topk_prob": true
         }),
+        "qwen3-235b-a22b" => changed(
+            shape("qwen3-30b-a3b")?,
+            json!({
+                "hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 94, "num_attention_heads": 64,
+                "max_position_embeddings": 262144, "rope_theta": 5000000.0, "moe_intermediate_size": 1536
+            }),
+        ),
         "qwen3.5-9b" => json!({
             "architectures": ["Qwen3_5ForCausalLM"], "model_type": "qwen3_5_text", "hidden_act": "silu",
             "rms_norm_eps": 1e-6, "hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 32,
@@ -84,17 +94,43 @@ pub fn shape(name: &str) -> Option<Value> {
             "first_k_dense_replace": 1, "moe_layer_freq": 1, "n_group": 1, "topk_group": 1, "topk_method": "greedy",
             "scoring_func": "softmax", "norm_topk_prob": false, "routed_scaling_factor": 1.0
         }),
+        "deepseek-v3" => changed(
+            shape("deepseek-v2-lite")?,
+            json!({
+                "architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "hidden_size": 7168,
+                "intermediate_size": 18432, "num_hidden_layers": 61, "num_attention_heads": 128, "num_key_value_heads": 128,
+                "vocab_size": 129280, "q_lora_rank": 1536,
+                "rope_scaling": {
+                    "type": "yarn", "factor": 40.0, "original_max_position_embeddings": 4096, "beta_fast": 32.0,
+                    "beta_slow": 1.0, "mscale": 1.0, "mscale_all_dim": 1.0
+                },
+                "n_routed_experts": 256, "n_shared_experts": 1, "num_experts_per_tok": 8, "moe_intermediate_size": 2048,
+                "first_k_dense_replace": 3, "n_group": 8, "topk_group": 4, "topk_method": "noaux_tc",
+                "scoring_func": "sigmoid", "norm_topk_prob": true, "routed_scaling_factor": 2.5
+            }),
+        ),
+        "deepseek-v3.2" => changed(
+            shape("deepseek-v3")?,
+            json!({
+                "architectures": ["DeepseekV32ForCausalLM"], "model_type": "deepseek_v32", "index_n_heads": 64,
+                "index_head_dim": 128, "index_topk": 2048
+            }),
+        ),
         _ => return None,
     })
 }
 
-fn llama(mut fields: Value) -> Value {
+fn llama(fields: Value) -> Value {
     let common = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_act": "silu",
         "rms_norm_eps": 1e-5, "attention_bias": false, "mlp_bias": false
     });
-    if let (Some(fields), Value::Object(common)) = (fields.as_object_mut(), common) {
-        fields.extend(common);
+    changed(fields, common)
+}
+
+fn changed(mut config: Value, changes: Value) -> Value {
+    if let (Some(fields), Value::Object(changes)) = (config.as_object_mut(), changes) {
+        fields.extend(changes);
     }
-    fields
+    config
 }

@@ -5,6 +5,7 @@ mod cache;
 mod encoder;
 mod gate;
 mod gguf;
+mod pair;
 mod patterns;
 mod pieces;
 mod special;
@@ -27,6 +28,7 @@ use pieces::Splitter;
 use special::{EscapingTokenizer, SpecialTokens};
 
 pub use encoder::Purpose;
+pub use pair::Joined;
 pub use special::MARK;
 pub use stream::DecodeStream;
 
@@ -70,6 +72,8 @@ enum ByteMapping {
         /// Leading spaces that the encoder adds to a text and decoding removes.
         strip: usize,
     },
+    /// BERT: a token begins a word, and so follows a space, unless it starts with `##`.
+    WordPiece,
 }
 
 impl Tokenizer {
@@ -219,6 +223,7 @@ impl Tokenizer {
         }
         let skip = match self.shared.mapping {
             ByteMapping::ByteLevel => 0,
+            ByteMapping::WordPiece => usize::from(bytes.first() == Some(&b' ')),
             ByteMapping::SentencePiece { strip } => bytes.iter().take(strip).take_while(|b| **b == b' ').count(),
         };
         Ok(String::from_utf8_lossy(&bytes[skip..]).into_owned())
@@ -287,6 +292,7 @@ impl ByteMapping {
         for part in parts {
             match (part["type"].as_str()?, &mut mapping) {
                 ("ByteLevel", None) => mapping = Some(Self::ByteLevel),
+                ("WordPiece", None) if part["prefix"] == "##" => mapping = Some(Self::WordPiece),
                 ("Replace", None) if part["pattern"]["String"] == "▁" && part["content"] == " " => {
                     mapping = Some(Self::SentencePiece { strip: 0 });
                 }
@@ -320,6 +326,10 @@ impl ByteMapping {
                     }
                 }
             }
+            Self::WordPiece => match token.strip_prefix("##") {
+                Some(rest) => bytes.extend_from_slice(rest.as_bytes()),
+                None => bytes.extend([b" ", token.as_bytes()].concat()),
+            },
             Self::SentencePiece { .. } => match byte_piece(token) {
                 Some(byte) => bytes.push(byte),
                 None => bytes.extend_from_slice(token.replace('▁', " ").as_bytes()),

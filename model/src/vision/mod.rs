@@ -93,11 +93,7 @@ impl Vision {
         embeddings: &[f32],
     ) {
         let row = |position: u32| first_row + position - tokens.start;
-        if self.has_rope_axes {
-            for position in tokens.clone() {
-                step.positions[row(position) as usize] = rope_position(images, position);
-            }
-        }
+        self.add_positions(step, (first_row, tokens.clone()), images);
         let reached = images.iter().find(|image| image.span.tokens.end > tokens.start as usize);
         let Some(PromptImage { placeholders, .. }) = reached else { return };
         let [first, end] = [tokens.start, tokens.end].map(|limit| placeholders.partition_point(|&at| at < limit));
@@ -106,6 +102,13 @@ impl Vision {
         step.embeddings.extend(embeddings.get(first * width..end * width).unwrap_or_default());
         if self.is_bidirectional() && first < end {
             step.spans.push(row(placeholders[first])..row(placeholders[end - 1]) + 1);
+        }
+    }
+
+    /// Like [`add_rows`](Self::add_rows), for rows that take no embeddings of images.
+    pub fn add_positions(&self, step: &mut StepImages, (first_row, tokens): (u32, Range<u32>), images: &[PromptImage]) {
+        for (row, position) in (first_row as usize..).zip(tokens).filter(|_| self.has_rope_axes) {
+            step.positions[row] = rope_position(images, position);
         }
     }
 }

@@ -7,7 +7,9 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::{AttentionShape, AttnSeq, Device, Gelu, KvLayer, Result, RowSlot, StepImages, StepInput};
+use distkv_compute::device::{
+    AttentionShape, AttnSeq, Device, Gelu, HeadRows, KvLayer, Result, RowSlot, StepImages, StepInput,
+};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 
@@ -203,6 +205,7 @@ impl<D: Device> Tower<D> {
             local_groups: &[],
             images: &StepImages { positions: positions.collect(), ..StepImages::default() },
             adapters: &[],
+            head: HeadRows::NONE,
         };
         self.device.begin_step(&self.config.rope, &step, &self.pool, &[]).map(drop)
     }

@@ -38,6 +38,8 @@ struct Ring {
     phase: Phase,
     /// Set while the runner waits for the logprobs of the last round.
     scores_due: Option<Duration>,
+    /// It continues a ring that ended as planned, so its candidates are known to reply.
+    is_sequel: bool,
     failed: bool,
 }
 
@@ -50,6 +52,13 @@ enum Phase {
     Running(RingPlan),
 }
 
+/// The last ring that has ended. Its helpers have the prefix, although the ledger shows them busy.
+struct FormerRing {
+    seq: SeqId,
+    helpers: Vec<InstanceId>,
+    ended_as_planned: bool,
+}
+
 pub(crate) struct Runner {
     config: SchedulerConfig,
     fingerprint: Vec<u8>,
@@ -58,8 +67,7 @@ pub(crate) struct Runner {
     next_search: Duration,
     /// Consecutive rings that failed in their first round.
     failures: u32,
-    /// The sequence and helpers of the last broken ring. They have the prefix, although the ledger shows them busy.
-    former: Option<(SeqId, Vec<InstanceId>)>,
+    former: Option<FormerRing>,
     /// Until when each instance is not invited.
     declined: BTreeMap<InstanceId, Duration>,
 }
@@ -69,6 +77,7 @@ pub(crate) fn excluded_by(mode: Mode) -> Option<Exclusion> {
     let reasons = [
         (mode.stages > 1 || mode.local_only, exclusions::HELPERS_STAGES),
         (mode.batch_invariant, exclusions::HELPERS_BATCH_INVARIANT),
+        (mode.has_head, exclusions::HELPERS_HEAD),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
@@ -205,10 +214,11 @@ impl Runner {
             self.search(now, admitted, locator, memory);
         }
         // The cost model selects prompts that outlast an invitation, so the runner computes alone meanwhile. A prompt
-        // that is shared for its length could be finished before the first reply, so it waits unless it has begun.
-        if let Some(Ring { seq, phase: Phase::Inviting { .. }, .. }) = self.ring
+        // that is shared for its length could be finished before the first reply, so it waits at its start and
+        // between two rings.
+        if let Some(Ring { seq, phase: Phase::Inviting { .. }, is_sequel, .. }) = self.ring
             && self.config.share_prompts != SharePrompts::Auto
-            && let Some(s) = admitted.iter_mut().find(|s| s.id == seq && !s.lookup.is_final())
+            && let Some(s) = admitted.iter_mut().find(|s| s.id == seq && (is_sequel || !s.lookup.is_final()))
         {
             s.wait(State::AwaitingHelpers);
         }
@@ -295,7 +305,9 @@ impl Runner {
             // Losing a helper in a step would cost a recurrent state, and sparse attention reads too few keys to gain.
             let shares_decode = ring.team.shares_decode && matches!(s.blocks.local, LocalTable::Windows(_));
             s.blocks.helper_shares = shares.filter(|_| shares_decode).collect();
-            self.failures = 0;
+            (self.failures, self.next_search) = (0, now);
+            self.former =
+                Some(FormerRing { seq: ring.seq, helpers: ring.team.helpers.clone(), ended_as_planned: true });
             // After an image, the next ring needs the helpers' blocks again.
             ring.end(passed_images(s).len() == s.images.spans().len(), memory);
             return None;
@@ -306,7 +318,7 @@ impl Runner {
         tracing::info!(seq = s.id, at = s.progress.scheduled(), "a long prompt's helpers were interrupted");
         self.failures = if s.progress.scheduled() > start { 0 } else { self.failures + 1 };
         self.next_search = now + SEARCH_INTERVAL * ((1 << self.failures.min(MAX_DOUBLINGS)) - 1);
-        self.former = Some((ring.seq, ring.team.helpers.clone()));
+        self.former = Some(FormerRing { seq: ring.seq, helpers: ring.team.helpers.clone(), ended_as_planned: false });
         ring.end(false, memory);
         None
     }
@@ -337,7 +349,9 @@ impl Runner {
         self.declined.retain(|_, until| now < *until);
         let (avoid, former) = (self.declined.keys().copied().collect::<Vec<_>>(), self.former.take());
         for s in prompts {
-            let former = former.as_ref().filter(|(seq, _)| *seq == s.id).map_or(&[][..], |(_, helpers)| helpers);
+            let former = former.as_ref().filter(|former| former.seq == s.id);
+            let is_sequel = former.is_some_and(|former| former.ended_as_planned);
+            let former = former.map_or(&[][..], |former| &former.helpers);
             let query = TeamQuery {
                 tokens: s.progress.scheduled()..coverable_blocks(s) * s.block_tokens(),
                 max_output_tokens: s.params.limit.saturating_sub(s.tokens.len()),
@@ -349,12 +363,12 @@ impl Runner {
             if let Some(team) = locator.team(&query) {
                 self.ring.take().into_iter().for_each(|ring| ring.end(false, memory));
                 memory.cancel_turn(s);
-                return self.invite(now, s, team, memory);
+                return self.invite(now, s, team, is_sequel, memory);
             }
         }
     }
 
-    fn invite(&mut self, now: Duration, s: &Sequence, team: Team, memory: &mut Memory) {
+    fn invite(&mut self, now: Duration, s: &Sequence, team: Team, is_sequel: bool, memory: &mut Memory) {
         self.serial += 1;
         let ring = RingId { runner: team.runner, serial: self.serial };
         let blocks = coverable_blocks(s);
@@ -371,7 +385,7 @@ impl Runner {
             memory.send(helper, ring, Body::Invite(invitation));
         }
         let phase = Phase::Inviting { max_rows: vec![None; team.helpers.len()], deadline: now + REPLY_TIMEOUT };
-        self.ring = Some(Ring { id: ring, seq: s.id, blocks, team, phase, scores_due: None, failed: false });
+        self.ring = Some(Ring { id: ring, seq: s.id, blocks, team, phase, scores_due: None, is_sequel, failed: false });
     }
 }
 

@@ -14,6 +14,7 @@ use super::plan::{RingPlan, Sizing};
 use super::wire::{Body, Invitation, Message, Score};
 use super::{RingAction, RingId};
 use crate::batch::Batch;
+use crate::images::Images;
 use crate::interface::{Action, Event, SchedulerConfig, SharePrompts};
 use crate::locate::{Locations, Locator, Query, Team, TeamQuery};
 use crate::memory::Memory;
@@ -241,4 +242,48 @@ fn a_runner_waits_for_each_rounds_logprobs_and_computes_those_that_do_not_arrive
     assert_eq!(step(0, Some(scores(16, 400))), None, "these exceed the prompt");
     assert_eq!([step(0, Some(scores(16, 32))), step(0, None)], [Some(112..144), None]);
     assert_eq!([step(1, None), step(1, None)], [Some(80..112), Some(112..144)]);
+}
+
+/// Offers its helper once. Afterwards the ledger shows it busy, so it is offered only as a member of the last ring.
+struct BusyAfterwards(std::sync::atomic::AtomicBool);
+
+impl Locator for BusyAfterwards {
+    fn locate(&mut self, query: &Query<'_>) -> Locations {
+        OneHelper.locate(query)
+    }
+
+    fn team(&self, query: &TeamQuery<'_>) -> Option<Team> {
+        let is_busy = self.0.swap(true, std::sync::atomic::Ordering::Relaxed);
+        OneHelper.team(query).filter(|team| !is_busy || query.members == team.helpers)
+    }
+}
+
+#[test]
+fn after_an_image_the_runner_invites_the_same_helper_at_once_and_waits_for_it() {
+    let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
+    let config = SchedulerConfig { share_prompts: SharePrompts::From(100), ..SchedulerConfig::GPU.sized(64, 32) };
+    let tiers = Tiers::single(Arc::new(KvPool::new(shape, 64).unwrap()));
+    let mut scheduler = Scheduler::new(config, tiers, b"model", Box::new(BusyAfterwards(false.into())));
+    let images = Images::new(vec![ImageSpan { tokens: 200..210, content: [1; 32], shift: 0 }], false);
+    scheduler.add(NewSequence { id: 1, prompt: (0..900).collect(), limit: 901, images, ..NewSequence::default() });
+    // Returns where the runner has to wait for a reply. The clock stands still.
+    let mut run_after = |serial: Option<u64>| {
+        let reply =
+            |serial| Message { ring: RingId { serial, ..RING }, body: Body::Reply { candidate: 0, max_rows: 64 } };
+        serial.into_iter().for_each(|serial| scheduler.handle(Event::Ring(reply(serial))));
+        let mut end = 0;
+        for _ in 0..20 {
+            let mut batch = Batch::default();
+            scheduler.poll_batch(Duration::ZERO, &mut batch);
+            scheduler.handle(Event::Image(1, Some(0)));
+            scheduler.complete(&mut batch);
+            scheduler.commit(&batch.items);
+            end = batch.items.first().map_or(end, |item| item.end());
+        }
+        end
+    };
+    assert_eq!(run_after(None), 0);
+    let after_image = run_after(Some(1));
+    assert!((210..300).contains(&after_image), "{after_image}");
+    assert_eq!(run_after(Some(2)), 900);
 }

@@ -22,6 +22,8 @@ pub struct Listing {
     pub models: Vec<ListedModel>,
     /// Its only model stays loaded until the node ends.
     pub is_fixed: bool,
+    /// It runs no requests of other nodes, and lists its models only so that they get the updates that it keeps.
+    pub is_local: bool,
     pub stores_responses: bool,
     /// Each API key has its own prefix cache.
     pub isolates_keys: bool,
@@ -115,8 +117,11 @@ impl Listing {
 
     /// Keyed, because a ledger row reaches nodes that must not learn the names.
     pub(crate) fn digest(&self, key: &[u8; 32]) -> Digest {
-        let Self { models, is_fixed, stores_responses, isolates_keys, created: _ } = self;
-        let hash = blake3::keyed_hash(key, &distkv_codec::to_vec(&(models, is_fixed, stores_responses, isolates_keys)));
+        let Self { models, is_fixed, is_local, stores_responses, isolates_keys, created: _ } = self;
+        let hash = blake3::keyed_hash(
+            key,
+            &distkv_codec::to_vec(&(models, is_fixed, is_local, stores_responses, isolates_keys)),
+        );
         std::array::from_fn(|at| hash.as_bytes()[at])
     }
 }

@@ -11,10 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::control::message::Service;
 use distkv_cluster::control::row::{ListingRow, Row};
 use distkv_cluster::dispatch::Loss;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use futures_util::{StreamExt, stream};
 use rand::seq::SliceRandom;
 
@@ -53,7 +52,7 @@ pub(crate) struct Catalog {
 #[derive(Default)]
 struct Known {
     own: Arc<Listing>,
-    peers: BTreeMap<InstanceId, Peer>,
+    peers: BTreeMap<NodeId, Peer>,
 }
 
 #[derive(Default)]
@@ -88,13 +87,19 @@ impl Catalog {
         self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// The other nodes with their listings. Unlike the table, this has those that run only their own requests.
+    pub fn peers(&self) -> Vec<(NodeId, Arc<Listing>)> {
+        self.known().peers.iter().filter_map(|(node, peer)| Some((*node, peer.listing.as_ref()?.1.clone()))).collect()
+    }
+
     fn known(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn rebuild(&self, known: &Known, own: InstanceId) {
+    fn rebuild(&self, known: &Known, own: NodeId) {
         let mut groups = BTreeMap::<Digest, Group>::new();
-        for (node, (digest, listing)) in known.peers.iter().filter_map(|(id, it)| Some((id, it.listing.as_ref()?))) {
+        let listings = known.peers.iter().filter_map(|(id, it)| Some((id, it.listing.as_ref()?)));
+        for (node, (digest, listing)) in listings.filter(|(_, (_, listing))| !listing.is_local) {
             let group = || Group { listing: listing.clone(), nodes: Vec::new(), is_own: false };
             groups.entry(*digest).or_insert_with(group).nodes.push(*node);
         }
@@ -119,11 +124,11 @@ pub(crate) fn current(state: &ServerState) -> Arc<Table> {
 }
 
 /// Brings the table up to date with the ledger, as far as the known listings allow. Returns the nodes to ask.
-fn survey(state: &ServerState, ask: Ask) -> Vec<InstanceId> {
+fn survey(state: &ServerState, ask: Ask) -> Vec<NodeId> {
     let (mut known, own, authority) = (state.catalog.known(), state.member.id(), state.member.authority());
     let announced = |row: &Row| {
         let listing = row.listing.filter(|listing| listing.authority == authority)?;
-        (row.instance != own && row.service == Service::Serving).then_some((row.instance, listing.digest))
+        (row.node() != own && !row.is_leaving()).then_some((row.node(), listing.digest))
     };
     let rows = BTreeMap::from_iter(state.member.directory.read().ledger.rows().filter_map(announced));
     let before = known.peers.len();
@@ -141,7 +146,8 @@ fn survey(state: &ServerState, ask: Ask) -> Vec<InstanceId> {
         {
             (peer.listing, has_changed) = (Some((digest, listing.clone())), true);
         }
-        let takes_adapters = peer.listing.iter().flat_map(|(_, it)| &it.models).any(|model| model.takes_adapters);
+        let usable = peer.listing.iter().filter(|(_, listing)| !listing.is_local);
+        let takes_adapters = usable.flat_map(|(_, listing)| &listing.models).any(|model| model.takes_adapters);
         let is_asked = ask == Ask::Adapters && takes_adapters;
         if (is_asked || !peer.is_current()) && peer.failed.is_none_or(|at| at.elapsed() > BACKOFF) {
             due.push((node, (!is_asked).then_some(digest)));
@@ -155,7 +161,7 @@ fn survey(state: &ServerState, ask: Ask) -> Vec<InstanceId> {
     due.into_iter().filter(|(_, digest)| digest.is_none_or(|it| digests.insert(it))).map(|(node, _)| node).collect()
 }
 
-async fn fetch(state: &Arc<ServerState>, node: InstanceId) {
+async fn fetch(state: &Arc<ServerState>, node: NodeId) {
     let bytes = peer::call(state, node, &Call::Listing, MAX_LISTING_BYTES).await;
     let listing = bytes.and_then(|bytes| Listing::decode(&bytes).or(Err(Loss::Garbage("its listing is not valid"))));
     let mut known = state.catalog.known();
@@ -228,11 +234,8 @@ pub(crate) async fn follow(state: Arc<ServerState>) {
 }
 
 /// True if `node`, which is one of `site`'s, has the model loaded and takes requests for it.
-pub(crate) fn is_loaded(state: &ServerState, site: &Site, node: InstanceId) -> bool {
-    let in_row = || state.member.directory.read().ledger.get(node)?.residency.as_ref()?.serving();
-    match &state.residence {
-        _ if site.group.listing.is_fixed => true,
-        Some(residence) if site.group.is_own => residence.serving().is_some_and(|it| state.host.id(it) == site.id),
-        _ => in_row() == Some(site.id),
-    }
+pub(crate) fn is_loaded(state: &ServerState, site: &Site, node: NodeId) -> bool {
+    let in_row = || Some(state.member.directory.read().ledger.node(node)?.residency.as_ref()?.serves(site.id));
+    let here = || state.host.index_of(site.id).map(|model| state.residence.serves(model));
+    site.group.listing.is_fixed || if site.group.is_own { here() } else { in_row() } == Some(true)
 }

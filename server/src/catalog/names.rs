@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use distkv_cluster::updates::state::Hash;
 use distkv_kv::name::AdapterId;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 
 use super::listing::{ListedAdapter, ListedModel, Listing};
 
 /// Nodes that have the same listing.
 pub(crate) struct Group {
     pub listing: Arc<Listing>,
-    pub nodes: Vec<InstanceId>,
+    pub nodes: Vec<NodeId>,
     /// This node has a group of its own.
     pub is_own: bool,
 }
@@ -93,7 +93,7 @@ impl Target {
 }
 
 /// The nodes that have each of the different weights under one name.
-pub(crate) type Conflict = BTreeMap<Hash, BTreeSet<InstanceId>>;
+pub(crate) type Conflict = BTreeMap<Hash, BTreeSet<NodeId>>;
 
 #[derive(Default)]
 pub(crate) struct Table {
@@ -179,7 +179,7 @@ impl Table {
 
     /// Nodes may serve one name with different tokenizers or templates. The random `draw` then picks a node that has the
     /// model loaded, and the request uses a description that fits that node, so every such node gets requests.
-    pub fn draw(&self, target: Target, draw: u32, is_loaded: impl Fn(&Site, InstanceId) -> bool) -> Target {
+    pub fn draw(&self, target: Target, draw: u32, is_loaded: impl Fn(&Site, NodeId) -> bool) -> Target {
         let sites = || self.names.get(&target.key).into_iter().flatten().filter(|site| site.id == target.site.id);
         if target.adapter.is_some() || target.site.group.is_own || sites().all(|site| target.is_at(site)) {
             return target;
@@ -207,7 +207,7 @@ impl Table {
     }
 
     /// The names that stand for different weights at the nodes which have them loaded.
-    pub fn conflicts(&self, is_loaded: impl Fn(&Site, InstanceId) -> bool) -> BTreeMap<&str, Conflict> {
+    pub fn conflicts(&self, is_loaded: impl Fn(&Site, NodeId) -> bool) -> BTreeMap<&str, Conflict> {
         let is_visible = |name: &str, kind| self.resolve(Some(name)).is_some_and(|target| target.kind() == kind);
         let of_models = self.names.iter().filter(|((kind, _), sites)| *kind != Kind::Path && sites.len() > 1);
         let of_models = of_models.map(|((kind, name), sites)| (name, Some(*kind), Vec::from_iter(sites)));

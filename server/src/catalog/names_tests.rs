@@ -11,7 +11,8 @@ use crate::description::Outline;
 fn model(names: &[&str], root: &str, weights: u8) -> ListedModel {
     let sizes = Sizes { block_tokens: 16, layers: 1, token_bytes: 1, query_bytes: 1, top_k: None };
     let hash = [weights; 32];
-    let identity = ModelIdentity { weights: hash, source: hash, fingerprint: hash, blocks: hash, sizes };
+    let identity =
+        ModelIdentity { weights: hash, source: hash, fingerprint: hash, blocks: hash, has_head: false, sizes };
     ListedModel {
         kept: Vec::new(),
         id: ModelId::of(&[0; 32], names[0]),
@@ -36,7 +37,7 @@ fn with_adapter(mut model: ListedModel, name: &str, counter: u64) -> ListedModel
 fn table(nodes: Vec<Vec<ListedModel>>) -> Table {
     let group = |(models, node): (Vec<_>, _)| {
         let listing = Listing { is_fixed: models.len() == 1, models, ..Listing::default() };
-        Group { listing: listing.into(), nodes: vec![InstanceId(node)], is_own: node == 0 }
+        Group { listing: listing.into(), nodes: vec![NodeId(node)], is_own: node == 0 }
     };
     Table::new(nodes.into_iter().zip(0..).map(group).collect())
 }

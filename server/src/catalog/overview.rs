@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use distkv_cluster::control::message::Role;
 use distkv_cluster::control::residency_row::{ResidencyRow, Stage};
-use distkv_cluster::residency::price::engine_of;
 use distkv_cluster::updates::state::Hash;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -83,9 +83,8 @@ fn conflicts<'a>(state: &ServerState, table: &'a Table) -> BTreeMap<&'a str, Con
 
 fn conflict_json(state: &ServerState, conflict: &Conflict) -> Value {
     let ledger = &state.member.directory.read().ledger;
-    let instance =
-        |node: &InstanceId| ledger.get(*node).and_then(|it| engine_of(it, ledger)).map_or(*node, |it| it.instance);
-    let entry = |(weights, nodes): (&Hash, &BTreeSet<InstanceId>)| {
+    let instance = |node: &NodeId| ledger.node(*node).map_or(node.first_instance(), |row| row.instance);
+    let entry = |(weights, nodes): (&Hash, &BTreeSet<NodeId>)| {
         let instances = Value::from_iter(nodes.iter().map(|node| instance(node).to_string()));
         json!({"hash": blake3::Hash::from(*weights).to_hex()[..12], "instances": instances})
     };
@@ -109,58 +108,48 @@ pub(super) fn log_conflicts(
     conflicts(state, table).into_iter().map(log).collect()
 }
 
-/// Gives the `instances` of `/cluster` the names of their models, and adds `models` and `name_conflicts`. A parent is
-/// shown only while it has no instance.
+/// Gives the `instances` of `/cluster` the names of their models, and adds `models` and `name_conflicts`.
 pub(crate) async fn describe(state: &Arc<ServerState>, cluster: &mut Value) {
     let table = tokio::time::timeout(STATUS_PATIENCE, refresh(state, Ask::Announced)).await;
-    let (table, (parents, rows)) = (table.unwrap_or_else(|_| current(state)), families(state));
+    let (table, rows) = (table.unwrap_or_else(|_| current(state)), residency_rows(state));
     let (mut models, mut names) = (BTreeMap::<String, Summary>::new(), BTreeMap::new());
     for site in table.sites() {
         let (name, fixed) = (site.name().to_owned(), ResidencyRow::fixed(site.id));
         let summary = models.entry(name.clone()).or_insert_with(|| Summary { name, ..Summary::default() });
-        for node in site.group.nodes.iter().map(ToString::to_string) {
+        for node in site.group.nodes.iter().copied() {
             summary.nodes += 1;
             let Some(row) = rows.get(&node).or(site.group.listing.is_fixed.then_some(&fixed)) else { continue };
             let index = row.index_of(site.id);
             summary.queued += row.turns.iter().find(|it| Some(it.model) == index).map_or(0, |it| it.waiting.into());
-            if index.is_some() && index == row.current {
-                names.insert(node, site.name().to_owned());
-                summary.instances += usize::from(row.stage == Stage::Serving);
-                summary.loading.extend((row.stage == Stage::Loading).then_some(row.progress));
+            if let Some(resident) = row.resident(site.id) {
+                names.insert(resident.seat.unwrap_or(node), site.name().to_owned());
+                summary.instances += usize::from(row.serves(site.id));
+                summary.loading.extend((resident.stage == Stage::Loading).then_some(row.progress));
             }
         }
     }
     let Some(instances) = cluster["instances"].as_array_mut() else { return };
-    let id = |instance: &Value| instance["id"].as_str().unwrap_or_default().to_owned();
-    // The ledger may still have the row of an instance that has ended.
-    let is_alive = |parent: &String| rows.get(parent).is_none_or(|row| row.current.is_some());
-    instances.retain(|instance| parents.get(&id(instance)).is_none_or(is_alive));
-    let shown: BTreeSet<_> = instances.iter().filter_map(|instance| parents.get(&id(instance))).collect();
-    instances.retain(|instance| !shown.contains(&id(instance)));
     for instance in instances {
-        let own = id(instance);
-        rows.get(&own).into_iter().for_each(|row| instance["state"] = json!(row.stage));
-        let node = parents.get(&own).unwrap_or(&own);
-        let Some(summary) = names.get(node).and_then(|name| models.get_mut(name)) else { continue };
+        let id = instance["id"].as_str().and_then(|id| u64::from_str_radix(id, 16).ok());
+        let Some(node) = id.map(|id| InstanceId(id).node()) else { continue };
+        if let Some(row) = rows.get(&node).filter(|_| instance["role"] != json!(Role::Engine)) {
+            instance["state"] = json!(row.stage_of(None));
+        }
+        let Some(summary) = names.get(&node).and_then(|name| models.get_mut(name)) else { continue };
         instance["model"] = summary.name.as_str().into();
         summary.running += instance["running"].as_u64().unwrap_or(0);
         summary.waiting += instance["waiting"].as_u64().unwrap_or(0);
         summary.tokens_s += instance["tokens_s"].as_u64().unwrap_or(0);
     }
-    let is_shown = |link: &Value| ["from", "to"].iter().all(|end| shown.iter().all(|id| link[end] != **id));
-    cluster["links"].as_array_mut().into_iter().for_each(|links| links.retain(is_shown));
     cluster["models"] = json!(Vec::from_iter(models.values()));
     let conflict =
         |(name, conflict): (&str, Conflict)| json!({"name": name, "weights": conflict_json(state, &conflict)});
     cluster["name_conflicts"] = conflicts(state, &table).into_iter().map(conflict).collect();
 }
 
-/// The parent of each instance that has one, and the row of each parent.
-fn families(state: &ServerState) -> (BTreeMap<String, String>, BTreeMap<String, ResidencyRow>) {
-    let own = state.residence.as_ref().map(|residence| (state.member.id().to_string(), residence.row()));
+/// Those of the nodes that can swap or sleep.
+fn residency_rows(state: &ServerState) -> BTreeMap<NodeId, ResidencyRow> {
+    let own = state.residence.row().map(|row| (state.member.id(), row));
     let contents = state.member.directory.read();
-    let parents =
-        contents.ledger.rows().filter_map(|it| Some((it.instance.to_string(), it.profile.parent?.to_string())));
-    let rows = contents.ledger.rows().filter_map(|it| Some((it.instance.to_string(), *it.residency.clone()?)));
-    (parents.collect(), rows.chain(own).collect())
+    contents.ledger.rows().filter_map(|row| Some((row.node(), *row.residency.clone()?))).chain(own).collect()
 }

@@ -8,7 +8,7 @@ mod packed;
 
 use std::sync::Arc;
 
-use distkv_model::load::EmbeddingConfig;
+use distkv_model::load::{EmbeddingConfig, Pooler};
 use distkv_model::sampler::SamplingParams;
 use distkv_model::tokenizer::Purpose;
 use serde::{Deserialize, Serialize};
@@ -33,13 +33,14 @@ pub struct Settings {
     pub max_len: usize,
     /// Vocabulary size.
     pub vocab: usize,
-    /// The length of an embedding.
+    /// The length of an embedding, or the number of a classifier's labels.
     pub hidden: usize,
     /// Tokens that end a generation.
     pub eos: Vec<u32>,
     pub defaults: SamplingParams,
-    /// Set for an embedding model.
+    /// Set for an embedding model or a classifier.
     pub embedding: Option<EmbeddingConfig>,
+    pub pooler: Pooler,
     pub policy: Policy,
 }
 

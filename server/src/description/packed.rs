@@ -96,8 +96,8 @@ impl DescriptionParts {
             images,
             settings,
         };
-        let Settings { eos, embedding, .. } = &all.settings;
-        let form = distkv_codec::to_vec(&(vocabulary, &all.tokenizer, &all.chat, eos, embedding));
+        let Settings { eos, embedding, pooler, .. } = &all.settings;
+        let form = distkv_codec::to_vec(&(vocabulary, &all.tokenizer, &all.chat, eos, embedding, pooler));
         let (form, encoded) = (blake3::hash(&form).into(), distkv_codec::to_vec(&all));
         let mut compressed = DeflateEncoder::new(Vec::new(), Compression::fast());
         compressed.write_all(&encoded)?;
@@ -117,9 +117,10 @@ impl DescriptionParts {
     pub fn decode(encoded: &[u8]) -> Result<Self, DescriptionError> {
         let Encoded { tokenizer, chat, variables, trusts_templates, parsers, images, settings } =
             distkv_codec::decode(encoded)?;
-        let Settings { vocab, eos, defaults, policy, .. } = &settings;
+        let Settings { vocab, hidden, eos, defaults, policy, .. } = &settings;
         let is_small = |count: usize| count <= 1 << 16;
         ensure((1..=MAX_VOCAB).contains(vocab) && is_small(eos.len()), "the vocabulary's size is out of range")?;
+        ensure(*hidden > 0 && is_small(*hidden), "the length of the model's vectors is out of range")?;
         ensure(defaults.validate().is_ok(), "the default sampling parameters are out of range")?;
         let is_valid = |it: &distkv_model::routing::RoutingShape| is_small(it.layers) && is_small(it.chosen);
         ensure(policy.routing.iter().all(is_valid), "the shape of the routed experts is out of range")?;

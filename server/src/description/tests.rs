@@ -21,7 +21,16 @@ fn parts(max_len: usize) -> DescriptionParts {
         trusts_templates: true,
         parsers: Parsers { tools: Some("hermes".parse().unwrap()), reasoning: None },
         images: None,
-        settings: Settings { max_len, vocab: 320, hidden: 8, eos: vec![1], defaults, embedding: None, policy },
+        settings: Settings {
+            max_len,
+            vocab: 320,
+            hidden: 8,
+            eos: vec![1],
+            defaults,
+            embedding: None,
+            pooler: Default::default(),
+            policy,
+        },
     }
 }
 

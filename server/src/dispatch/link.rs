@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use distkv_cluster::dispatch::message::{Frame, Message};
 use distkv_cluster::dispatch::{Circumstances, Cluster, Event, Loss, Runner, RunnerAction};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use futures_util::future::abortable;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -33,7 +33,7 @@ const BATCH: usize = 256;
 type Outbox = mpsc::UnboundedReceiver<Message<Arc<Work>>>;
 
 /// The ingress's end of the `link` with this node and ID.
-pub(super) async fn open(state: Arc<ServerState>, link: (InstanceId, u64), outbox: Outbox) {
+pub(super) async fn open(state: Arc<ServerState>, link: (NodeId, u64), outbox: Outbox) {
     let ended = match link.0 == state.member.id() {
         // This link has no heartbeat that would reveal a panic.
         true => AssertUnwindSafe(serve(&state, UnboundedReceiverStream::new(outbox).map(Ok), Ingress::Here(link)))
@@ -46,7 +46,7 @@ pub(super) async fn open(state: Arc<ServerState>, link: (InstanceId, u64), outbo
     feed_from(&state, link, Event::Closed(link.0, loss));
 }
 
-async fn carry(state: &Arc<ServerState>, link: (InstanceId, u64), mut outbox: Outbox) -> Result<(), Loss> {
+async fn carry(state: &Arc<ServerState>, link: (NodeId, u64), mut outbox: Outbox) -> Result<(), Loss> {
     let (mut sender, mut receiver) = state.member.connect(link.0, Purpose::Link).await?;
     let send = async {
         while let Some(message) = outbox.recv().await {
@@ -72,7 +72,7 @@ async fn carry(state: &Arc<ServerState>, link: (InstanceId, u64), mut outbox: Ou
 /// The runner's end of a link that the node `from` has opened.
 pub(crate) async fn serve_link(
     state: &Arc<ServerState>,
-    from: InstanceId,
+    from: NodeId,
     (sender, receiver): (Sender, Receiver),
 ) -> Result<(), Loss> {
     let messages = stream::unfold(receiver, async |mut receiver| {
@@ -88,8 +88,8 @@ pub(crate) async fn serve_link(
 /// Where a runner's frames go.
 enum Ingress {
     /// With the ID of the link.
-    Here((InstanceId, u64)),
-    At(InstanceId, Sender),
+    Here((NodeId, u64)),
+    At(NodeId, Sender),
 }
 
 impl Ingress {
@@ -120,7 +120,7 @@ async fn serve(
         tokio::select! {
             biased;
             () = &mut timer, if due.is_some() => {
-                let is_ingress_up = state.member.directory.read().ledger.get(node).is_some();
+                let is_ingress_up = state.member.directory.read().ledger.node(node).is_some();
                 runner.handle_timeout(clock.now(), Circumstances { is_ingress_up, is_leaving: state.is_draining() });
             }
             message = messages.next() => match message {

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::dispatch::message::Message;
 use distkv_cluster::dispatch::{Action, Dispatcher, Event, Job, RequestId};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
@@ -47,7 +47,7 @@ pub(crate) struct Ingress {
 struct Inner {
     dispatcher: Dispatcher<Task>,
     clients: HashMap<RequestId, Client>,
-    links: BTreeMap<InstanceId, Link>,
+    links: BTreeMap<NodeId, Link>,
     /// The latest ID of a request or a link.
     last_id: u64,
     /// The timeout that the timer waits for.
@@ -104,7 +104,7 @@ pub(crate) fn start(state: &Arc<ServerState>) {
 }
 
 fn submit(state: &Arc<ServerState>, job: Job<Task>, client: Client) -> RequestId {
-    state.residence.iter().for_each(|residence| residence.complete_wake());
+    state.residence.complete_wake();
     let mut inner = state.ingress.lock();
     inner.last_id += 1;
     let id = inner.last_id;
@@ -119,7 +119,7 @@ fn feed(state: &Arc<ServerState>, event: Event<Task>) {
 }
 
 /// For an event of the link `id` to `node`. It is dropped if the dispatcher has closed that link meanwhile.
-fn feed_from(state: &Arc<ServerState>, (node, id): (InstanceId, u64), event: Event<Task>) {
+fn feed_from(state: &Arc<ServerState>, (node, id): (NodeId, u64), event: Event<Task>) {
     let mut inner = state.ingress.lock();
     if inner.links.get(&node).is_some_and(|link| link.id == id) {
         inner.handle(state, event);
@@ -168,7 +168,7 @@ impl Inner {
         }
     }
 
-    fn send(&mut self, state: &Arc<ServerState>, node: InstanceId, message: Message<Arc<Work>>) {
+    fn send(&mut self, state: &Arc<ServerState>, node: NodeId, message: Message<Arc<Work>>) {
         let link = self.links.entry(node).or_insert_with(|| {
             self.last_id += 1;
             let ((messages, outbox), id) = (mpsc::unbounded_channel(), self.last_id);

@@ -9,7 +9,6 @@ use distkv_cluster::residency;
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
 use distkv_model::adapter::Adapter;
 use futures_util::FutureExt;
-use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 
 use super::work::{Detail, Work, split};
@@ -109,10 +108,9 @@ impl Run<'_> {
             has_place = true;
             self.report(Progress::Waiting);
         };
-        let admission = state.residence.as_ref().map(|it| it.admit(request, waits));
         // It keeps the model resident until the instance counts the request.
-        let _place = OptionFuture::from(admission).await.transpose()?;
-        let instance = state.host.resident().filter(|it| it.model == model).ok_or(Refusal::OtherModel)?;
+        let _place = state.residence.admit(request, waits).await?;
+        let instance = state.host.resident(model).ok_or(Refusal::OtherModel)?;
         if instance.packed.outline.form != form {
             return Err(Refusal::NotReady(REDESCRIBED.into()));
         }
@@ -147,7 +145,7 @@ impl Run<'_> {
 
     async fn request(&self, instance: &Instance, adapter: Option<Arc<Adapter>>) -> Result<Request, Refusal> {
         let (state, Offer { resume, max_tokens, request: work, .. }) = (self.state, &*self.offer);
-        let tokens = work.prompt.len() + (resume.len() + 1).min(*max_tokens);
+        let tokens = work.context() + (resume.len() + 1).min(*max_tokens);
         let limit = instance.description.settings.max_len;
         if tokens > limit {
             return Err(Refusal::Engine(Rejected::TooLong { tokens, limit }));
@@ -165,9 +163,10 @@ impl Run<'_> {
         let reuses_prefixes = state.host.own(instance.model).reuses_prefixes;
         Ok(Request {
             prompt: work.prompt.clone(),
+            inputs: work.inputs.clone(),
             images,
             sampling,
-            max_tokens: (limit - work.prompt.len()).min(*max_tokens),
+            max_tokens: (limit - work.context()).min(*max_tokens),
             stop_tokens: work.stop_tokens.clone(),
             prompt_logprobs: work.prompt_logprobs && resume.is_empty(),
             resume: resume.clone(),
@@ -197,7 +196,7 @@ impl Run<'_> {
     /// The offer has been `received` at that time.
     async fn follow(&self, mut accepted: Accepted, received: Instant) {
         let (Accepted { stream, instance, adapter, .. }, offer) = (&mut accepted, &self.offer);
-        let is_timed = offer.request.is_timed_by_runner && offer.max_tokens > 0;
+        let is_timed = offer.request.is_timed_by_runner && offer.max_tokens > 0 || !offer.request.inputs.is_empty();
         let metrics = if is_timed { Arc::downgrade(&instance.monitor.metrics) } else { Default::default() };
         let timings =
             Timings::new(metrics, received.checked_sub(offer.age).unwrap_or(received), offer.request.prompt.len());

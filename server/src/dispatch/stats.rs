@@ -73,6 +73,8 @@ impl RequestStats {
                 self.continued.count(failure.name());
                 if failure == Failure::Exhausted {
                     tracing::info!(%node, sent, "a forwarded request has exhausted the KV memory that its runner can reach");
+                } else if failure.is_memory_away() {
+                    tracing::info!(%node, sent, "a forwarded request needs KV memory that is away");
                 } else {
                     tracing::warn!(%node, ?failure, sent, "lost the runner of a request; resuming from the tokens already sent");
                 }

@@ -8,7 +8,7 @@ use distkv_cluster::dispatch::{Cluster, Holder, Payload};
 use distkv_cluster::policy::routing::Prompt;
 use distkv_cluster::updates::state::Hash;
 use distkv_kv::name::{BlockHash, Chain, Variant};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 
 use super::work::{Detail, Work};
 use crate::catalog::{self, Site};
@@ -40,6 +40,7 @@ pub(super) struct Blocks {
 struct Naming {
     fingerprint: Hash,
     sizes: Sizes,
+    has_head: bool,
     variant: Option<Hash>,
     tower: Option<Hash>,
     isolates_keys: bool,
@@ -52,6 +53,7 @@ impl Naming {
         Some(Self {
             fingerprint: facts.identity.blocks,
             sizes: facts.identity.sizes,
+            has_head: facts.identity.has_head,
             variant: facts.variant,
             tower: facts.tower.filter(|_| !work.images.is_empty()),
             isolates_keys: site.group.listing.isolates_keys && work.salts.of(true) != work.salts.of(false),
@@ -71,11 +73,11 @@ impl Task {
             let root = BlockHash::root(&naming.fingerprint, work.salts.of(naming.isolates_keys).for_variant(variant));
             let layout = model.text.images().zip(naming.tower).map(|(it, tower)| it.clone().with_fingerprint(tower));
             let images = layout.and_then(|layout| layout.locate(&work.prompt, &work.images).ok()).unwrap_or_default();
-            let chain = Chain::new(root, naming.sizes.block_tokens as usize);
+            let chain = Chain::new(root, naming.sizes.block_tokens as usize).with_head(naming.has_head);
             let mut chain = chain.with_images(images.into_iter().map(|image| image.span).collect());
             // Logits are needed for the last token, and with `prompt_logprobs` for all, so those are never reused.
             if naming.reuses_prefixes && !work.prompt_logprobs {
-                chain.extend(&work.prompt[..tokens - 1]);
+                chain.extend(&work.prompt[..tokens - 1 + chain.lookahead()]);
             }
             chain
         });
@@ -97,7 +99,7 @@ impl Payload for Task {
 
 impl Cluster<Task> for ServerState {
     fn holders(&self, Task { work, max_tokens, model, blocks }: &Task) -> Vec<Holder> {
-        let (table, context) = (self.catalog.table(), work.prompt.len() + max_tokens);
+        let (table, context) = (self.catalog.table(), work.context() + max_tokens);
         let is_sendable = context <= MAX_TOKENS && work.bytes() + 4 * max_tokens <= MAX_MESSAGE_BYTES;
         let stays = !is_sendable || self.member.places_locally && model.own.is_some();
         // A request without a limit of its own may begin at a node with a shorter context, and moves on at the end of that.
@@ -107,7 +109,7 @@ impl Cluster<Task> for ServerState {
             takes_it && (site.group.is_own || !stays)
         };
         let mut holders = Vec::new();
-        let mut add = |site: &Site, is_wanted: &dyn Fn(InstanceId) -> bool| {
+        let mut add = |site: &Site, is_wanted: &dyn Fn(NodeId) -> bool| {
             let (naming, weights) = (Naming::of(site, work), site.facts.map(|facts| facts.identity.source));
             let shares_names = naming.is_some_and(|naming| naming == *blocks.naming.get_or_init(|| naming));
             let nodes = site.group.nodes.iter().filter(|node| is_wanted(**node));
@@ -127,10 +129,10 @@ impl Cluster<Task> for ServerState {
     }
 
     fn status(&self) -> Status {
-        let instance = self.host.resident().map(|instance| {
+        let instances = self.host.residents().into_iter().map(|instance| {
             let requests = instance.activity.count().try_into().unwrap_or(u32::MAX);
             (instance.id, instance.engine.stats().load().limited_to(requests))
         });
-        Status { instance, residency: self.residence.as_ref().map(|residence| residence.row()) }
+        Status { instances: instances.collect(), residency: self.residence.row() }
     }
 }

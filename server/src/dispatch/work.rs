@@ -5,7 +5,7 @@
 use distkv_cluster::dispatch::message::{Frame, MAX_TOKENS, Message, Output};
 use distkv_cluster::updates::state::{Hash, Mark};
 use distkv_codec::{Result, at_most, ensure};
-use distkv_engine::engine::{self, Flow};
+use distkv_engine::engine::{self, Flow, InputSpan};
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::structured_output::MAX_GRAMMAR;
 use distkv_model::vision::ImageFile;
@@ -16,7 +16,7 @@ use crate::keys::{Presented, Salts};
 
 /// The most logprobs, routed experts or elements of an embedding in one detail. That bounds the size of a frame.
 const MAX_LOGPROBS: usize = 8 << 10;
-const MAX_ELEMENTS: usize = 32 << 10;
+pub(crate) const MAX_ELEMENTS: usize = 32 << 10;
 const MAX_VERSION_BYTES: usize = 4096;
 
 /// A tokenized request.
@@ -34,6 +34,9 @@ pub struct Work {
     pub is_timed_by_runner: bool,
     #[serde(deserialize_with = "at_most::<MAX_TOKENS, _, _>")]
     pub prompt: Vec<u32>,
+    /// See [`Request::inputs`](engine::Request::inputs).
+    #[serde(deserialize_with = "at_most::<MAX_ELEMENTS, _, _>")]
+    pub inputs: Vec<InputSpan>,
     /// The runner locates them in the prompt again.
     #[serde(deserialize_with = "at_most::<MAX_IMAGES, _, _>")]
     pub images: Vec<ImageFile>,
@@ -68,10 +71,20 @@ pub enum Detail {
 impl Work {
     /// About its size on a link, and never less.
     pub(super) fn bytes(&self) -> usize {
-        let Self { prompt, images, sampling, stop_tokens, .. } = self;
+        let Self { prompt, inputs, images, sampling, stop_tokens, .. } = self;
         let grammar = sampling.constraint.as_ref().map_or(0, |constraint| constraint.grammar().len());
         let images: usize = images.iter().map(|image| image.bytes().len() + 64).sum();
-        4 * (prompt.len() + stop_tokens.len()) + 8 * sampling.logit_bias.len() + grammar + images + 1024
+        4 * (prompt.len() + stop_tokens.len())
+            + 16 * inputs.len()
+            + 8 * sampling.logit_bias.len()
+            + grammar
+            + images
+            + 1024
+    }
+
+    /// The length of the prompt, or of its longest input.
+    pub(super) fn context(&self) -> usize {
+        InputSpan::longest(&self.inputs, &self.prompt)
     }
 
     /// False if no engine would yield `output` for this request, which has `max_tokens` and a vocabulary of this size.
@@ -99,12 +112,15 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message<Work>> {
     let message: Message<Work> = distkv_codec::decode(bytes)?;
     message.check()?;
     if let Message::Offer(offer) = &message {
-        let Work { prompt, sampling, .. } = &offer.request;
+        let Work { prompt, inputs, sampling, .. } = &offer.request;
         let grammar = sampling.constraint.as_ref().map_or(0, |constraint| constraint.grammar().len());
         ensure(grammar <= MAX_GRAMMAR, "the grammar is too long")?;
         ensure(sampling.validate().is_ok(), "the sampling parameters are out of range")?;
         ensure(offer.max_tokens <= MAX_TOKENS, "max_tokens is out of range")?;
         ensure(!prompt.is_empty(), "the request has an empty prompt")?;
+        let packed = inputs.iter().map(|input| u64::from(input.tokens)).sum::<u64>();
+        let is_packed = packed == prompt.len() as u64 && offer.max_tokens == 0;
+        ensure(inputs.is_empty() || is_packed, "the inputs do not match the request")?;
     }
     Ok(message)
 }

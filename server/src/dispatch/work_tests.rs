@@ -18,6 +18,7 @@ fn offer() -> Offer<Work> {
         updates: None,
         is_timed_by_runner: true,
         prompt: (0..30_000).collect(),
+        inputs: Vec::new(),
         images: Vec::new(),
         sampling: SamplingParams { logprobs: Some(20), routing_from: Some(0), ..SamplingParams::default() },
         stop_tokens: vec![3],
@@ -34,7 +35,9 @@ fn an_offer_arrives_as_it_was_sent_unless_a_value_is_out_of_range() {
     let bytes = to_vec(&Message::Offer(offer().into()));
     assert_eq!(decode_message(&bytes), Ok(Message::Offer(offer().into())));
     assert!(bytes.len() <= offer().request.bytes());
-    let faults: [fn(&mut Offer<Work>); 5] = [
+    let faults: [fn(&mut Offer<Work>); 7] = [
+        |offer| offer.request.inputs.push(InputSpan { tokens: 30_000, ..InputSpan::default() }),
+        |offer| (offer.max_tokens, offer.resume, offer.request.inputs) = (0, Vec::new(), vec![InputSpan::default()]),
         |offer| offer.request.prompt.clear(),
         |offer| offer.resume.push(7),
         |offer| offer.max_tokens = usize::MAX,

@@ -7,7 +7,7 @@ const LISTED = 8;
 let chosen = null;
 let pointed = null;
 let sorted = { by: null, down: false };
-let cluster = { instances: [], models: [], ranks: [], debts: [], creditors: [], borrowing: "", links: [], latency: {}, cache: { prompts: 0, tiers: [] } };
+let cluster = { instances: [], models: [], resident: [], ranks: [], debts: [], creditors: [], borrowing: "", links: [], latency: {}, cache: { prompts: 0, tiers: [] } };
 
 /** Normalizes the `/cluster` JSON, tolerating missing or malformed fields. */
 function read(json) {
@@ -48,6 +48,7 @@ function read(json) {
     borrowing: unborrowed ? `Request ${count(unborrowed.request)} waits and has not borrowed: ${text(unborrowed.borrowing)}.` : "",
     instances,
     models: list(json?.models),
+    resident: list(json?.resident),
     ranks: list(json?.ranks),
     latency,
     cache: { prompts: num(json?.cache?.prompt_tokens) ?? 0, tiers: list(json?.cache?.tiers) },
@@ -242,6 +243,16 @@ function drawModels({ models }) {
   }, (row, model) => cells(model).forEach((value, i) => say(row.cells[i], value)));
 }
 
+/** The models that share this node's device. */
+function drawResident({ resident }) {
+  $("resident").hidden = resident.length === 0;
+  const sizes = ["weight_bytes", "kv_bytes", "kv_used_bytes", "kv_lent_bytes", "kv_borrowed_bytes"];
+  const cells = (model) => [text(model.name), ...sizes.map((size) => bytes(num(model[size]) ?? 0))];
+  follow($("resident-rows"), resident, (model) => text(model.name), (model) => {
+    return h("tr", {}, ...cells(model).map(() => h("td")));
+  }, (row, model) => cells(model).forEach((value, i) => say(row.cells[i], value)));
+}
+
 function drawCache({ cache }) {
   $("cache").hidden = cache.tiers.length === 0;
   const cells = (tier) => [
@@ -334,6 +345,7 @@ function draw() {
   drawLoansAndLinks(cluster);
   drawPrices(cluster);
   drawModels(cluster);
+  drawResident(cluster);
   drawCache(cluster);
   near(pointed);
 }

@@ -10,7 +10,7 @@ use distkv_cluster::dispatch::message::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 use distkv_cluster::updates::state::Hash;
 use distkv_codec::to_vec;
 use distkv_kv::name::{AdapterId, Salt};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -53,6 +53,8 @@ pub enum Call {
     State(ModelId, u64),
     /// An adapter of that state. The reply is empty if the node lacks it.
     Adapter(ModelId, u64, AdapterId),
+    /// Makes the node fetch such a state and its adapters from the caller. The reply is not empty if it then has them.
+    Collect(ModelId, u64, NodeId),
 }
 
 /// An [`ApiError`] between nodes.
@@ -92,7 +94,7 @@ impl From<CallError> for ApiError {
 }
 
 /// Returns the bytes of the reply, of which there may be `limit`.
-pub(crate) async fn call(state: &ServerState, node: InstanceId, call: &Call, limit: usize) -> Result<Vec<u8>, Loss> {
+pub(crate) async fn call(state: &ServerState, node: NodeId, call: &Call, limit: usize) -> Result<Vec<u8>, Loss> {
     let exchange = async {
         let connected = timeout(HEARTBEAT_TIMEOUT, state.member.connect(node, Purpose::Call)).await;
         let (mut sender, mut receiver) = connected.or(Err(Loss::Silent))??;
@@ -110,7 +112,7 @@ pub(crate) async fn call(state: &ServerState, node: InstanceId, call: &Call, lim
 /// Makes a call with a client's key.
 pub(crate) async fn ask<T: Serialize + DeserializeOwned + Send + 'static>(
     state: &ServerState,
-    node: InstanceId,
+    node: NodeId,
     question: &Call,
 ) -> Result<Result<T, CallError>, Loss> {
     let bytes = call(state, node, question, MAX_MESSAGE_BYTES).await?;
@@ -120,7 +122,7 @@ pub(crate) async fn ask<T: Serialize + DeserializeOwned + Send + 'static>(
 /// Asks `nodes` in turn, until one gives an answer that another would not change.
 pub(crate) async fn ask_any<T: Serialize + DeserializeOwned + Send + 'static>(
     state: &ServerState,
-    nodes: Vec<InstanceId>,
+    nodes: Vec<NodeId>,
     question: &Call,
 ) -> Result<T, ApiError> {
     let (mut refusal, mut losses) = (None, Vec::new());
@@ -193,6 +195,7 @@ async fn answer(state: &Arc<ServerState>, call: Call, size: usize) -> Vec<u8> {
         }
         Call::Store(key, call) => reply(state.authorize(key).await.map(|it| state.responses.answer(call, it.tenant))),
         Call::State(model, group) => keeping::kept_state(state, model, group),
+        Call::Collect(model, group, from) => keeping::collect(state, model, group, from).await,
         Call::Adapter(model, group, id) => {
             let state = state.clone();
             blocking(move || Ok(keeping::kept_adapter(&state, model, group, id))).await.unwrap_or_default()

@@ -11,14 +11,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use distkv_cluster::control::seal::{NONCE_BYTES, OVERHEAD, Seal};
 use distkv_cluster::dispatch::Loss;
 use distkv_codec::{DecodeError, Protocol};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// The version covers the messages of links and calls, listings and descriptions.
-const PROTOCOL: Protocol = Protocol { name: "protocol between the HTTP servers of nodes", version: 11 };
+const PROTOCOL: Protocol = Protocol { name: "protocol between the HTTP servers of nodes", version: 14 };
 pub const PATH: &str = "/peer/requests";
 pub const UPGRADE: &str = "distkv";
 pub const HELLO_HEADER: &str = "x-distkv-hello";
@@ -41,8 +41,8 @@ pub enum Purpose {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    pub from: InstanceId,
-    pub to: InstanceId,
+    pub from: NodeId,
+    pub to: NodeId,
     pub purpose: Purpose,
     pub nonce: Nonce,
 }

@@ -4,7 +4,7 @@ use super::*;
 
 const KEY: [u8; 32] = [7; 32];
 const PATIENCE: Duration = Duration::from_secs(60);
-const HELLO: Hello = Hello { from: InstanceId(1), to: InstanceId(2), purpose: Purpose::Link, nonce: [1; 16] };
+const HELLO: Hello = Hello { from: NodeId(1), to: NodeId(2), purpose: Purpose::Link, nonce: [1; 16] };
 const NONCE: Nonce = [2; 16];
 
 /// The bytes of each of these messages from the node that has opened a channel.

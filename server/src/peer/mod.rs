@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::row::ListingRow;
 use distkv_cluster::dispatch::Loss;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use hyper_util::rt::TokioIo;
 
 use crate::dispatch;
@@ -30,7 +30,6 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 256 << 20;
 
 /// A server's place in its cluster.
 pub struct Member {
-    /// That of the node's parent, if it has one.
     pub directory: Directory,
     /// Only nodes with the same key list each other's models and run each other's requests.
     pub key: [u8; 32],
@@ -53,8 +52,8 @@ impl Default for Member {
 }
 
 impl Member {
-    pub(crate) fn id(&self) -> InstanceId {
-        self.directory.read().own
+    pub(crate) fn id(&self) -> NodeId {
+        self.directory.read().own.node()
     }
 
     /// See [`ListingRow::authority`].
@@ -63,8 +62,8 @@ impl Member {
         std::array::from_fn(|at| hash[at])
     }
 
-    pub(crate) async fn connect(&self, to: InstanceId, purpose: Purpose) -> Result<(Sender, Receiver), Loss> {
-        let address = self.directory.read().ledger.get(to).and_then(|row| row.profile.peers.clone());
+    pub(crate) async fn connect(&self, to: NodeId, purpose: Purpose) -> Result<(Sender, Receiver), Loss> {
+        let address = self.directory.read().ledger.node(to).and_then(|row| row.profile.peers.clone());
         let hello = Hello { from: self.id(), to, purpose, nonce: rand::random() };
         channel::connect(&address.ok_or(Loss::Down)?, &self.key, hello).await
     }
@@ -83,6 +82,9 @@ pub(crate) async fn upgrade(State(state): State<Arc<ServerState>>, mut request: 
     if hello.to != state.member.id() {
         let error = ApiError::invalid("the connection is meant for another node");
         return Err(ApiError { status: StatusCode::MISDIRECTED_REQUEST, ..error });
+    }
+    if hello.purpose == Purpose::Link && state.member.places_locally {
+        return Err(ApiError::forbidden("this node runs only its own requests"));
     }
     let (upgraded, nonce) = (hyper::upgrade::on(&mut request), rand::random());
     tokio::spawn(async move {

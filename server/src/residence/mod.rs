@@ -1,4 +1,4 @@
-//! The HTTP side of a node that can swap models or sleep.
+//! The HTTP side of a node's lifecycle.
 //!
 //! A [`Residence`] feeds the requests that wait for their models to the [state machine](distkv_cluster::residency), and
 //! passes its [orders](Order) to whoever loads the models. `routes` has those for sleep, and `report` describes it all.
@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::control::ledger::Ledger;
-use distkv_cluster::control::residency_row::{LendableRow, ModelId, ResidencyRow};
+use distkv_cluster::control::directory::Directory;
+use distkv_cluster::control::residency_row::{Footprint, ModelId, ResidencyRow, Room, SeatRow};
 use distkv_cluster::dispatch::message::Refusal;
-use distkv_cluster::residency::price::{self, Pressure, Site, site_of};
-use distkv_cluster::residency::{Input, Listed, LoadFailed, Outlook, Request, Residency, ResidencyAction, Ticket};
+use distkv_cluster::residency::price::Survey;
+use distkv_cluster::residency::{Grant, Input, Listed, LoadFailed, Request, Residency, ResidencyAction, Ticket};
 use distkv_engine::engine::Rejected;
-use distkv_engine::node::ClusterView;
+use distkv_kv::rblock::NodeId;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::loading::LoadProgress;
@@ -35,24 +35,41 @@ pub struct KnownModel {
     /// An estimate.
     pub load: Duration,
     pub is_always_resident: bool,
+    pub footprint: Footprint,
+    /// An estimate of what its weights take on the device.
+    pub weight_bytes: u64,
 }
 
 impl KnownModel {
     fn listed(&self, key: &[u8; 32]) -> Listed {
-        Listed { id: ModelId::of(key, &self.name), load: self.load, is_always_resident: self.is_always_resident }
+        let Self { load, is_always_resident, footprint, .. } = *self;
+        Listed { id: ModelId::of(key, &self.name), load, is_always_resident, footprint }
     }
+}
+
+/// The member of the cluster that stands for one of the node's [seats](SeatRow).
+pub struct Seat {
+    pub directory: Directory,
+    /// Changes its row.
+    pub publish: Box<dyn Fn(SeatRow) + Send + Sync>,
 }
 
 pub struct ResidenceConfig {
     pub models: Vec<KnownModel>,
+    pub room: Room,
     /// The key of the [member](super::peer::Member), from which the models get their IDs.
     pub key: [u8; 32],
     pub max_waiting: usize,
+    /// The node has at most one model, which stays loaded until the node ends.
+    pub is_fixed: bool,
     pub can_sleep: bool,
     /// Its instances have several ranks.
     pub has_ranks: bool,
-    /// The view of the node's parent member, and the function that changes its row.
-    pub view: ClusterView,
+    /// The loads report to this.
+    pub progress: Arc<LoadProgress>,
+    /// The node itself.
+    pub seat: Seat,
+    /// Changes the node's row.
     pub publish: Box<dyn Fn(ResidencyRow) + Send + Sync>,
 }
 
@@ -68,30 +85,29 @@ pub struct Opening {
 pub enum Order {
     Open(Opening),
     Discard(usize),
-    Close,
-    Unload,
-    Load { model: usize, has_only_weights: bool, progress: Arc<LoadProgress> },
+    Close(usize),
+    Unload(usize),
+    Load(usize, Grant),
 }
 
 struct Inner {
     residency: Residency,
     waiters: BTreeMap<Ticket, oneshot::Sender<Result<(), Refusal>>>,
     last_ticket: Ticket,
-    /// That of the resident instance.
-    resident_view: Option<ClusterView>,
-    /// The model that was loaded last, or is being loaded.
-    latest: usize,
-    progress: Arc<LoadProgress>,
+    /// Each with what it has last published.
+    seats: Vec<(Seat, Option<SeatRow>)>,
     published: ResidencyRow,
-    is_draining: bool,
 }
 
 pub struct Residence {
     key: [u8; 32],
-    /// The served names by index. This lock is never held while another is taken.
-    names: Mutex<Vec<String>>,
+    /// By index. This lock is never held while another is taken.
+    known: Mutex<Vec<KnownModel>>,
+    /// See [`ResidenceConfig::is_fixed`].
+    pub(crate) is_fixed: bool,
     can_sleep: bool,
-    view: ClusterView,
+    progress: Arc<LoadProgress>,
+    node: NodeId,
     publish: Box<dyn Fn(ResidencyRow) + Send + Sync>,
     /// Origin of the state machine's clock.
     start: Instant,
@@ -114,26 +130,27 @@ impl Drop for Place {
 }
 
 impl Residence {
-    /// Call it in a runtime. It begins with the order to open the model `first`.
-    pub fn start(config: ResidenceConfig, first: usize) -> (Arc<Self>, mpsc::UnboundedReceiver<Order>) {
-        let ResidenceConfig { models, key, max_waiting, can_sleep, has_ranks, view, publish } = config;
-        let residency = Residency::new(models.iter().map(|model| model.listed(&key)), max_waiting);
+    /// It begins with the orders to open the first models of this `node` among the `nodes` of its job.
+    pub fn new(config: ResidenceConfig, node: usize, nodes: usize) -> (Arc<Self>, mpsc::UnboundedReceiver<Order>) {
+        let ResidenceConfig { models, room, key, max_waiting, is_fixed, can_sleep, has_ranks, progress, seat, publish } =
+            config;
+        let own = seat.directory.read().own.node();
+        let residency = Residency::new(models.iter().map(|model| model.listed(&key)), room, max_waiting);
         let inner = Inner {
             residency: if has_ranks { residency.without_load_deadline() } else { residency },
             waiters: BTreeMap::new(),
             last_ticket: 0,
-            resident_view: None,
-            latest: first,
-            progress: Arc::default(),
+            seats: vec![(seat, None)],
             published: ResidencyRow::default(),
-            is_draining: false,
         };
         let (orders, receiver) = mpsc::unbounded_channel();
         let residence = Arc::new(Self {
             key,
-            names: Mutex::new(models.into_iter().map(|model| model.name).collect()),
+            known: Mutex::new(models),
+            is_fixed,
             can_sleep,
-            view,
+            progress,
+            node: own,
             publish,
             start: Instant::now(),
             inner: Mutex::new(inner),
@@ -141,27 +158,48 @@ impl Residence {
             changed: watch::Sender::new(()),
             counters: Counters::default(),
         });
-        residence.feed(Input::Preload(first));
-        let ticking = Arc::downgrade(&residence);
+        residence.feed(Input::Start { node, nodes });
+        (residence, receiver)
+    }
+
+    /// Seats are numbered in the order of these calls, after the node itself.
+    pub fn add_seat(&self, seat: Seat) {
+        self.lock().seats.push((seat, None));
+        self.tick();
+    }
+
+    /// Follows the time and the ledger from now on, on the current runtime.
+    pub(super) fn start_ticking(self: &Arc<Self>) {
+        let ticking = Arc::downgrade(self);
         tokio::spawn(async move {
             while ticking.upgrade().inspect(|residence| residence.tick()).is_some() {
                 tokio::time::sleep(TICK).await;
             }
         });
-        (residence, receiver)
     }
 
     /// The served name of the model with this index.
     pub fn name(&self, model: usize) -> String {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)[model].clone()
+        self.known()[model].name.clone()
+    }
+
+    /// See [`KnownModel::weight_bytes`].
+    pub(super) fn weight_bytes(&self, model: usize) -> u64 {
+        self.known()[model].weight_bytes
+    }
+
+    fn known(&self) -> MutexGuard<'_, Vec<KnownModel>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// See [`Input::Relist`].
     pub(super) fn relist(&self, models: Vec<(KnownModel, bool)>) {
-        {
-            let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-            let new = Vec::from_iter(models.iter().map(|(it, _)| it.name.clone()).filter(|it| !names.contains(it)));
-            names.extend(new);
+        for (model, _) in &models {
+            let mut known = self.known();
+            match known.iter_mut().find(|known| known.name == model.name) {
+                Some(known) => known.clone_from(model),
+                None => known.push(model.clone()),
+            }
         }
         let mut inner = self.lock();
         let models = models.iter().map(|(model, is_new)| (model.listed(&self.key), *is_new));
@@ -170,7 +208,7 @@ impl Residence {
 
     /// A `result` has the function that keeps the files. It is not called if the list has changed meanwhile.
     pub fn opened(&self, Opening { model, abandoned }: Opening, result: Result<impl FnOnce(), LoadFailed>) {
-        // The resident model may be closed next, which has to see its latest loans.
+        // A resident model may be closed next, which has to see its latest loans.
         self.tick();
         let mut inner = self.lock();
         if inner.residency.abandoned(model) == abandoned {
@@ -188,28 +226,33 @@ impl Residence {
         }
     }
 
-    /// `instance` is the new instance's view of the cluster. `took` is the time of the load.
-    pub fn loaded(&self, took: Duration, instance: Result<ClusterView, LoadFailed>) {
-        let mut inner = self.lock();
-        let result = instance.map(|view| inner.resident_view = Some(view));
-        self.counters.count_load(&self.name(inner.latest), took, &result);
-        self.apply(&mut inner, Input::Loaded(result));
+    /// `took` is the time of the load.
+    pub fn loaded(&self, model: usize, took: Duration, result: Result<(), LoadFailed>) {
+        self.counters.count_load(&self.name(model), took, &result);
+        self.feed(Input::Loaded(result));
     }
 
     /// `took` is the time since the instance's last request has ended.
     pub fn unloaded(&self, took: Duration) {
         self.counters.count_unload(took);
-        let mut inner = self.lock();
-        inner.resident_view = None;
-        self.apply(&mut inner, Input::Unloaded(took));
+        self.feed(Input::Unloaded(took));
     }
 
     /// Refuses the waiting requests, and starts no further load.
     pub(super) fn drain(&self) {
-        let mut inner = self.lock();
-        inner.is_draining = true;
-        std::mem::take(&mut inner.waiters).into_values().for_each(|waiter| _ = waiter.send(Err(DRAINING)));
-        self.changed.send_replace(());
+        self.feed(Input::Drain);
+    }
+
+    /// See [`Residency::is_starting`].
+    pub fn is_starting(&self) -> bool {
+        self.lock().residency.is_starting()
+    }
+
+    /// Resolves once the node is no longer [starting](Self::is_starting).
+    pub async fn started(&self) {
+        let mut changed = self.changed.subscribe();
+        // The sender lives as long as `self`, so this cannot fail.
+        while self.is_starting() && changed.changed().await.is_ok() {}
     }
 
     pub(super) fn is_asleep(&self) -> bool {
@@ -224,12 +267,12 @@ impl Residence {
         }
     }
 
-    /// Returns the model that the node has had last, or else its first.
-    fn wake(&self, inner: &mut Inner) -> usize {
-        let list = inner.residency.list();
-        let latest = if list.contains(&inner.latest) { inner.latest } else { list[0] };
+    /// Returns the models that the node has had last.
+    fn wake(&self, inner: &mut Inner) -> Vec<usize> {
+        let latest = inner.residency.latest();
         if inner.residency.is_asleep() {
-            [Input::Wake, Input::Preload(latest)].into_iter().for_each(|input| self.apply(inner, input));
+            let inputs = [Input::Wake].into_iter().chain(latest.iter().copied().map(Input::Preload));
+            inputs.for_each(|input| self.apply(inner, input));
         }
         latest
     }
@@ -252,24 +295,28 @@ impl Residence {
         Some(Refusal::of_load(failure, |model| self.name(model)))
     }
 
-    /// The model that takes requests now.
-    pub(super) fn serving(&self) -> Option<usize> {
-        self.lock().residency.serving()
+    /// True if the model takes requests now.
+    pub(super) fn serves(&self, model: usize) -> bool {
+        self.lock().residency.serves(model)
     }
 
-    /// It is newer than the one in the ledger.
-    pub(super) fn row(&self) -> ResidencyRow {
-        self.lock().residency.row(self.start.elapsed())
+    /// See [`Residency::can_hold_several`].
+    pub fn can_hold_several(&self) -> bool {
+        self.lock().residency.can_hold_several()
+    }
+
+    /// It is newer than the one in the ledger. A fixed model needs none, because the node's listing says all.
+    pub(super) fn row(&self) -> Option<ResidencyRow> {
+        (!self.is_fixed).then(|| self.lock().residency.row(self.start.elapsed()))
     }
 
     /// Returns when the request's model is resident. If it has to wait for that, `waits` is called.
     pub(super) async fn admit(self: &Arc<Self>, request: Request, waits: impl FnOnce()) -> Result<Place, Refusal> {
-        self.enter(request.model, |ticket| Input::Request(ticket, request), waits).await
+        self.enter(|ticket| Input::Request(ticket, request), waits).await
     }
 
     async fn enter(
         self: &Arc<Self>,
-        model: usize,
         input: impl FnOnce(Ticket) -> Input,
         waits: impl FnOnce(),
     ) -> Result<Place, Refusal> {
@@ -278,13 +325,8 @@ impl Residence {
             let mut inner = self.lock();
             inner.last_ticket += 1;
             let ticket = inner.last_ticket;
-            if inner.is_draining {
-                // The resident model stays to the end, for the node's own requests.
-                _ = sender.send((inner.residency.serving() == Some(model)).then_some(()).ok_or(DRAINING));
-            } else {
-                inner.waiters.insert(ticket, sender);
-                self.apply(&mut inner, input(ticket));
-            }
+            inner.waiters.insert(ticket, sender);
+            self.apply(&mut inner, input(ticket));
             Place(self.clone(), ticket)
         };
         if let Ok(decision) = decision.try_recv() {
@@ -299,25 +341,19 @@ impl Residence {
 
     /// Like [`admit`](Self::admit), for an operator's call. See [`Input::Update`].
     pub(super) async fn load_for_update(self: &Arc<Self>, model: usize) -> Result<Place, Refusal> {
-        self.enter(model, |ticket| Input::Update(ticket, model), || {}).await
+        self.enter(|ticket| Input::Update(ticket, model), || {}).await
     }
 
     fn tick(&self) {
-        let (id, others) = self.view.read(|own, ledger| {
-            let parents = ledger.rows().filter(|row| row.instance != own);
-            (own, Vec::from_iter(parents.filter_map(|row| site_of(row, ledger))))
-        });
-        let mut inner = self.lock();
-        let load = |own, ledger: &Ledger| {
-            let row = ledger.get(own)?;
-            Some((Pressure::of(row), price::is_needed(row, ledger), Some(LendableRow::of(row))))
+        let directories = Vec::from_iter(self.lock().seats.iter().map(|(seat, _)| seat.directory.clone()));
+        let survey = {
+            let contents = directories[0].read();
+            Survey::new(contents.own, &contents.ledger)
         };
-        let (pressure, is_needed, lendable) =
-            inner.resident_view.as_ref().and_then(|view| view.read(load)).unwrap_or_default();
-        let own = Site { id, row: inner.residency.row(self.start.elapsed()), pressure };
-        let progress = inner.progress.percent().unwrap_or(0);
-        let outlook =
-            Outlook { is_needed, progress, lendable, ..price::outlook(&own, inner.residency.listed(), &others) };
+        let survey =
+            directories[1..].iter().map(Directory::read).fold(survey, |it, of| it.with_seat(of.own, &of.ledger));
+        let mut inner = self.lock();
+        let outlook = survey.outlook(self.start.elapsed(), &inner.residency, self.progress.percent().unwrap_or(0));
         self.apply(&mut inner, Input::Tick(outlook));
     }
 
@@ -326,9 +362,6 @@ impl Residence {
     }
 
     fn apply(&self, inner: &mut Inner, input: Input) {
-        if inner.is_draining {
-            return;
-        }
         let mut is_news = !matches!(input, Input::Request(..) | Input::Release(_));
         inner.residency.handle(self.start.elapsed(), input);
         while let Some(action) = inner.residency.poll_action() {
@@ -338,12 +371,24 @@ impl Residence {
             order.into_iter().for_each(|order| _ = self.orders.send(order));
         }
         if is_news {
-            let row = inner.residency.row(self.start.elapsed());
-            if row != inner.published {
-                (self.publish)(row.clone());
-                inner.published = row;
+            if !self.is_fixed {
+                self.publish(inner);
             }
             self.changed.send_replace(());
+        }
+    }
+
+    fn publish(&self, Inner { residency, seats, published, .. }: &mut Inner) {
+        for (number, (seat, published)) in seats.iter_mut().enumerate() {
+            let row = residency.seat_row(self.node, number);
+            if published.replace(row) != Some(row) {
+                (seat.publish)(row);
+            }
+        }
+        let row = residency.row(self.start.elapsed());
+        if row != *published {
+            (self.publish)(row.clone());
+            *published = row;
         }
     }
 
@@ -357,15 +402,11 @@ impl Residence {
                 return Some(Order::Open(Opening { model, abandoned: inner.residency.abandoned(model) }));
             }
             ResidencyAction::Discard(model) => return Some(Order::Discard(model)),
-            ResidencyAction::Close => return Some(Order::Close),
-            ResidencyAction::Unload => return Some(Order::Unload),
-            ResidencyAction::Load(model) => {
-                (inner.latest, inner.progress) = (model, Arc::default());
-                return Some(Order::Load {
-                    model,
-                    has_only_weights: inner.residency.has_only_weights(),
-                    progress: inner.progress.clone(),
-                });
+            ResidencyAction::Close(model) => return Some(Order::Close(model)),
+            ResidencyAction::Unload(model) => return Some(Order::Unload(model)),
+            ResidencyAction::Load(model, grant) => {
+                self.progress.reset();
+                return Some(Order::Load(model, grant));
             }
         };
         // This fails only if the request is being canceled.

@@ -1,4 +1,4 @@
-//! What a node that can swap models or sleep tells in `/cluster` and `/metrics`.
+//! What a node tells of its lifecycle in `/cluster` and `/metrics`.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -17,6 +17,7 @@ use prometheus_client::registry::{Registry, Unit};
 use serde_json::{Value, json};
 
 use super::Residence;
+use crate::state::ServerState;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ModelLabel {
@@ -66,10 +67,13 @@ impl Residence {
     pub(crate) fn waits(&self) -> Vec<Value> {
         let (inner, now) = (self.lock(), self.start.elapsed());
         let row = inner.residency.row(now);
-        let current = inner.residency.on_device().map(|model| self.name(model));
         let wait = |(ticket, model, since): (_, usize, Duration)| {
             let (name, downloaded_mib) = (&self.name(model), inner.residency.opening(model).map(|bytes| bytes >> 20));
-            let description = match (row.stage, &current) {
+            let (stage, is_retiring, current) = match inner.residency.ahead_of(model) {
+                Some((stage, is_retiring, other)) => (stage, is_retiring, Some(self.name(other))),
+                None => (Stage::Empty, false, None),
+            };
+            let description = match (stage, &current) {
                 _ if downloaded_mib == Some(0) => format!("the files of `{name}`"),
                 _ if downloaded_mib.is_some() => {
                     format!("the download of `{name}`, which has {} MiB so far", downloaded_mib.unwrap_or(0))
@@ -78,7 +82,7 @@ impl Residence {
                     format!("the load of `{name}`, which has read {}% of its weights", row.progress)
                 }
                 (Stage::Unloading, Some(current)) => format!("the load of `{name}`, once `{current}` has finished"),
-                (_, Some(current)) if row.is_retiring => {
+                (_, Some(current)) if is_retiring => {
                     format!("the load of `{name}`, once the loans of `{current}` have ended")
                 }
                 (_, Some(current)) => format!("the load of `{name}`, once `{current}` has had its turn"),
@@ -93,32 +97,38 @@ impl Residence {
     }
 
     /// Registers the metrics that outlive the resident model.
-    pub(crate) fn register(self: &Arc<Self>, registry: &mut Registry) {
+    pub(crate) fn register(&self, state: &Arc<ServerState>, registry: &mut Registry) {
         let Counters { loads, failures, swapping, waits } = &self.counters;
         registry.register("model_loads", "Loads that have succeeded", loads.clone());
         registry.register("model_load_failures", "Loads that have failed", failures.clone());
         registry.register_with_unit("model_swap", "Time spent loading and unloading", Unit::Seconds, swapping.clone());
         let help = "Time that a request has waited for its model, if that was not resident";
         registry.register_with_unit("model_wait", help, Unit::Seconds, waits.clone());
-        registry.register_collector(Box::new(Gauges(Arc::downgrade(self))));
+        registry.register_collector(Box::new(Gauges(Arc::downgrade(state))));
     }
 }
 
 #[derive(Debug)]
-struct Gauges(Weak<Residence>);
+struct Gauges(Weak<ServerState>);
 
 impl Collector for Gauges {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let Some(residence) = self.0.upgrade() else { return Ok(()) };
+        let Some(state) = self.0.upgrade() else { return Ok(()) };
+        let residence = &state.residence;
         let (row, list) = {
             let inner = residence.lock();
             (inner.residency.row(residence.start.elapsed()), inner.residency.list().to_vec())
         };
-        let is_loaded = |model: u8| i64::from(row.stage == Stage::Serving && row.current == Some(model));
+        let is_loaded = |model: u8| i64::from(row.serves(row.model(model).id));
+        let resident = |model: u8| state.host.resident(list[usize::from(model)]);
+        let weights = |model: u8| resident(model).map_or(0, |it| residence.weight_bytes(it.model) as i64);
+        let pool = |model: u8| resident(model).map_or(0, |it| it.bytes_of(it.engine.stats().blocks.total) as i64);
         let waiting = |model: u8| row.turns.iter().find(|it| it.model == model).map_or(0, |it| it.waiting.into());
-        let gauges: [(_, _, &dyn Fn(u8) -> i64); 2] = [
+        let gauges: [(_, _, &dyn Fn(u8) -> i64); 4] = [
             ("model_loaded", "1 if the model is resident and takes requests", &is_loaded),
             ("model_requests_waiting", "Requests that wait for the model to be loaded", &waiting),
+            ("model_weight_bytes", "Planned device memory of a resident model's weights", &weights),
+            ("model_kv_bytes", "Size of a resident model's KV pool", &pool),
         ];
         for (name, help, value) in gauges {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;

@@ -29,13 +29,9 @@ pub(crate) fn routes(residence: &Residence) -> Router<Arc<ServerState>> {
     routes.fold(Router::new(), |router, (path, handler)| router.route(path, handler))
 }
 
-fn residence(state: &ServerState) -> &Arc<Residence> {
-    state.residence.as_ref().expect("only a node with a residence has these routes")
-}
-
-/// Returns once the device is free. Every `level` unloads the model.
+/// Returns once the device is free. Every `level` unloads all models.
 async fn sleep(State(state): Shared, Query(query): Parameters) -> Result<Json<Value>, ApiError> {
-    let (residence, _admitted) = (residence(&state), state.admit()?);
+    let (residence, _admitted) = (&state.residence, state.admit()?);
     let level = query.get("level").map_or(Some(1), |level| level.parse::<u8>().ok().filter(|level| *level <= 2));
     let level = level.ok_or_else(|| ApiError::field("level", "`level` must be 0, 1 or 2"))?;
     let aborts = match query.get("mode").map(String::as_str) {
@@ -46,20 +42,20 @@ async fn sleep(State(state): Shared, Query(query): Parameters) -> Result<Json<Va
     };
     let mut changed = residence.changed.subscribe();
     // The loans of a paused cluster would not end.
-    let is_urgent = aborts || state.host.resident().is_some_and(|instance| instance.is_paused());
+    let is_urgent = aborts || state.host.residents().iter().any(|instance| instance.is_paused());
     residence.tick();
     residence.feed(Input::Sleep(if is_urgent { Duration::ZERO } else { LOAN_PATIENCE }));
     loop {
         {
             // A paused model would never finish its requests.
-            let held = state.host.resident().filter(|instance| aborts || instance.is_paused());
+            let held = state.host.residents().into_iter().filter(|instance| aborts || instance.is_paused());
             let inner = residence.lock();
-            match (inner.is_draining, inner.residency.is_asleep()) {
+            match (inner.residency.is_draining(), inner.residency.is_asleep()) {
                 (true, _) => return Err(ApiError::draining()),
                 _ if inner.residency.is_half_awake() => return Err(ApiError::conflict(WOKEN)),
                 (_, false) => return Err(ApiError::conflict(WOKEN)),
                 _ if inner.residency.is_empty() => return Ok(Json(json!({"status": "sleeping", "level": level}))),
-                _ => held.into_iter().for_each(|instance| instance.activity.stop()),
+                _ => held.for_each(|instance| instance.activity.stop()),
             }
         }
         // The sender lives as long as `residence`, so this cannot fail.
@@ -67,10 +63,10 @@ async fn sleep(State(state): Shared, Query(query): Parameters) -> Result<Json<Va
     }
 }
 
-/// Returns once the latest model is resident again, and ends a pause as vLLM does. The tag `weights` without `kv_cache`
+/// Returns once the latest models are resident again, and ends a pause as vLLM does. The tag `weights` without `kv_cache`
 /// only allows updates.
 async fn wake_up(State(state): Shared, Query(query): Query<Vec<(String, String)>>) -> Result<Json<Value>, ApiError> {
-    let (residence, _admitted) = (residence(&state), state.admit()?);
+    let (residence, _admitted) = (&state.residence, state.admit()?);
     let tags: Vec<_> = query.into_iter().filter(|(name, _)| name == "tags").map(|(_, tag)| tag).collect();
     let reply = Json(json!({"status": "awake", "tags": (!tags.is_empty()).then_some(&tags)}));
     if tags.iter().any(|tag| tag == "weights") && tags.iter().all(|tag| tag != "kv_cache") {
@@ -78,12 +74,15 @@ async fn wake_up(State(state): Shared, Query(query): Query<Vec<(String, String)>
         return Ok(reply);
     }
     let latest = residence.wake(&mut residence.lock());
-    let _place = residence.load_for_update(latest).await?;
-    state.host.resident().and_then(|it| it.unready()).map_or(Ok(()), |cause| Err(ApiError::not_ready(&cause)))?;
-    end_pause(&state, latest).await?;
+    for model in latest {
+        let _place = residence.load_for_update(model).await?;
+        let unready = state.host.resident(model).and_then(|it| it.unready());
+        unready.map_or(Ok(()), |cause| Err(ApiError::not_ready(&cause)))?;
+        end_pause(&state, model).await?;
+    }
     Ok(reply)
 }
 
 async fn is_sleeping(State(state): Shared) -> Json<Value> {
-    Json(json!({"is_sleeping": residence(&state).is_asleep()}))
+    Json(json!({"is_sleeping": state.residence.is_asleep()}))
 }

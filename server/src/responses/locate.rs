@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use distkv_cluster::dispatch::Loss;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use futures_util::{StreamExt, stream};
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ const NOT_STORED: &str = "Responses are kept in the memory of a node that has th
                           the room (--response-store); send the whole conversation as `input`";
 
 /// The part of an ID that names `node`.
-pub(super) fn hint(node: InstanceId) -> u32 {
+pub(super) fn hint(node: NodeId) -> u32 {
     u32::from_le_bytes(std::array::from_fn(|at| blake3::hash(&node.0.to_le_bytes()).as_bytes()[at]))
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Stores {
 }
 
 impl Stores {
-    async fn ask(&self, node: InstanceId, call: StoreCall) -> Result<StoreReply, Loss> {
+    async fn ask(&self, node: NodeId, call: StoreCall) -> Result<StoreReply, Loss> {
         if node == self.state.member.id() {
             return Ok(self.state.responses.answer(call, self.caller.tenant));
         }
@@ -48,7 +48,7 @@ impl Stores {
     }
 
     /// The reply of the node that has what `call` refers to by this `id`. Fails if the node that the ID names is silent.
-    pub async fn find(&self, id: &str, call: StoreCall) -> Result<Option<(InstanceId, StoreReply)>, ApiError> {
+    pub async fn find(&self, id: &str, call: StoreCall) -> Result<Option<(NodeId, StoreReply)>, ApiError> {
         let ask = async |node| (node, self.ask(node, call.clone()).await);
         if let (node, Ok(reply)) = ask(self.state.member.id()).await
             && !matches!(reply, StoreReply::Missing)
@@ -79,7 +79,7 @@ impl Stores {
 
     /// The input and output items of a response and of all before it, oldest first, and the node that has the response.
     /// It stops once they have more than `max_bytes`.
-    pub async fn history(&self, id: &str, max_bytes: usize) -> Result<(Vec<Json>, Option<InstanceId>), ApiError> {
+    pub async fn history(&self, id: &str, max_bytes: usize) -> Result<(Vec<Json>, Option<NodeId>), ApiError> {
         let (mut all, mut holder, mut next, mut room) = (Vec::new(), None, Some(id.to_owned()), Some(max_bytes));
         while let (Some(current), Some(max_bytes)) = (next.take(), room) {
             let call = StoreCall::History { id: current.clone(), max_bytes };
@@ -108,7 +108,7 @@ impl Stores {
     }
 
     /// The nodes that may store a response of `model`, the best first. A conversation stays with its `holder`.
-    pub fn choose(&self, model: &Model, holder: Option<InstanceId>) -> Vec<InstanceId> {
+    pub fn choose(&self, model: &Model, holder: Option<NodeId>) -> Vec<NodeId> {
         let others = match model.own {
             Some(_) if !self.state.responses.is_enabled() => return Vec::new(),
             Some(_) => vec![self.state.member.id()],
@@ -121,7 +121,7 @@ impl Stores {
 /// The input of a running response, which is stored when it has its output.
 pub(super) struct PendingEntry {
     pub stores: Stores,
-    pub nodes: Vec<InstanceId>,
+    pub nodes: Vec<NodeId>,
     pub previous: Option<String>,
     pub input: Vec<Json>,
 }

@@ -2,21 +2,24 @@
 //! and passes them to its instances. Instances that are running also exchange their states by themselves.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::control::residency_row::ModelId;
 use distkv_cluster::dispatch::Loss;
+use distkv_cluster::updates::round::{Pull, Round};
 use distkv_cluster::updates::state::{Register, State};
 use distkv_engine::node::Updates;
 use distkv_kv::name::AdapterId;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_model::adapter::Adapter;
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
 
-use crate::catalog::{self, Ask, Site};
+use crate::catalog::{self, Ask, Listing};
 use crate::job::blocking;
 use crate::peer::{self, Call};
 use crate::state::ServerState;
@@ -24,11 +27,10 @@ use crate::state::ServerState;
 const MAX_STATE_BYTES: usize = 16 << 20;
 /// A node that has not loaded a model does not know how large its adapters can be.
 const MAX_ADAPTER_BYTES: usize = 8 << 30;
-const TICK: Duration = Duration::from_millis(100);
-/// The pause after a round that has not got everything.
-const BACKOFF: Duration = Duration::from_secs(1);
-/// The most nodes that a round asks for one state or one adapter.
-const MAX_SOURCES: usize = 3;
+/// How often a model that has left the list is looked for.
+const UNLISTED_INTERVAL: Duration = Duration::from_secs(1);
+/// The most nodes that one which is about to leave asks to take its copies.
+const MAX_HEIRS: usize = 3;
 
 /// An adapter in a copy. Only an instance can decode and check one.
 #[derive(Clone)]
@@ -46,6 +48,15 @@ impl Content {
     }
 }
 
+/// Another node that knows a model.
+struct Peer {
+    node: NodeId,
+    /// Its copies, each with its group and its digest.
+    kept: Vec<(u64, u64)>,
+    is_fixed: bool,
+    is_loaded: bool,
+}
+
 /// One of the node's models.
 #[derive(Clone, Copy)]
 pub(crate) struct Keeping<'a> {
@@ -58,15 +69,17 @@ pub(crate) async fn follow(state: Arc<ServerState>, model: usize) {
     let keeping = Keeping { state: &state, model };
     let mut restored = None;
     loop {
-        let is_complete = state.host.index_of(keeping.id()).is_some() && keeping.round().await;
-        let instance = state.host.resident().filter(|instance| instance.model == model);
-        if let Some((id, updates)) = instance.and_then(|it| Some((it.id, it.updates.as_ref()?.updates.clone()))) {
+        let pause = if state.host.index_of(keeping.id()).is_some() { keeping.round().await } else { UNLISTED_INTERVAL };
+        let instance = state.host.resident(model);
+        let updates = instance.and_then(|it| Some((it.id, it.updates.as_ref()?.updates.clone())));
+        // Until the instance has its group's state, `catch_up` decides what it gets.
+        if let Some((id, updates)) = updates.filter(|(_, updates)| updates.snapshot().has_joined) {
             let now = Some((id, state.host.received(model)));
             if std::mem::replace(&mut restored, now) != now {
                 keeping.restore(&updates, |_| true).await;
             }
         }
-        tokio::time::sleep(if is_complete { TICK } else { BACKOFF }).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -76,54 +89,49 @@ impl Keeping<'_> {
     }
 
     /// The other nodes that know the model, in random order.
-    fn peers(self) -> Vec<(InstanceId, Site)> {
-        let (table, mut peers) = (self.state.catalog.table(), Vec::new());
-        for site in table.sites().filter(|it| !it.group.is_own && it.id == self.id() && self.state.member.trusts_peers)
-        {
-            peers.extend(site.group.nodes.iter().map(|node| (*node, site.clone())));
-        }
+    fn peers(self) -> Vec<Peer> {
+        let (id, listings) = (self.id(), self.state.catalog.peers());
+        let contents = self.state.member.directory.read();
+        let peer = |(node, listing): (NodeId, Arc<Listing>)| {
+            let kept = listing.models.iter().find(|model| model.id == id)?.kept.clone();
+            let serves =
+                contents.ledger.node(node).and_then(|row| row.residency.as_ref()).is_some_and(|it| it.serves(id));
+            Some(Peer { node, kept, is_fixed: listing.is_fixed, is_loaded: listing.is_fixed || serves })
+        };
+        let mut peers =
+            Vec::from_iter(listings.into_iter().filter(|_| self.state.member.trusts_peers).filter_map(peer));
         peers.shuffle(&mut rand::rng());
         peers
     }
 
-    /// Gets what the peers advertise. Returns false if some of that is still missing.
-    pub async fn round(self) -> bool {
+    /// Gets what the peers advertise. Returns the time until the next round.
+    pub async fn round(self) -> Duration {
         let host = &self.state.host;
-        host.observe_adapters();
-        let running = host.resident().filter(|it| it.model == self.model).and_then(|it| it.facts().group);
-        let mut sources = BTreeMap::<_, Vec<_>>::new();
-        for (node, site) in self.peers() {
-            let is_member = |group| Some(group) == running && catalog::is_loaded(self.state, &site, node);
-            for (group, digest) in site.kept.iter().filter(|(group, _)| !is_member(*group)) {
-                sources.entry((*group, *digest)).or_default().push(node);
-            }
+        host.observe_adapters(self.model);
+        let running = host.resident(self.model).and_then(|it| it.facts().group);
+        let mut advertised = Vec::new();
+        for Peer { node, kept, is_loaded, .. } in self.peers() {
+            let is_member = |group| Some(group) == running && is_loaded;
+            advertised.extend(kept.iter().filter(|(group, _)| !is_member(*group)).map(|copy| (node, *copy)));
         }
-        let mut is_complete = true;
-        for (&(group, digest), nodes) in &sources {
-            let mut nodes = nodes.iter().take(MAX_SOURCES);
-            while host.with_keeper(self.model, |keeper| keeper.lacks(group, digest)) {
-                match nodes.next() {
-                    Some(node) if self.pull_state(*node, group).await => break,
-                    Some(_) => {}
-                    None => {
-                        is_complete = false;
-                        break;
-                    }
-                }
-            }
+        self.pull(Round::new(advertised)).await
+    }
+
+    async fn pull(self, mut round: Round) -> Duration {
+        while let Some(pull) = self.state.host.with_keeper(self.model, |keeper| round.next(keeper)) {
+            let has_answered = match pull {
+                Pull::State(node, group) => self.pull_state(node, group).await,
+                Pull::Adapter(node, group, id) => self.pull_adapter(node, group, id).await,
+            };
+            round.end(pull, has_answered);
         }
-        for (group, _) in host.with_keeper(self.model, |keeper| keeper.digests()) {
-            // Nodes with an earlier state still hold the adapters that have not changed since.
-            let nodes = sources.range((group, 0)..=(group, u64::MAX)).flat_map(|(_, it)| it.iter().take(MAX_SOURCES));
-            is_complete &= self.pull_adapters(group, &Vec::from_iter(nodes.copied())).await;
-        }
-        is_complete
+        round.pause()
     }
 
     /// Resolves once a new instance has applied all that its group and the nodes which keep its state know.
     pub async fn catch_up(self, updates: &Updates) {
         let (group, nodes) = (updates.group(), self.ask_all(updates.group(), false).await);
-        self.pull_adapters(group, &nodes).await;
+        self.pull(Round::for_adapters(group, nodes)).await;
         // An instance adds its `--lora-modules` when it joins, unless it knows their names by then.
         self.restore(updates, |register| register.target().order.counter == 0).await;
         updates.catch_up().await;
@@ -134,15 +142,29 @@ impl Keeping<'_> {
 
     /// Merges the copies of all nodes that can unload the model, and perhaps of the others too, whatever their listings
     /// say, which lag behind. Returns the nodes that have answered.
-    pub async fn ask_all(self, group: u64, asks_fixed: bool) -> Vec<InstanceId> {
+    pub async fn ask_all(self, group: u64, asks_fixed: bool) -> Vec<NodeId> {
         catalog::refresh(self.state, Ask::Announced).await;
-        let keepers = self.peers().into_iter().filter(|(_, site)| asks_fixed || !site.group.listing.is_fixed);
-        let ask = async |(node, _)| self.pull_state(node, group).await.then_some(node);
+        let keepers = self.peers().into_iter().filter(|peer| asks_fixed || !peer.is_fixed);
+        let ask = async |Peer { node, .. }| self.pull_state(node, group).await.then_some(node);
         join_all(keepers.map(ask)).await.into_iter().flatten().collect()
     }
 
+    /// Resolves once another node has the copy of the node's latest instance, or none can be made to take it.
+    pub async fn hand_over(self) {
+        let (state, host) = (self.state, &self.state.host);
+        host.observe_adapters(self.model);
+        let Some(group) = host.group(self.model).filter(|_| !host.desired(self.model).0.is_empty()) else { return };
+        let call = Call::Collect(self.id(), group, state.member.directory.read().own.node());
+        let mut peers = self.peers();
+        // A node with a fixed model is either a member of the group, which has every update, or has no use for the copy.
+        peers.retain(|peer| !peer.is_fixed);
+        let calls = peers.iter().take(MAX_HEIRS).map(|peer| peer::call(state, peer.node, &call, 1));
+        let mut calls = FuturesUnordered::from_iter(calls);
+        while calls.next().await.is_some_and(|reply| reply.unwrap_or_default().is_empty()) {}
+    }
+
     /// Returns false if the node has not answered.
-    async fn pull_state(self, node: InstanceId, group: u64) -> bool {
+    async fn pull_state(self, node: NodeId, group: u64) -> bool {
         let bytes = peer::call(self.state, node, &Call::State(self.id(), group), MAX_STATE_BYTES).await;
         let decode = |bytes: Vec<u8>| distkv_codec::decode::<State>(&bytes).or(Err(Loss::Garbage("it is not valid")));
         let state = bytes.and_then(decode);
@@ -150,22 +172,17 @@ impl Keeping<'_> {
         state.map(|state| self.state.host.receive(self.model, |keeper| keeper.merge(group, &state))).is_ok()
     }
 
-    /// Returns false if `nodes` were asked in vain.
-    async fn pull_adapters(self, group: u64, nodes: &[InstanceId]) -> bool {
-        let missing = || self.state.host.with_keeper(self.model, |keeper| keeper.missing(group));
-        for node in nodes {
-            for id in missing() {
-                match peer::call(self.state, *node, &Call::Adapter(self.id(), group, id), MAX_ADAPTER_BYTES).await {
-                    Ok(bytes) if bytes.is_empty() => {}
-                    Ok(bytes) => self.state.host.receive(self.model, |keeper| {
-                        keeper.hold(group, [(id, Content::Encoded(bytes.into()))]);
-                        true
-                    }),
-                    Err(_) => break,
-                }
-            }
+    /// Returns false if the node has not answered.
+    async fn pull_adapter(self, node: NodeId, group: u64, id: AdapterId) -> bool {
+        let call = Call::Adapter(self.id(), group, id);
+        let Ok(bytes) = peer::call(self.state, node, &call, MAX_ADAPTER_BYTES).await else { return false };
+        if !bytes.is_empty() {
+            self.state.host.receive(self.model, |keeper| {
+                keeper.hold(group, [(id, Content::Encoded(bytes.into()))]);
+                true
+            });
         }
-        nodes.is_empty() || missing().is_empty()
+        true
     }
 
     /// Merges the entries of the node's copy that are `wanted` into an instance's state.
@@ -193,9 +210,20 @@ pub(crate) fn kept_state(state: &ServerState, model: ModelId, group: u64) -> Vec
     distkv_codec::to_vec(&*kept.unwrap_or_default())
 }
 
+/// The reply to [`Call::Collect`].
+pub(crate) async fn collect(state: &Arc<ServerState>, model: ModelId, group: u64, from: NodeId) -> Vec<u8> {
+    let Some(model) = state.host.index_of(model).filter(|_| state.member.trusts_peers) else { return Vec::new() };
+    let keeping = Keeping { state, model };
+    if !state.host.own(model).routes.takes_updates() || !keeping.pull_state(from, group).await {
+        return Vec::new();
+    }
+    keeping.pull(Round::for_adapters(group, [from])).await;
+    Vec::from_iter(state.host.with_keeper(model, |keeper| keeper.missing(group).is_empty()).then_some(1))
+}
+
 /// The reply to [`Call::Adapter`].
 pub(crate) fn kept_adapter(state: &ServerState, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
-    state.host.observe_adapters();
+    state.host.index_of(model).into_iter().for_each(|model| state.host.observe_adapters(model));
     let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
     let find = |model| state.host.with_keeper(model, |keeper| keeper.get(group)?.adapters.get(&id).cloned());
     model.and_then(find).map(|content| content.encode().into_owned()).unwrap_or_default()

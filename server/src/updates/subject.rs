@@ -6,7 +6,6 @@ use std::sync::Arc;
 use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
 use distkv_engine::updates::{UpdateError, read_confined};
-use futures_util::future::OptionFuture;
 
 use super::keeping::Keeping;
 use super::{Parameters, Setup, UpdateApi, UpdateRoutes};
@@ -43,7 +42,7 @@ impl FromRequestParts<Arc<ServerState>> for Subject {
 
     async fn from_request_parts(head: &mut Parts, state: &Arc<ServerState>) -> Result<Self, ApiError> {
         let query: Parameters = Query::try_from_uri(&head.uri).map_err(|error| ApiError::invalid(error.body_text()))?;
-        let index = match query.get("model").filter(|_| state.residence.is_some()) {
+        let index = match query.get("model").filter(|_| !state.residence.is_fixed) {
             None => state.host.list()[0],
             Some(name) => {
                 let table = catalog::current(state);
@@ -94,7 +93,7 @@ impl Subject {
     }
 
     pub fn is_loaded(&self) -> bool {
-        self.state.residence.as_ref().is_none_or(|residence| residence.serving() == Some(self.index))
+        self.state.residence.is_fixed || self.state.residence.serves(self.index)
     }
 
     /// True if `site` has this model, or gets the same adapters.
@@ -139,12 +138,13 @@ impl Subject {
 
     /// Loads the model if it is not loaded.
     pub async fn enter(&self) -> Result<Entered, ApiError> {
-        let load = self.state.residence.as_ref().map(async |residence| {
+        let mut _place = None;
+        // A fixed model takes updates even while its node is not ready, because one may repair that.
+        if !self.state.residence.is_fixed {
             self.state.check_ready()?;
-            Ok::<_, ApiError>(residence.load_for_update(self.index).await?)
-        });
-        let _place = OptionFuture::from(load).await.transpose()?;
-        let instance = self.state.host.resident().ok_or_else(ApiError::draining)?;
+            _place = Some(self.state.residence.load_for_update(self.index).await?);
+        }
+        let instance = self.state.host.resident(self.index).ok_or_else(ApiError::draining)?;
         Ok(Entered { _active: instance.activity.enter(), instance })
     }
 

@@ -16,13 +16,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl Subject {
     /// True from `/sleep` until the node has woken fully.
     pub fn is_asleep(&self) -> bool {
-        self.state.residence.as_ref().is_some_and(|residence| residence.is_asleep())
+        self.state.residence.is_asleep()
     }
 
     /// The rows of the group's instances at other nodes.
     pub fn other_instances<T>(&self, read: impl Fn(&Row) -> T) -> Vec<T> {
         let (group, contents) = (self.state.host.group(self.index), self.state.member.directory.read());
-        let is_other = |row: &&Row| ![Some(row.instance), row.profile.parent].contains(&Some(contents.own));
+        let is_other = |row: &&Row| row.instance != contents.own;
         let is_member = |row: &&Row| row.profile.updates.as_ref().is_some_and(|it| Some(it.id) == group);
         contents.ledger.rows().filter(is_other).filter(is_member).map(read).collect()
     }
@@ -33,7 +33,8 @@ impl Subject {
         let group =
             state.host.group(self.index).ok_or_else(|| ApiError::not_ready("the model has never been loaded"))?;
         self.keeping().ask_all(group, true).await;
-        let (own, value) = (state.member.id(), value(&state.host.desired(self.index)));
+        let value = value(&state.host.desired(self.index));
+        let own = state.member.directory.read().own;
         state.host.receive(self.index, |keeper| keeper.set(group, own, key, value));
         loop {
             let digest = state.host.with_keeper(self.index, |keeper| keeper.get(group).map(|kept| kept.state.digest()));

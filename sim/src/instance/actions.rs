@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distkv_cluster::dispatch::message::Output;
+use distkv_kv::rblock::InstanceId;
 use distkv_schedule::sequence::SeqId;
 use distkv_schedule::waits::Waiter;
 
@@ -23,6 +24,8 @@ pub enum Payload {
         bytes: Vec<u8>,
         is_large: bool,
     },
+    /// An encoded call about updates, or its reply.
+    Call(Vec<u8>),
 }
 
 /// An action or notification from an instance to the event loop.
@@ -96,7 +99,10 @@ pub enum SimAction {
     },
     /// A member was declared dead. Lost datagrams can cause that without a fault.
     MemberDown,
-    LaneFailed(String),
+    /// An instance ends although this many of its rBlocks are still on loan.
+    GaveUp(u32),
+    /// With the creditor and the reason.
+    LaneFailed(InstanceId, String),
     /// A real node would fail its health check.
     Stuck(Waiter),
     Log(String),

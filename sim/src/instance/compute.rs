@@ -64,17 +64,19 @@ impl Worker {
         }
         let rows = rows.start as usize..rows.end as usize;
         let sampled = |&token: &u32| if token & CHOSEN == 0 { token } else { self.sampled[(token ^ CHOSEN) as usize] };
-        let (mut tokens, first_sampled) = (batch.tokens[rows.clone()].iter().map(sampled), item.end() as u32 - 1);
+        let tokens = Vec::from_iter(batch.tokens[rows.clone()].iter().map(sampled));
+        let (mut tokens, first_sampled) = (tokens.into_iter().zip(rows.clone()), item.end() as u32 - 1);
         let mut values = Vec::new();
         for slots in batch.slots[rows].chunk_by(|a, b| (a.block, a.offset + 1) == (b.block, b.offset)) {
             values.clear();
-            for (slot, token) in slots.iter().zip(&mut tokens) {
+            for (slot, (token, row)) in slots.iter().zip(&mut tokens) {
                 let value = toy::kv(token, slot.position, total);
-                values.push(value);
                 // If a creditor also holds KV for this token position, the position counts twice, as in real attention.
                 let remote = merged.within.iter().filter(|(position, _)| *position == slot.position);
                 total = remote.fold(total.wrapping_add(value), |total, (_, value)| total.wrapping_add(*value));
-                next.extend((slot.position >= first_sampled).then(|| toy::next(total)));
+                let sampled = (slot.position >= first_sampled).then(|| toy::next(total));
+                values.push(self.feed_head(batch, row, value, sampled.filter(|_| item.ends)));
+                next.extend(sampled);
             }
             self.debtor.memory.write(slots[0].block, slots[0].offset, &values);
             self.debtor.memory.set_tenant(slots[0].block, tenant);

@@ -48,7 +48,11 @@ impl Inputs {
             if let Some(tenant) =
                 clients.tenant(s.id).filter(|_| s.tokens.last().is_some_and(|token| token & CHOSEN == 0))
             {
-                events.push(Event::Proposal(s.id, setup.features.proposal(tenant, &s.tokens)));
+                let proposal = setup.features.proposal(tenant, &s.tokens);
+                events.push(match setup.features.has_head && s.tokens.len() / 3 % 2 == 0 {
+                    true => Event::Draft(s.id, proposal.len()),
+                    false => Event::Proposal(s.id, proposal),
+                });
             }
         }
         events

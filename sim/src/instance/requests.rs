@@ -8,7 +8,7 @@ use distkv_cluster::policy::routing::Load;
 use distkv_cluster::step_loop::Verdict;
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::wire::Score;
-use distkv_schedule::failure::{FinishReason, RequestError};
+use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::fairness::Flow;
 use distkv_schedule::sequence::{NewSequence, SeqId, Sequence};
 use distkv_workload::Job;
@@ -32,6 +32,9 @@ struct Running {
 
 impl Instance {
     pub fn load(&self) -> Load {
+        if let Some(encoder) = &self.encoder {
+            return Load { backlog: self.backlog(), ..encoder.load() };
+        }
         let usage = self.worker.control.controller().rmanager().usage(self.worker.setup.cost.tier);
         let stats = self.steps.iteration.scheduler.stats();
         Load {
@@ -46,17 +49,34 @@ impl Instance {
         }
     }
 
+    /// The requests that have not started.
+    pub fn waiting(&self) -> usize {
+        self.encoder.as_ref().map_or(self.steps.iteration.scheduler.stats().waiting, |it| it.load().waiting as usize)
+    }
+
     /// An engine's admission check for a request that has `tokens` so far. Avoided creditors count, because a request
     /// that needs them fails instead of ending.
-    pub fn can_hold(&self, tokens: usize) -> bool {
-        tokens < self.worker.setup.capacity(self.lendable).tokens()
+    pub fn admit(&self, tokens: usize) -> Result<(), Rejected> {
+        let fits = |lendable| tokens < self.worker.setup.capacity(lendable).tokens();
+        match (fits(self.lendable), fits(self.lendable + self.away)) {
+            (true, _) => Ok(()),
+            (_, true) => Err(Rejected::MemoryAway("a lender is away".into())),
+            _ => Err(Rejected::TooLong { tokens: tokens + 1, limit: tokens }),
+        }
     }
 
     /// `output` has the tokens that earlier runners have generated.
     pub fn submit(&mut self, now: Duration, index: usize, output: Vec<u32>, job: &Job) -> SeqId {
         let (seq, want, request) = (self.next_seq, job.output as usize, index as u64);
         let (prompt, generated) = (job.tokens(request), output.len());
+        let flow = Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() };
         self.next_seq += 1;
+        self.worker.actions.push(SimAction::Received { seq, request: index });
+        if let Some(encoder) = &mut self.encoder {
+            encoder.add(now, (seq, index), flow, job.prompt);
+            self.work(now);
+            return seq;
+        }
         self.seen_backlog = self.load().backlog;
         let features = self.worker.setup.features;
         let (salt, variant) = features.salt_and_variant(job);
@@ -75,12 +95,11 @@ impl Instance {
             prompt_logprobs: is_scored.then_some(0),
             recorded_from,
             salt,
-            flow: Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() },
+            flow,
         });
         let (tenant, prompt) = (job.tenant, job.prompt as usize);
         let running =
             Running { request: index, tenant, prompt, generated, want, has_started: false, furthest: 0, unscored };
-        self.worker.actions.push(SimAction::Received { seq, request: index });
         self.worker.clients.0.insert(seq, running);
         self.unseen.push(seq);
         if self.steps.iteration.scheduler.stats().is_helping && self.worker.driver.transfers.is_pulling() {
@@ -92,6 +111,7 @@ impl Instance {
 
     /// As in a real engine, this takes effect between two steps.
     pub fn cancel(&mut self, now: Duration, seq: SeqId) {
+        self.encoder.iter_mut().for_each(|encoder| encoder.cancel(seq));
         self.unseen.retain(|unseen| *unseen != seq);
         self.cancelled.push(seq);
         self.worker.actions.push(SimAction::Cancelled(seq));

@@ -1,6 +1,7 @@
 //! The simulator's [`Executor`]. A step's layers end at a timer, which the cost model and the creditors' replies set.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use distkv_cluster::control::controller::Input;
@@ -27,6 +28,7 @@ use crate::config::Setup;
 use crate::control::Control;
 use crate::cost::CostModel;
 use crate::debtor::Debtor;
+use crate::groups::Device;
 use crate::launches::Launches;
 use crate::report::LargestBatch;
 use crate::transfers::{Driver, Token};
@@ -69,12 +71,17 @@ pub struct Worker {
     pub(super) clients: Clients,
     pub(super) step: Option<Step>,
     pub(super) turn: Option<Progress>,
-    /// Device time spent on debtors' queries during the last step.
+    /// Device time spent on debtors' queries during the last step, and on drafts since.
     pub(super) lent_time: Duration,
     pub(super) lanes_wake: Option<Duration>,
     pub(super) actions: Vec<SimAction>,
     /// The token that the last step has sampled from each row of its logits.
     pub(super) sampled: Vec<u32>,
+    /// What the prediction head has saved, by row.
+    pub(super) saved: BTreeMap<u32, u64>,
+    pub(super) device: Rc<Device>,
+    /// [`Device::steps`] after its latest step.
+    device_steps: u64,
     inputs: Inputs,
     watchdog: Watchdog,
 }
@@ -96,10 +103,11 @@ impl Executor for Worker {
     }
 
     fn may_run_ahead(&self, _: &Scheduler, batch: Option<&Batch>) -> bool {
-        batch.is_none_or(|batch| batch.turn.is_none() && batch.halves.is_none())
+        batch.is_none_or(|batch| batch.turn.is_none() && batch.halves.is_none() && batch.draft_steps().is_empty())
     }
 
     fn before_step(&mut self, iteration: &mut Iteration) -> Result<(), Ended> {
+        iteration.scheduler.handle(Event::BusyNeighbor(self.device.steps.get() != self.device_steps));
         let waiters = self.watchdog.poll(self.now(), &iteration.scheduler);
         self.actions.extend(waiters.into_iter().flatten().find(|waiter| waiter.is_stuck).map(SimAction::Stuck));
         let (now, Self { inputs, setup, clients, actions, .. }) = (self.debtor.now, self);
@@ -111,7 +119,7 @@ impl Executor for Worker {
     fn execute(&mut self, iteration: &mut Iteration, actions: Vec<Action>) -> Result<bool, Ended> {
         let now = self.now();
         for failure in iteration.take_failed() {
-            self.actions.push(SimAction::LaneFailed(format!("lost {}: {}", failure.creditor, failure.reason)));
+            self.actions.push(SimAction::LaneFailed(failure.creditor, failure.reason.to_string()));
             failure.input().into_iter().for_each(|input| self.control.feed(now, input));
         }
         for action in actions {
@@ -127,6 +135,10 @@ impl Executor for Worker {
             self.driver.transfers.migrate(now, migration, Token::Migration(id));
         }
         Ok(false)
+    }
+
+    fn run_head(&mut self, iteration: &mut Iteration) {
+        self.run_head_steps(iteration);
     }
 
     fn submit(&mut self, iteration: &mut Iteration) {
@@ -153,15 +165,17 @@ impl Executor for Worker {
         batch.half_rows().zip(&mut gemms).for_each(|(rows, time)| *time = ns(cost.rows_ns(rows.len()) + switches_ns));
         let overhead = (gemms[0] + gemms[1]).saturating_sub(ns(cost.rows_ns(batch.tokens.len())));
         let lends = self.control.controller().rmanager().lent() > 0;
-        let launches = Launches::new(cost, now, batch.tokens.len(), local, lends);
+        let start = if self.device.steps.get() == self.device_steps { now } else { now.max(self.device.free_at.get()) };
+        let launches = Launches::new(cost, start, batch.tokens.len(), local, lends);
         // Charge the device time spent on debtors during the previous step.
         let logits = ns(cost.logits_ns(batch.logit_rows.len()));
-        let local = now + launches.duration(cost) + logits + overhead + std::mem::take(&mut self.lent_time);
+        let local = start + launches.duration(cost) + logits + overhead + std::mem::take(&mut self.lent_time);
+        self.device_steps = self.device.begin_step(local, Some(launches));
         self.steps += 1;
         self.rows += batch.tokens.len() as u64;
         let (number, tokens) = (self.steps, BTreeMap::new());
         if self.debtor.awaits() {
-            let at = now + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8;
+            let at = start + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8;
             self.actions.push(SimAction::Wake { at, what: Wake::StepDeadline(number) });
         }
         self.step = Some(Step {
@@ -243,7 +257,14 @@ impl Executor for Worker {
 }
 
 impl Worker {
-    pub(super) fn new(setup: Setup, tiers: Tiers, control: Control, driver: Driver, debtor: Debtor) -> Self {
+    pub(super) fn new(
+        setup: Setup,
+        tiers: Tiers,
+        control: Control,
+        driver: Driver,
+        debtor: Debtor,
+        device: Rc<Device>,
+    ) -> Self {
         Self {
             control,
             tiers,
@@ -261,6 +282,9 @@ impl Worker {
             lanes_wake: None,
             actions: Vec::new(),
             sampled: Vec::new(),
+            saved: BTreeMap::new(),
+            device_steps: device.steps.get(),
+            device,
             inputs: Inputs::default(),
             watchdog: Watchdog::default(),
         }
@@ -292,6 +316,7 @@ impl Worker {
         if let Some(step) = self.step.as_mut().filter(|step| !step.is_ending && is_ready()) {
             step.is_ending = true;
             let at = step.local.max(self.debtor.end_of_exchanges(self.debtor.now, step.gemms));
+            self.device.free_at.set(self.device.free_at.get().max(at));
             self.actions.push(SimAction::Wake { at, what: Wake::StepEnd(step.number) });
         }
     }

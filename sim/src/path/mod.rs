@@ -1,32 +1,35 @@
 //! A simulated node's request path: the real [`Dispatcher`], and a real [`Runner`] for each link. Links between nodes
 //! carry encoded messages over the simulated network.
 
-mod loads;
+mod lifecycle;
 mod view;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distkv_cluster::control::controller::Input;
 use distkv_cluster::dispatch::message::{Frame, Message, Offer, OfferId, Output, Refusal, Source};
 use distkv_cluster::dispatch::{
-    Action, Circumstances, Dispatcher, Event, Loss, Payload, Progress, Runner, RunnerAction,
+    Action, Circumstances, Cluster, Dispatcher, Event, Loss, Payload, Progress, Runner, RunnerAction,
 };
+use distkv_cluster::residency::{self, Input};
+use distkv_cluster::updates::message::UpdateError;
+use distkv_cluster::updates::state::{Key, Value};
 use distkv_kv::name::BlockName;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_kv::table::BrokenInvariant;
 use distkv_schedule::failure::Rejected;
 use distkv_schedule::sequence::SeqId;
 use serde::{Deserialize, Serialize};
 
-use self::loads::{Decision, Loads};
+use self::lifecycle::{Activity, Decision};
 use self::view::View;
 use crate::config::Config;
-use crate::instance::{self, Instance, SimAction, slot_of_instance};
+use crate::instance::{self, Instance, SimAction, slot_of_node};
 use crate::network::{Arrival, Port, Slot};
+use crate::updates::Updates;
 
-pub use self::loads::LoadFault;
+pub use self::lifecycle::{Change, Lifecycle, LoadFault};
 
 /// Marks the connection attempts of links.
 const LINK_ASK: u64 = 1 << 61;
@@ -40,7 +43,7 @@ pub type Weights = u8;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Request {
     pub index: usize,
-    pub ingress: InstanceId,
+    pub ingress: NodeId,
     #[serde(skip)]
     pub names: Rc<[BlockName]>,
 }
@@ -61,8 +64,29 @@ impl Payload for Request {
 pub struct Context<'a> {
     pub now: Duration,
     pub config: &'a Config,
+    /// In the first seat, and in the further ones that have been needed so far.
     pub instance: &'a mut Instance,
+    pub further: Vec<&'a mut Instance>,
+    /// The trainer has deleted the checkpoints before this one.
+    pub oldest_checkpoint: u8,
 }
+
+impl Context<'_> {
+    pub fn seats(&self) -> impl Iterator<Item = &Instance> {
+        [&*self.instance].into_iter().chain(self.further.iter().map(|it| &**it))
+    }
+
+    pub fn seats_mut(&mut self) -> impl Iterator<Item = &mut Instance> {
+        [&mut *self.instance].into_iter().chain(self.further.iter_mut().map(|it| &mut **it))
+    }
+
+    fn seat(&mut self, number: usize) -> &mut Instance {
+        self.seats_mut().nth(number).expect("the seat has been added")
+    }
+}
+
+/// A sequence, with the number of its instance's seat.
+type Sequence = (usize, SeqId);
 
 /// A link that this node has opened.
 enum Outgoing {
@@ -73,7 +97,7 @@ enum Outgoing {
 /// A link to this node.
 struct Incoming {
     runner: Runner<Request, Weights>,
-    ingress: Option<InstanceId>,
+    ingress: Option<NodeId>,
     has_first_token: bool,
 }
 
@@ -82,20 +106,27 @@ struct Run {
     weights: Weights,
     /// Set while it waits for its model.
     offer: Option<Box<Offer<Request>>>,
-    seq: Option<SeqId>,
+    seq: Option<Sequence>,
     ticket: u64,
 }
 
 pub struct Path {
     slot: Slot,
     pub dispatcher: Dispatcher<Request>,
-    outgoing: BTreeMap<InstanceId, Outgoing>,
+    outgoing: BTreeMap<NodeId, Outgoing>,
     /// By their connections.
     incoming: BTreeMap<u64, Incoming>,
     runs: BTreeMap<(u64, OfferId), Run>,
-    by_seq: BTreeMap<SeqId, (u64, OfferId)>,
+    by_seq: BTreeMap<Sequence, (u64, OfferId)>,
     by_ticket: BTreeMap<u64, (u64, OfferId)>,
-    loads: Option<Loads>,
+    /// The runs that wait for new weights or for the end of a pause.
+    held: Vec<(u64, OfferId)>,
+    pub lifecycle: Lifecycle,
+    pub(crate) updates: Option<Updates>,
+    /// A trainer's calls by their tickets. Each has its change until the model is loaded, and keeps it loaded to its end.
+    calls: BTreeMap<u64, (u64, Option<(Key, Value)>)>,
+    /// The results of those calls.
+    pub for_trainer: Vec<(u64, Result<String, UpdateError>)>,
     last_number: u64,
     pub actions: Vec<SimAction>,
     /// The dispatcher's actions for this node's clients, and its notes.
@@ -103,9 +134,10 @@ pub struct Path {
 }
 
 impl Path {
-    pub fn new(Context { now, config, instance }: Context<'_>) -> Self {
-        let slot = slot_of_instance(instance.id);
-        let local = Incoming { runner: Runner::new(now, true), ingress: Some(instance.id), has_first_token: false };
+    pub fn new(now: Duration, config: &Config, instance: &Instance) -> Self {
+        let slot = slot_of_node(instance.id.node());
+        let local =
+            Incoming { runner: Runner::new(now, true), ingress: Some(instance.id.node()), has_first_token: false };
         Self {
             slot,
             dispatcher: Dispatcher::new(instance.worker.control.controller().directory().clone()),
@@ -114,7 +146,11 @@ impl Path {
             runs: BTreeMap::new(),
             by_seq: BTreeMap::new(),
             by_ticket: BTreeMap::new(),
-            loads: config.paths.swaps(slot).then(|| Loads::new(now, config, slot)),
+            held: Vec::new(),
+            lifecycle: Lifecycle::new(now, config, slot),
+            updates: config.takes_updates(slot).then(|| Updates::new(now, instance.id)),
+            calls: BTreeMap::new(),
+            for_trainer: Vec::new(),
             last_number: 0,
             actions: Vec::new(),
             for_clients: Vec::new(),
@@ -122,14 +158,20 @@ impl Path {
     }
 
     pub fn dispatch(&mut self, cx: &mut Context<'_>, event: Event<Request>) {
-        let view =
-            View { config: cx.config, instance: cx.instance, residency: self.loads.as_ref().map(|it| it.row(cx.now)) };
-        self.dispatcher.handle(cx.now, event, &view);
+        self.dispatcher.handle(cx.now, event, &View::new(cx, self.lifecycle.row(cx.now)));
     }
 
-    /// True if `arrival` concerns a link.
+    /// A trainer's call with this `id`. Its result goes to [`for_trainer`](Self::for_trainer).
+    pub fn update(&mut self, cx: &mut Context<'_>, id: u64, change: (Key, Value)) {
+        self.last_number += 1;
+        self.calls.insert(self.last_number, (id, Some(change)));
+        self.lifecycle.enter(cx.now, self.last_number, Input::Update(self.last_number, 0));
+    }
+
+    /// True if `arrival` concerns a link or a call.
     pub fn takes(&self, arrival: &Arrival<instance::Payload>) -> bool {
         match arrival {
+            _ if Updates::takes(self.updates.as_ref(), arrival) => true,
             Arrival::Connected { ask, .. } | Arrival::ConnectFailed { ask } => ask & LINK_ASK != 0,
             Arrival::Accepted { port, .. } => *port == Port::Requests,
             Arrival::Message { message, .. } => matches!(message, instance::Payload::Link { .. }),
@@ -138,11 +180,11 @@ impl Path {
         }
     }
 
-    fn runner_of(&self, conn: u64) -> Option<InstanceId> {
+    fn runner_of(&self, conn: u64) -> Option<NodeId> {
         self.outgoing.iter().find(|(_, link)| matches!(link, Outgoing::Open(it) if *it == conn)).map(|(node, _)| *node)
     }
 
-    fn take_dialing(&mut self, wanted: u64) -> Option<(InstanceId, Vec<Message<Request>>)> {
+    fn take_dialing(&mut self, wanted: u64) -> Option<(NodeId, Vec<Message<Request>>)> {
         let is_wanted = |link: &Outgoing| matches!(link, Outgoing::Dialing { ask, .. } if *ask == wanted);
         let node = *self.outgoing.iter().find(|(_, link)| is_wanted(link))?.0;
         let Outgoing::Dialing { messages, .. } = self.outgoing.remove(&node)? else { return None };
@@ -150,6 +192,9 @@ impl Path {
     }
 
     pub fn arrived(&mut self, cx: &mut Context<'_>, arrival: Arrival<instance::Payload>) {
+        if Updates::takes(self.updates.as_ref(), &arrival) {
+            return self.updates.as_mut().expect("only nodes that take updates are called").arrived(cx, arrival);
+        }
         match arrival {
             Arrival::Connected { conn, ask } => match self.take_dialing(ask) {
                 Some((node, messages)) => {
@@ -169,9 +214,9 @@ impl Path {
             }
             Arrival::Message { conn, message: instance::Payload::Link { bytes, .. } } => {
                 if let Some(link) = self.incoming.get_mut(&conn) {
-                    let (to, message): (InstanceId, Message<Request>) = distkv_codec::decode(&bytes).expect(VALID);
+                    let (to, message): (NodeId, Message<Request>) = distkv_codec::decode(&bytes).expect(VALID);
                     message.check().expect(VALID);
-                    if to != cx.instance.id {
+                    if to != cx.instance.id.node() {
                         // The link is for an earlier process at this address.
                         return self.close(cx, conn);
                     }
@@ -197,7 +242,7 @@ impl Path {
     }
 
     /// Passes on what the engine has yielded. A token `is_first` if it is the first of its request.
-    pub fn engine_output(&mut self, now: Duration, seq: SeqId, mut output: Output<Weights>, is_first: bool) {
+    pub fn engine_output(&mut self, now: Duration, seq: Sequence, mut output: Output<Weights>, is_first: bool) {
         let Some(&(conn, id)) = self.by_seq.get(&seq) else { return };
         let link = self.incoming.get_mut(&conn).expect("a run has a link");
         if let Output::Token { detail, .. } = &mut output {
@@ -211,43 +256,48 @@ impl Path {
         }
     }
 
-    pub fn fail_loads(&mut self, until: Duration, fault: LoadFault) {
-        self.loads.iter_mut().for_each(|loads| loads.fault = Some((until, fault)));
-    }
-
     /// When [`on_timer`](Self::on_timer) is due.
     pub fn deadline(&self) -> Option<Duration> {
         let runners = self.incoming.values().filter_map(|link| link.runner.poll_timeout());
-        runners.chain(self.dispatcher.poll_timeout()).chain(self.loads.as_ref().map(|loads| loads.next_tick)).min()
+        runners
+            .chain(self.dispatcher.poll_timeout())
+            .chain(self.lifecycle.next_tick)
+            .chain(self.updates.as_ref().map(Updates::deadline))
+            .min()
     }
 
     pub fn on_timer(&mut self, cx: &mut Context<'_>) {
         for link in self.incoming.values_mut() {
             let ledger = cx.instance.worker.control.controller().ledger();
-            let is_ingress_up = link.ingress.is_some_and(|ingress| ledger.get(ingress).is_some());
-            link.runner.handle_timeout(cx.now, Circumstances { is_ingress_up, is_leaving: false });
+            let is_ingress_up = link.ingress.is_some_and(|ingress| ledger.node(ingress).is_some());
+            link.runner
+                .handle_timeout(cx.now, Circumstances { is_ingress_up, is_leaving: self.lifecycle.is_draining() });
         }
         if self.dispatcher.poll_timeout().is_some_and(|at| at <= cx.now) {
             self.dispatch(cx, Event::Timeout);
         }
-        if let Some(loads) = self.loads.as_mut().filter(|loads| loads.next_tick <= cx.now) {
-            loads.tick(cx.now, cx.instance.load(), !self.by_seq.is_empty());
-            cx.instance.worker.control.feed(cx.now, Input::Residency(loads.row(cx.now).into()));
+        let (has_engine_requests, fault) = (!self.by_seq.is_empty(), self.lifecycle.load_fault(cx.now));
+        self.updates.iter_mut().for_each(|updates| updates.on_timer(cx, has_engine_requests, fault));
+        if self.lifecycle.next_tick.is_some_and(|at| at <= cx.now) {
+            let has_caught_up = self.updates.as_ref().is_none_or(Updates::has_caught_up);
+            let busy_seats = self.by_seq.keys().map(|(seat, _)| *seat).collect();
+            let activity = Activity { busy_seats, has_clients: self.dispatcher.requests() > 0, has_caught_up };
+            self.lifecycle.tick(cx, &activity);
         }
     }
 
     /// Carries out all that the state machines have asked for.
     pub fn settle(&mut self, cx: &mut Context<'_>) {
-        while self.run_dispatcher(cx) | self.run_runners(cx) | self.run_loads(cx) {}
+        while self.run_dispatcher(cx) | self.run_runners(cx) | self.run_lifecycle(cx) | self.run_updates(cx) {}
     }
 
-    /// For how long the oldest request has waited for a load here.
-    pub fn load_wait(&self, now: Duration) -> Option<Duration> {
-        self.loads.as_ref()?.longest_wait(now)
+    /// True if requests may have to wait for this node although no device works.
+    pub fn holds_back(&self) -> bool {
+        !self.lifecycle.is_steady() || !self.held.is_empty() || self.dispatcher.held() > 0
     }
 
     /// The offers that run here, each with its ingress and with the ingress's end of its link.
-    pub fn offers(&self) -> impl Iterator<Item = (InstanceId, u64, OfferId)> {
+    pub fn offers(&self) -> impl Iterator<Item = (NodeId, u64, OfferId)> {
         let ingress = |conn: &u64| self.incoming[conn].ingress.expect("an offer has named its ingress");
         self.runs.keys().map(move |(conn, id)| (ingress(conn), conn.saturating_sub(1), *id))
     }
@@ -258,16 +308,18 @@ impl Path {
     }
 
     pub fn has_no_requests(&self) -> bool {
-        self.runs.is_empty() && self.dispatcher.requests() == 0
+        self.runs.is_empty() && self.calls.is_empty() && self.dispatcher.requests() == 0
     }
 
-    pub fn check(&self) -> Result<(), BrokenInvariant> {
+    /// `names` are those of the instances in the node's seats.
+    pub fn check(&self, names: &[Option<usize>]) -> Result<(), BrokenInvariant> {
         let offers = self.incoming.iter().flat_map(|(conn, link)| link.runner.offers().map(|id| (*conn, id)));
         if !offers.eq(self.runs.keys().copied()) {
             return Err(BrokenInvariant(
                 "a request is in an engine or a queue, but its runner does not know it".into(),
             ));
         }
+        self.lifecycle.check(names)?;
         self.dispatcher.check()
     }
 
@@ -288,15 +340,15 @@ impl Path {
         has_acted
     }
 
-    fn send(&mut self, cx: &Context<'_>, node: InstanceId, message: Message<Request>) {
-        if node == cx.instance.id {
+    fn send(&mut self, cx: &Context<'_>, node: NodeId, message: Message<Request>) {
+        if node == cx.instance.id.node() {
             return self.incoming.get_mut(&LOCAL).expect("it is never closed").runner.handle_message(cx.now, message);
         }
         let link = self.outgoing.entry(node).or_insert_with(|| {
             self.last_number += 1;
             // The reply to an attempt may reach the next process at this address.
             let ask = LINK_ASK | (cx.instance.id.0 & 0xffff) << 32 | self.last_number;
-            self.actions.push(SimAction::Dial { to: Some(slot_of_instance(node)), port: Port::Requests, ask });
+            self.actions.push(SimAction::Dial { to: Some(slot_of_node(node)), port: Port::Requests, ask });
             Outgoing::Dialing { ask, messages: Vec::new() }
         });
         match link {
@@ -323,15 +375,12 @@ impl Path {
         // A large run sends the tokens after the first only with the next heartbeat, or it would take much longer.
         let is_due = |link: &Incoming| cx.config.every_event || link.runner.has_news() || link.has_first_token;
         for conn in Vec::from_iter(self.incoming.iter().filter(|(_, link)| is_due(link)).map(|(conn, _)| *conn)) {
-            let status = |loads: &Option<Loads>, cx: &Context<'_>| {
-                view::status(cx.instance, loads.as_ref().map(|it| it.row(cx.now)))
-            };
             while let Some(link) = self.incoming.get_mut(&conn)
-                && let Some(frame) = link.runner.poll_frame(|| status(&self.loads, cx))
+                && let Some(frame) = link.runner.poll_frame(|| View::new(cx, self.lifecycle.row(cx.now)).status())
             {
                 (link.has_first_token, has_acted) = (false, true);
                 if conn == LOCAL {
-                    self.dispatch(cx, Event::Frame(cx.instance.id, frame));
+                    self.dispatch(cx, Event::Frame(cx.instance.id.node(), frame));
                 } else {
                     let payload = instance::Payload::Link { bytes: distkv_codec::to_vec(&frame), is_large: false };
                     self.actions.push(SimAction::Send { conn, bytes: 0, since: None, payload });
@@ -341,17 +390,47 @@ impl Path {
         has_acted
     }
 
-    fn run_loads(&mut self, cx: &mut Context<'_>) -> bool {
+    fn run_lifecycle(&mut self, cx: &mut Context<'_>) -> bool {
         let mut has_acted = false;
-        while let Some((ticket, decision)) = self.loads.as_mut().and_then(|loads| loads.poll(cx.now)) {
+        while let Some(decision) = self.lifecycle.poll(cx) {
             has_acted = true;
-            match (self.by_ticket.get(&ticket).copied(), decision) {
-                (Some(run), Decision::Admit) => self.submit(cx, run),
-                (Some(run), Decision::Refuse(refusal)) => self.refuse(cx.now, run, refusal),
-                (None, _) => {}
+            match decision {
+                Decision::Admit(ticket) => {
+                    match (self.by_ticket.get(&ticket), self.calls.get_mut(&ticket), &mut self.updates) {
+                        (Some(&run), ..) => self.submit(cx, run),
+                        (_, Some((_, change)), Some(updates)) => {
+                            updates.propose(cx.now, ticket, change.take().expect("it is admitted once"))
+                        }
+                        _ => {}
+                    }
+                }
+                Decision::Refuse(ticket, refusal) => match self.by_ticket.get(&ticket) {
+                    Some(&run) => self.refuse(cx.now, run, refusal),
+                    None => self.end_call(cx.now, ticket, Err(UpdateError::Unavailable(format!("{refusal:?}")))),
+                },
+                Decision::Unload => {
+                    std::mem::take(&mut self.held)
+                        .into_iter()
+                        .for_each(|run| self.refuse(cx.now, run, Refusal::Asleep));
+                }
             }
         }
         has_acted
+    }
+
+    fn run_updates(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(updates) = &mut self.updates else { return false };
+        let done = updates.settle(cx, &mut self.actions, self.lifecycle.load_fault(cx.now));
+        let released = if updates.holds_requests() { Vec::new() } else { std::mem::take(&mut self.held) };
+        let has_acted = !done.is_empty() || !released.is_empty();
+        done.into_iter().for_each(|(ticket, result)| self.end_call(cx.now, ticket, result));
+        released.into_iter().for_each(|run| self.submit(cx, run));
+        has_acted
+    }
+
+    fn end_call(&mut self, now: Duration, ticket: u64, result: Result<String, UpdateError>) {
+        self.for_trainer.extend(self.calls.remove(&ticket).map(|(id, _)| (id, result)));
+        self.lifecycle.release(now, ticket);
     }
 
     fn start(&mut self, cx: &mut Context<'_>, conn: u64, offer: Box<Offer<Request>>) {
@@ -361,34 +440,47 @@ impl Path {
         let weights = cx.config.paths.weights(self.slot, name);
         self.runs.insert(key, Run { weights, offer: Some(offer), seq: None, ticket });
         self.by_ticket.insert(ticket, key);
-        let Some(loads) = &mut self.loads else { return self.submit(cx, key) };
-        if !loads.request(
-            cx.now,
-            ticket,
-            distkv_cluster::residency::Request { model: name, tenant: job.tenant, has_place },
-        ) {
-            self.report(cx.now, key, Progress::Waiting);
-            self.runs.entry(key).and_modify(|run| run.offer.iter_mut().for_each(|offer| offer.has_place = true));
+        let request = residency::Request { model: name, tenant: job.tenant, has_place };
+        if self.lifecycle.is_draining() && conn != LOCAL {
+            self.refuse(cx.now, key, Refusal::Engine(Rejected::Draining));
+        } else if !self.lifecycle.enter(cx.now, ticket, Input::Request(ticket, request)) {
+            self.wait(cx.now, key);
         }
     }
 
+    fn wait(&mut self, now: Duration, key: (u64, OfferId)) {
+        let offer = self.runs.get_mut(&key).and_then(|run| run.offer.as_mut()).expect("the run has not been submitted");
+        offer.has_place = true;
+        self.report(now, key, Progress::Waiting);
+    }
+
     fn submit(&mut self, cx: &mut Context<'_>, key: (u64, OfferId)) {
+        if let Some(cause) = self.updates.as_ref().and_then(Updates::unready) {
+            return self.refuse(cx.now, key, Refusal::NotReady(cause));
+        }
         let run = self.runs.get_mut(&key).expect("the run has been started");
+        if self.updates.as_ref().is_some_and(Updates::holds_requests) {
+            self.lifecycle.release(cx.now, run.ticket);
+            self.held.push(key);
+            return self.wait(cx.now, key);
+        }
         let offer = run.offer.take().expect("a run is submitted once");
         let (source, index) = (Source { weights: [run.weights; 32], ..Source::default() }, offer.request.index);
-        let (job, waiting) = (&cx.config.jobs[index], cx.instance.steps.iteration.scheduler.stats().waiting);
+        let (now, config, seat) = (cx.now, cx.config, self.lifecycle.seat_of(view::name_of(offer.model)));
+        let (job, instance) = (&config.jobs[index], cx.seat(seat));
+        let waiting = instance.waiting();
         let tokens = job.prompt as usize + offer.resume.len();
         let refusal = if let Some(Err(refusal)) = offer.pin.map(|pin| source.continues(&pin)) {
             refusal
-        } else if !offer.resume.is_empty() && !cx.instance.can_hold(tokens) {
-            Refusal::Engine(Rejected::TooLong { tokens: tokens + 1, limit: tokens })
-        } else if !offer.has_place && waiting >= cx.config.paths.max_waiting {
+        } else if let Some(rejected) = instance.admit(tokens).err().filter(|_| !offer.resume.is_empty()) {
+            Refusal::Engine(rejected)
+        } else if !offer.has_place && waiting >= config.paths.max_waiting {
             Refusal::Engine(Rejected::Overloaded { waiting })
         } else {
-            let seq = cx.instance.submit(cx.now, index, offer.resume, job);
+            let seq = (seat, instance.submit(now, index, offer.resume, job));
             run.seq = Some(seq);
             self.by_seq.insert(seq, key);
-            self.loads.iter_mut().for_each(|loads| loads.release(cx.now, run.ticket));
+            self.lifecycle.release(cx.now, run.ticket);
             return self.report(cx.now, key, Progress::Accepted(source));
         };
         self.refuse(cx.now, key, refusal);
@@ -404,14 +496,16 @@ impl Path {
     }
 
     fn stop(&mut self, cx: &mut Context<'_>, key: (u64, OfferId)) {
-        self.end_run(cx.now, key).into_iter().for_each(|seq| cx.instance.cancel(cx.now, seq));
+        let now = cx.now;
+        self.end_run(now, key).into_iter().for_each(|(seat, seq)| cx.seat(seat).cancel(now, seq));
     }
 
     /// Returns the run's sequence.
-    fn end_run(&mut self, now: Duration, key: (u64, OfferId)) -> Option<SeqId> {
+    fn end_run(&mut self, now: Duration, key: (u64, OfferId)) -> Option<Sequence> {
         let Run { seq, ticket, .. } = self.runs.remove(&key)?;
         self.by_ticket.remove(&ticket);
-        self.loads.iter_mut().for_each(|loads| loads.release(now, ticket));
+        self.held.retain(|held| *held != key);
+        self.lifecycle.release(now, ticket);
         seq.inspect(|seq| _ = self.by_seq.remove(seq))
     }
 

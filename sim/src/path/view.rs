@@ -6,13 +6,14 @@ use distkv_cluster::dispatch::message::Status;
 use distkv_cluster::dispatch::{Cluster, Holder};
 use distkv_cluster::policy::routing::Prompt;
 
-use super::Request;
+use super::{Context, Request};
 use crate::config::Config;
 use crate::instance::{Instance, slot_of_instance};
 
 pub(super) struct View<'a> {
     pub config: &'a Config,
     pub instance: &'a Instance,
+    pub further: &'a [&'a mut Instance],
     pub residency: Option<ResidencyRow>,
 }
 
@@ -25,8 +26,10 @@ pub(super) fn name_of(id: ModelId) -> usize {
     id.0[0].into()
 }
 
-pub(super) fn status(instance: &Instance, residency: Option<ResidencyRow>) -> Status {
-    Status { instance: Some((instance.id, instance.load())), residency }
+impl<'a> View<'a> {
+    pub fn new(cx: &'a Context<'_>, residency: Option<ResidencyRow>) -> Self {
+        Self { config: cx.config, instance: cx.instance, further: &cx.further, residency }
+    }
 }
 
 impl Cluster<Request> for View<'_> {
@@ -35,15 +38,17 @@ impl Cluster<Request> for View<'_> {
         let (model, name) = (config.jobs[request.index].model, config.name_of(request.index));
         let holder = |row: &Row| {
             let (slot, id) = (slot_of_instance(row.instance), model_id(model, name));
-            let has_model = config.memory_node(slot).is_none() && config.model_of(slot) == model;
+            let has_model =
+                slot < config.instances && config.memory_node(slot).is_none() && config.model_of(slot) == model;
             let residency =
                 if row.instance == instance.id { self.residency.as_ref() } else { row.residency.as_deref() };
-            let is_listed = if paths.swaps(slot) { residency.is_some() } else { name == 0 };
-            let is_loaded = residency.is_none_or(|row| row.on_device() == Some(id));
+            let is_listed =
+                if paths.swaps(slot) { residency.is_some_and(|row| row.index_of(id).is_some()) } else { name == 0 };
+            let is_loaded = residency.is_none_or(|row| row.on_device(id).is_some());
             let weights = is_loaded.then(|| [paths.weights(slot, name); 32]);
-            let is_open = config.forwards || row.instance == instance.id;
+            let is_open = row.instance == instance.id || config.forwards && !row.is_leaving();
             (has_model && is_listed && is_open).then_some(Holder {
-                node: row.instance,
+                node: row.node(),
                 model: id,
                 weights,
                 shares_names: true,
@@ -54,11 +59,13 @@ impl Cluster<Request> for View<'_> {
 
     fn prompt<'a>(&self, request: &'a Request) -> Prompt<'a> {
         let job = &self.config.jobs[request.index];
-        let sizes = self.config.setup_for(job.model).cost.of_stage().sizes();
+        let sizes = self.config.setup_of_job(request.index).cost.of_stage().sizes();
         Prompt { names: &request.names, tokens: job.prompt as usize, sizes }
     }
 
     fn status(&self) -> Status {
-        status(self.instance, self.residency.clone())
+        let seats = [self.instance].into_iter().chain(self.further.iter().map(|it| &**it));
+        let instances = seats.filter(|it| !it.is_vacant()).map(|it| (it.id, it.load())).collect();
+        Status { instances, residency: self.residency.clone() }
     }
 }

@@ -1,11 +1,8 @@
-//! Runs the [update protocol](distkv_cluster::updates) under faults, in virtual time.
+//! Runs the [update protocol](distkv_cluster::updates) under faults, swaps and sleep.
 //!
 //! `DISTKV_SEEDS` sets the number of seeds, and `DISTKV_SEED` selects one.
 
-mod rules;
-mod world;
-
-use self::world::World;
+use crate::world::{Config, World};
 
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
@@ -14,24 +11,72 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn updates_converge_under_faults() {
-    let (mut succeeded, mut failed, count) = (0, 0, seeds(1000).count());
-    for seed in seeds(1000) {
-        let calls = World::new(seed).run().unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
-        (succeeded, failed) = (succeeded + calls.0, failed + calls.1);
+    let (mut succeeded, mut failed, mut swaps, count) = (0, 0, 0, seeds(300).count() as u64);
+    for seed in seeds(300) {
+        let report = World::new(Config::training(seed)).run().report;
+        assert_eq!(report.violation, None);
+        (succeeded, failed, swaps) = (succeeded + report.updates, failed + report.failed_updates, swaps + report.swaps);
     }
-    println!("{count} seeds: {succeeded} calls succeeded, {failed} failed");
-    assert!(count == 1 || succeeded > 4 * count && failed > count / 4);
+    println!("{count} seeds: {succeeded} calls succeeded, {failed} failed, and there were {swaps} swaps");
+    assert!(count == 1 || succeeded > 4 * count && failed > count / 4 && swaps > count / 2);
 }
 
 #[cfg(debug_assertions)]
-#[test]
-fn planted_faults_of_updates_are_found() {
+mod planted {
+    use std::time::Duration;
+
     use distkv_schedule::planted::{Bug, with_bug};
-    let bugs = [(Bug::NoComparison, "disagree"), (Bug::LateProposal, "returned to"), (Bug::NoPatience, "no reply")];
-    for (bug, rule) in bugs {
-        let breaks = |seed: &u64| {
-            with_bug(bug, || World::new(*seed).run()).is_err_and(|broken| broken.to_string().contains(rule))
-        };
-        assert!((0..1000).any(|seed| breaks(&seed)), "{bug:?}");
+    use distkv_workload::Job;
+
+    use super::*;
+    use crate::config::{Paths, Training};
+    use crate::fault::{Fault, Timed, Update};
+
+    fn broken(bug: Bug, config: Config) -> String {
+        with_bug(bug, || World::new(config).run()).report.violation.map(|it| it.broken).unwrap_or_default()
+    }
+
+    #[test]
+    fn faults_of_the_protocol_are_found() {
+        let bugs = [
+            (Bug::NoComparison, "never catches up"),
+            (Bug::LateProposal, "returned to"),
+            (Bug::NoPatience, "no reply"),
+            (Bug::AskOnce, "disagree"),
+        ];
+        for (bug, rule) in bugs {
+            assert!((0..1000).any(|seed| broken(bug, Config::training(seed)).contains(rule)), "{bug:?}");
+        }
+    }
+
+    /// Two nodes that both know two models. The faults pass unless a node asks for updates only when it loads.
+    fn assert_keeping_is_needed(faults: &[(u64, Fault)]) {
+        let training = Some(Training { is_orderly: true, deletes: false });
+        let paths = Paths { names: 2, swapping: 2, load: Duration::from_millis(300), training, ..Paths::default() };
+        let faults = faults.iter().map(|&(seconds, fault)| Timed { at_ms: 1000 * seconds, fault }).collect();
+        let jobs = vec![Job { prompt: 4, output: 4, ..Job::default() }];
+        let config = Config { paths, faults, ..Config::new(1, 2, Config::training(0).setup, jobs) };
+        let (report, found) = (World::new(config.clone()).run().report, broken(Bug::AskOnce, config));
+        assert_eq!((report.failed_updates, report.violation), (0, None));
+        assert!(found.contains("0 instead of 1 after a load"), "{found}");
+    }
+
+    #[test]
+    fn a_replaced_adapter_survives_the_restart_of_its_only_instance() {
+        let update = Fault::Update { node: Some(0), change: Update::Adapter };
+        assert_keeping_is_needed(&[(1, update), (20, Fault::Drain { node: 0, back_ms: 1000 })]);
+    }
+
+    /// The second node has the other model until it is called, and the first is asleep and silent by then.
+    #[test]
+    fn a_node_that_loads_a_model_while_its_peer_is_silent_has_the_new_weights() {
+        let update = |node, change| Fault::Update { node: Some(node), change };
+        let (sleep, silence) = (Fault::Sleep { node: 0, ms: 60_000 }, Fault::Silent { node: 0, ms: 12_000 });
+        assert_keeping_is_needed(&[
+            (1, update(0, Update::Weights)),
+            (20, sleep),
+            (29, silence),
+            (30, update(1, Update::Resume)),
+        ]);
     }
 }

@@ -3,7 +3,7 @@
 use distkv_kv::name::BlockName;
 use distkv_kv::table::BrokenInvariant;
 
-use super::World;
+use super::{Node, World};
 use crate::network::Slot;
 use crate::router::{Policy, Worker};
 
@@ -13,7 +13,10 @@ const HEADROOM_TOKENS: u32 = 128;
 impl World {
     /// The nodes that pass a health check.
     pub(super) fn responsive(&self) -> impl Iterator<Item = Slot> + '_ {
-        (0..self.nodes.len()).filter(|&slot| self.nodes[slot].instance.is_some() && self.nodes[slot].paused.is_none())
+        (0..self.config.instances).filter(|&slot| {
+            let Node { instance, paused, path, .. } = &self.nodes[slot];
+            instance.is_some() && paused.is_none() && path.as_ref().is_none_or(|path| !path.lifecycle.is_draining())
+        })
     }
 
     pub(super) fn next_round_robin(&mut self, model: usize) -> Option<Slot> {

@@ -7,7 +7,7 @@ use distkv_kv::table::BrokenInvariant;
 
 use super::{Event, Node, World};
 use crate::clients::State;
-use crate::fault::{Fault, STAGE_TIMEOUT};
+use crate::fault::{Fault, STAGE_TIMEOUT, Timed};
 use crate::instance::{Instance, Payload};
 use crate::network::{Arrival, Network, Slot};
 use crate::path::LoadFault;
@@ -18,13 +18,15 @@ use crate::{packet, transfers};
 pub(super) struct Impairment {
     silent_until: Duration,
     lossy_until: Duration,
+    deaf_until: Duration,
+    mute_until: Duration,
     /// The connections that deliver nothing until a retransmission gets through, at the given time.
     stalled: BTreeMap<u64, Duration>,
 }
 
 impl Impairment {
     /// The time until which `arrival` is held back, if it is.
-    pub fn holds(&mut self, now: Duration, arrival: &Arrival<Payload>) -> Option<Duration> {
+    fn holds(&mut self, now: Duration, arrival: &Arrival<Payload>) -> Option<Duration> {
         self.stalled.retain(|_, until| now < *until);
         let (conn, is_large) = match arrival {
             Arrival::Message { conn, message: Payload::Lane(packet::Packet::Block { .. }) }
@@ -42,22 +44,73 @@ impl Impairment {
 }
 
 impl World {
+    /// The time until which `arrival` does not reach the node `slot`, if it does not. A datagram is then lost.
+    pub(super) fn held_until(&mut self, slot: Slot, arrival: &Arrival<Payload>) -> Option<Duration> {
+        let (now, (slot, _)) = (self.now, self.config.place_of(slot));
+        let sender = self.network.sender(arrival).map(|sender| self.config.place_of(sender).0);
+        // The seats of a node reach each other without its network.
+        if sender == Some(slot) && self.config.paths.groups.is_some() {
+            return None;
+        }
+        if now < self.faults_end {
+            let mute_until = sender.map(|sender| self.nodes[sender].impairment.mute_until);
+            let impairment = &mut self.nodes[slot].impairment;
+            let until = impairment.deaf_until.max(mute_until.unwrap_or_default());
+            match arrival {
+                Arrival::Datagram { .. } if now < until => return Some(until),
+                Arrival::Message { conn, .. } if now < until => _ = impairment.stalled.entry(*conn).or_insert(until),
+                _ => {}
+            }
+        }
+        self.nodes[slot].impairment.holds(now, arrival)
+    }
+
+    pub(super) fn begin_fault(&mut self, timed: Timed) -> Result<(), BrokenInvariant> {
+        let end = self.now + timed.end() - Duration::from_millis(timed.at_ms);
+        match timed.fault {
+            Fault::Update { .. } => {}
+            // A drain takes the node's memory only when it ends.
+            Fault::Sleep { .. }
+            | Fault::Drain { .. }
+            | Fault::FailLoads { .. }
+            | Fault::HangLoads { .. }
+            | Fault::HangFiles { .. } => self.liveness.delay(end),
+            _ => self.liveness.disturb(end),
+        }
+        self.trainer.note_fault(self.now, &timed);
+        self.fault(timed.fault)
+    }
+
+    /// Ends a node's process, if it has one. Another starts after `back`.
+    pub(super) fn end_process(&mut self, node: Slot, back: Duration) {
+        if self.nodes[node].instance.is_none() {
+            return;
+        }
+        self.liveness.disturb(self.now + back);
+        self.faults_end = self.faults_end.max(self.now + back);
+        (self.nodes[node].paused, self.nodes[node].path) = (None, None);
+        for slot in self.config.seats_of(node) {
+            self.nodes[slot].instance.take().iter().for_each(|it| self.count_process(it));
+            self.network.crash(self.now, &mut self.rng, slot);
+            (self.nodes[slot].is_working, self.nodes[slot].requests) = (false, BTreeMap::new());
+        }
+        self.trainer.note_exit(self.now, node);
+        let is_connected = |state| matches!(state, State::At(slot) | State::Sent { ingress: slot, .. } if slot == node);
+        let clients = (0..self.clients.requests.len()).filter(|it| is_connected(self.clients.requests[*it].state));
+        Vec::from_iter(clients).into_iter().for_each(|index| self.requeue(index));
+        self.push(self.now + back, Event::Restart(node));
+    }
+
     pub(super) fn fault(&mut self, fault: Fault) -> Result<(), BrokenInvariant> {
         let ms = Duration::from_millis;
         match fault {
             Fault::Crash { node, back_ms } => {
-                let Some(it) = self.nodes[node].instance.take() else { return Ok(()) };
-                self.count(&it);
-                (self.nodes[node].paused, self.nodes[node].is_working) = (None, false);
-                self.network.crash(self.now, &mut self.rng, node);
-                self.nodes[node].disk.iter().for_each(|disk| disk.crash());
-                (self.nodes[node].path, self.nodes[node].requests) = (None, BTreeMap::new());
-                let is_connected =
-                    |state| matches!(state, State::At(slot) | State::Sent { ingress: slot, .. } if slot == node);
-                let clients =
-                    (0..self.clients.requests.len()).filter(|it| is_connected(self.clients.requests[*it].state));
-                Vec::from_iter(clients).into_iter().for_each(|index| self.requeue(index));
-                self.push(self.now + ms(back_ms), Event::Restart(node));
+                self.nodes[node]
+                    .disk
+                    .iter()
+                    .filter(|_| self.nodes[node].instance.is_some())
+                    .for_each(|disk| disk.crash());
+                self.end_process(node, ms(back_ms));
             }
             Fault::KillStage { node, stage, back_ms } => {
                 let closed = if stage == 0 { 0 } else { self.config.setup.cost.control_ns as u64 };
@@ -79,19 +132,43 @@ impl World {
                 }
             }
             Fault::Slow { node, ms: length, reply_ms } => {
-                self.nodes[node].instance.iter_mut().for_each(|it| it.slow_down(self.now + ms(length), ms(reply_ms)));
+                for slot in self.config.seats_of(node) {
+                    self.nodes[slot]
+                        .instance
+                        .iter_mut()
+                        .for_each(|it| it.slow_down(self.now + ms(length), ms(reply_ms)));
+                }
             }
             Fault::Silent { node, ms: length } => self.nodes[node].impairment.silent_until = self.now + ms(length),
             Fault::Lossy { node, ms: length } => self.nodes[node].impairment.lossy_until = self.now + ms(length),
             Fault::FailLoads { node, ms: length } | Fault::HangLoads { node, ms: length } => {
                 let kind = if matches!(fault, Fault::FailLoads { .. }) { LoadFault::Fail } else { LoadFault::Hang };
-                self.nodes[node].path.iter_mut().for_each(|path| path.fail_loads(self.now + ms(length), kind));
+                self.nodes[node]
+                    .path
+                    .iter_mut()
+                    .for_each(|path| path.lifecycle.fail_loads(self.now + ms(length), kind));
+            }
+            Fault::HangFiles { node, name, ms: length } => {
+                self.nodes[node]
+                    .path
+                    .iter_mut()
+                    .for_each(|path| path.lifecycle.hang_files(self.now + ms(length), name));
+            }
+            Fault::Deaf { node, ms: length } => self.nodes[node].impairment.deaf_until = self.now + ms(length),
+            Fault::Mute { node, ms: length } => self.nodes[node].impairment.mute_until = self.now + ms(length),
+            Fault::Update { node, change } => self.train(node, change)?,
+            Fault::Sleep { node, .. } | Fault::Drain { node, .. } if self.nodes[node].paused.is_some() => {}
+            Fault::Sleep { node, ms: length } => {
+                self.drive_path(node, |path, cx| path.lifecycle.sleep(cx.now, cx.now + ms(length)))?
+            }
+            Fault::Drain { node, back_ms } => {
+                self.drive_path(node, |path, cx| path.lifecycle.drain(cx, ms(back_ms)))?
             }
             Fault::Clear { node } if self.nodes[node].paused.is_some() => {}
             Fault::Clear { node } => self.drive(node, Instance::request_clear)?,
             Fault::Cut { a, b, ms: length } => self.cut(a, b, ms(length)),
             Fault::Isolate { node, ms: length } => {
-                (0..self.nodes.len())
+                (0..self.config.instances)
                     .filter(|other| *other != node)
                     .for_each(|other| self.cut(node, other, ms(length)));
             }
@@ -112,7 +189,8 @@ impl World {
     }
 
     fn cut(&mut self, a: Slot, b: Slot, length: Duration) {
-        if a != b {
+        let others = self.config.seats_of(b).filter(move |_| a != b);
+        for (a, b) in self.config.seats_of(a).flat_map(|a| others.clone().map(move |b| (a, b))) {
             self.network.cut(self.now, &mut self.rng, a, b);
             self.push(self.now + length, Event::Heal(a, b));
         }

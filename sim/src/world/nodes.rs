@@ -1,17 +1,21 @@
 //! Runs a node's instance and its request path, and carries out what they ask for.
 
 use std::collections::BTreeSet;
+use std::mem::take;
 use std::time::Duration;
 
+use distkv_cluster::control::controller::Input;
+use distkv_cluster::control::residency_row::SeatRow;
+use distkv_cluster::residency::Grant;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::table::BrokenInvariant;
 use rand::Rng;
 
-use super::{Event, Node, World};
+use super::{Event, World};
 use crate::config::Routing;
-use crate::instance::{Instance, SimAction, Start, slot_of_instance};
-use crate::network::Slot;
-use crate::path::{Context, Path};
+use crate::instance::{Instance, SimAction, Start, slot_of_instance, slot_of_node};
+use crate::network::{Port, Slot};
+use crate::path::{Change, Context, Path};
 
 impl World {
     /// Runs `act` on an instance, and executes the resulting actions.
@@ -21,9 +25,8 @@ impl World {
         act: impl FnOnce(&mut Instance, Duration),
     ) -> Result<(), BrokenInvariant> {
         let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
-        let rows = it.worker.rows;
         act(it, self.now);
-        self.settle(slot, rows, false)
+        self.settle(self.config.place_of(slot).0, false)
     }
 
     /// Like [`drive`](Self::drive), for the request path.
@@ -32,37 +35,75 @@ impl World {
         slot: Slot,
         act: impl FnOnce(&mut Path, &mut Context<'_>),
     ) -> Result<(), BrokenInvariant> {
-        let Node { instance: Some(instance), path: Some(path), .. } = &mut self.nodes[slot] else { return Ok(()) };
-        let rows = instance.worker.rows;
-        act(path, &mut Context { now: self.now, config: &self.config, instance });
-        self.settle(slot, rows, true)
+        self.with_path(slot, act).map_or(Ok(()), |()| self.settle(slot, true))
     }
 
-    /// Executes a node's actions until it has no more, and schedules its timers. It had computed `rows` before.
-    fn settle(&mut self, slot: Slot, rows: u64, mut has_news: bool) -> Result<(), BrokenInvariant> {
+    /// Returns `None` unless the node runs and has a request path.
+    fn with_path<T>(&mut self, slot: Slot, act: impl FnOnce(&mut Path, &mut Context<'_>) -> T) -> Option<T> {
+        let (further, oldest_checkpoint) =
+            (self.config.further_slots(slot), self.trainer.oldest_checkpoint(self.config.paths.training));
+        let (nodes, seats) = self.nodes.split_at_mut(further.start);
+        let (node, seats) = (&mut nodes[slot], seats[..further.len()].iter_mut());
+        let (instance, further) = (node.instance.as_mut()?, seats.map_while(|it| it.instance.as_mut()).collect());
+        let mut cx = Context { now: self.now, config: &self.config, instance, further, oldest_checkpoint };
+        Some(act(node.path.as_mut()?, &mut cx))
+    }
+
+    /// Executes a node's actions until it has no more, and schedules its timers.
+    fn settle(&mut self, slot: Slot, mut has_news: bool) -> Result<(), BrokenInvariant> {
         let mut has_run_path = false;
-        loop {
-            let Node { instance: Some(instance), path, .. } = &mut self.nodes[slot] else { return Ok(()) };
-            let (mut actions, mut for_clients, id) = (Vec::new(), Vec::new(), instance.id);
-            if let Some(path) = path.as_mut().filter(|_| has_news) {
-                path.settle(&mut Context { now: self.now, config: &self.config, instance });
-                (actions, for_clients) = (std::mem::take(&mut path.actions), std::mem::take(&mut path.for_clients));
-                has_run_path = true;
-            }
-            actions.append(&mut instance.take_actions());
-            has_news = path.is_some() && actions.iter().any(|action| matches!(action, SimAction::Output { .. }));
+        while let Some(id) = self.nodes[slot].instance.as_ref().map(|it| it.id) {
+            let settle = |path: &mut Path, cx: &mut Context<'_>| {
+                path.settle(cx);
+                let change = path.lifecycle.change.take();
+                if let Some(Change::Exit(_)) = change {
+                    let now = cx.now;
+                    cx.seats_mut().for_each(|instance| instance.feed(now, Input::Leave));
+                }
+                (take(&mut path.actions), take(&mut path.for_clients), take(&mut path.for_trainer), change)
+            };
+            let of_path = if has_news { self.with_path(slot, settle) } else { None };
+            has_run_path |= of_path.is_some();
+            let (actions, for_clients, for_trainer, change) = of_path.unwrap_or_default();
             actions.into_iter().try_for_each(|action| self.apply_action(id, action))?;
-            for_clients.into_iter().try_for_each(|action| self.tell_client(slot, action))?;
-            if !has_news {
-                break;
+            has_news = false;
+            for seat in self.config.seats_of(slot) {
+                let Some((id, actions)) = self.nodes[seat].instance.as_mut().map(|it| (it.id, it.take_actions()))
+                else {
+                    break;
+                };
+                let has_path = self.nodes[slot].path.is_some();
+                has_news |= has_path && actions.iter().any(|action| matches!(action, SimAction::Output { .. }));
+                actions.into_iter().try_for_each(|action| self.apply_action(id, action))?;
             }
+            for_clients.into_iter().try_for_each(|action| self.tell_client(slot, action))?;
+            for_trainer.into_iter().try_for_each(|(id, result)| self.call_ended(id, result))?;
+            match change {
+                Some(Change::AddSeat) => self.add_seat(slot),
+                Some(Change::Replace(name, grant)) => {
+                    let seat = self.config.seats_of(slot).nth(grant.seat).expect("a node has a slot for each seat");
+                    self.replace_instance(seat, name, grant);
+                }
+                Some(Change::Exit(back)) => self.end_process(slot, back),
+                None if has_news => {}
+                None => break,
+            }
+            has_news = true;
+        }
+        if has_run_path {
+            self.check_member(slot)?;
         }
         for (at, to, arrival) in self.network.take() {
             self.push(at, Event::Net(to, arrival));
         }
+        self.config.seats_of(slot).for_each(|seat| self.set_timers(seat, has_run_path));
+        Ok(())
+    }
+
+    fn set_timers(&mut self, slot: Slot, has_run_path: bool) {
         let node = &mut self.nodes[slot];
-        let Some(it) = &node.instance else { return Ok(()) };
-        self.liveness.computed(it.worker.rows - rows);
+        let Some(it) = &node.instance else { return };
+        self.liveness.computed(it.worker.rows - std::mem::replace(&mut node.rows, it.worker.rows));
         node.is_working = it.is_working();
         // An isolated instance without requests has nothing to do, and at a low speed that is most of the time.
         let is_isolated = self.config.routing != Routing::Pooled && self.config.faults.is_empty();
@@ -73,7 +114,6 @@ impl World {
         (node.tick, node.timer) = (tick.or(node.tick), timer.or(node.timer));
         tick.into_iter().for_each(|at| self.push(at, Event::Tick(slot)));
         timer.into_iter().for_each(|at| self.push(at, Event::Timer(slot)));
-        Ok(())
     }
 
     fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), BrokenInvariant> {
@@ -118,15 +158,24 @@ impl World {
                 self.report.avoidances += 1;
                 self.liveness.excuse(now + time);
             }
+            SimAction::GaveUp(blocks) => {
+                self.liveness.delay(now);
+                self.note(format_args!("{slot}: ends its instance with {blocks} rBlocks on loan"));
+            }
             SimAction::MemberDown => self.liveness.disturb(now),
-            SimAction::LaneFailed(reason) if self.config.truncates && self.liveness.is_calm(now) => {
-                return Err(BrokenInvariant(format!("{slot} {reason}, without a fault")));
+            SimAction::LaneFailed(creditor, reason) => {
+                // An idle lane closes when its creditor is unloaded.
+                let present = self.nodes[slot_of_instance(creditor)].instance.as_ref().map(|it| it.id);
+                if self.config.truncates && self.liveness.is_calm(now) && present == Some(creditor.owner()) {
+                    return Err(BrokenInvariant(format!("{slot} lost {creditor}: {reason}, without a fault")));
+                }
+                self.note(format_args!("{slot}: lost {creditor}: {reason}"));
             }
             SimAction::Stuck(waiter) if self.liveness.is_calm(now) => {
                 return Err(BrokenInvariant(format!("{slot} reports {waiter:?}")));
             }
             SimAction::Stuck(_) => {}
-            SimAction::Log(line) | SimAction::LaneFailed(line) => self.note(format_args!("{slot}: {line}")),
+            SimAction::Log(line) => self.note(format_args!("{slot}: {line}")),
         }
         Ok(())
     }
@@ -135,17 +184,56 @@ impl World {
         if self.nodes[slot].instance.is_some() {
             return Ok(());
         }
-        let seed = self.rng.random();
-        let node = &mut self.nodes[slot];
-        node.life += 1;
-        (node.tick, node.timer) = (None, None);
-        node.seen.clear();
-        let start = Start { slot, life: node.life, seed, disk: node.disk.clone() };
-        let instance = node.instance.insert(Instance::new(&self.config, start));
         let is_pooled = self.config.routing == Routing::Pooled;
-        node.path = is_pooled.then(|| Path::new(Context { now: self.now, config: &self.config, instance }));
+        let name = Some(self.config.paths.first_name(slot)).filter(|_| !(is_pooled && self.config.paths.swaps(slot)));
+        self.start_instance(slot, (name, Grant::default()), None);
+        let node = &mut self.nodes[slot];
+        node.path = node.instance.as_ref().filter(|_| is_pooled).map(|it| Path::new(self.now, &self.config, it));
         self.drive(slot, |it, now| it.tick(now))?;
         self.drive_path(slot, Path::on_timer)
+    }
+
+    /// Without an `earlier` instance, it is a new member of the cluster.
+    fn start_instance(
+        &mut self,
+        slot: Slot,
+        (name, grant): (Option<usize>, Grant),
+        earlier: Option<Instance>,
+    ) -> &mut Instance {
+        let (seed, owner) = (self.rng.random(), &self.nodes[self.config.place_of(slot).0]);
+        let (disk, device, node) = (owner.disk.clone(), owner.device.clone(), &mut self.nodes[slot]);
+        (node.life, node.rows) = (node.life + 1, 0);
+        if earlier.is_none() {
+            (node.tick, node.timer) = (None, None);
+            node.seen.clear();
+        }
+        let earlier = earlier.map(|earlier| (earlier, self.now));
+        node.instance.insert(Instance::new(
+            &self.config,
+            Start { slot, life: node.life, seed, disk, name, grant, device, earlier },
+        ))
+    }
+
+    fn add_seat(&mut self, node: Slot) {
+        let (now, of) = (self.now, self.nodes[node].instance.as_ref().map(|it| it.id.node()));
+        let slot = self.config.further_slots(node).find(|slot| self.nodes[*slot].instance.is_none());
+        let seat = self.start_instance(slot.expect("a node has a slot for each seat"), Default::default(), None);
+        seat.feed(now, Input::Seat(SeatRow { of, ..SeatRow::default() }));
+        seat.tick(now);
+    }
+
+    /// Ends the instance in a seat whose process goes on, and starts one of `name`, or none.
+    pub(super) fn replace_instance(&mut self, slot: Slot, name: Option<usize>, grant: Grant) {
+        let earlier = self.nodes[slot].instance.take().expect("the node is running");
+        self.count(&earlier);
+        self.note(format_args!("{slot}: has loaded {name:?}"));
+        self.network.close_ports(self.now, &mut self.rng, slot, |port| {
+            matches!(port, Port::Lane | Port::HostLane | Port::Transfer)
+        });
+        let path = self.nodes[self.config.place_of(slot).0].path.as_ref();
+        self.report.swaps += u64::from(name.is_some() && path.is_none_or(|path| path.lifecycle.has_started));
+        let now = self.now;
+        self.start_instance(slot, (name, grant), Some(earlier)).tick(now);
     }
 
     /// Checks that no request runs in two places whose output its ingress reads, nor in one that it does not know of.
@@ -153,10 +241,11 @@ impl World {
         let mut running = BTreeSet::new();
         for (slot, path) in self.nodes.iter().enumerate().filter_map(|(slot, node)| Some((slot, node.path.as_ref()?))) {
             for (ingress, conn, offer) in path.offers() {
-                let home = &self.nodes[slot_of_instance(ingress)];
-                let home = home.path.as_ref().filter(|_| home.instance.as_ref().is_some_and(|it| it.id == ingress));
+                let home = &self.nodes[slot_of_node(ingress)];
+                let home =
+                    home.path.as_ref().filter(|_| home.instance.as_ref().is_some_and(|it| it.id.node() == ingress));
                 let Some(home) = home.filter(|home| home.listens_to(conn)) else { continue };
-                let known = home.dispatcher.offer_of(offer.request).map(|(node, id)| (slot_of_instance(node), id));
+                let known = home.dispatcher.offer_of(offer.request).map(|(node, id)| (slot_of_node(node), id));
                 if !running.insert(offer.request) || known != Some((slot, offer)) {
                     let index = self.sent[offer.request as usize];
                     return Err(BrokenInvariant(format!(

@@ -26,7 +26,7 @@ impl World {
     pub(super) fn route(&mut self, index: usize) -> Result<(), BrokenInvariant> {
         let job = &self.config.jobs[index];
         let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
-        let (model, setup) = (job.model, self.config.setup_for(job.model));
+        let (model, setup) = (job.model, self.config.setup_of_job(index));
         if tokens > self.config.max_model_len.min(self.longest_anywhere(index) as u64) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
@@ -47,6 +47,10 @@ impl World {
                 self.clients.requests[index].expected = Some((output, chain));
                 self.central.push_back(index);
                 return Ok(());
+            }
+            Routing::Gateway => {
+                self.clients.requests[index].expected = Some((output, chain));
+                return self.through_gateway(index);
             }
         };
         let Some(slot) = slot else {
@@ -90,7 +94,7 @@ impl World {
 
     fn send_to_ingress(&mut self, index: usize, slot: Slot, names: Rc<[BlockName]>) -> Result<(), BrokenInvariant> {
         let (id, job) = (self.sent.len() as u64, &self.config.jobs[index]);
-        let ingress = self.nodes[slot].instance.as_ref().expect("the node is responsive").id;
+        let ingress = self.nodes[slot].instance.as_ref().expect("the node is responsive").id.node();
         let job = Job {
             request: path::Request { index, ingress, names },
             tenant: job.tenant,
@@ -123,8 +127,9 @@ impl World {
             self.nodes[slot].requests.remove(&seq);
         }
         let is_first = self.clients.requests[index].first_token.is_none();
-        match (&mut self.nodes[slot].path, output) {
-            (Some(path), output) => path.engine_output(self.now, seq, output, is_first),
+        let (node, seat) = self.config.place_of(slot);
+        match (&mut self.nodes[node].path, output) {
+            (Some(path), output) => path.engine_output(self.now, (seat, seq), output, is_first),
             (None, Output::Failed(error)) => self.failed(index, &Failure::Failed(error))?,
             (None, output) => self.deliver(index, output)?,
         }
@@ -133,9 +138,11 @@ impl World {
 
     /// The memory that `runner` can reach cannot hold more than these `tokens` of a request.
     pub(super) fn exhausted(&self, index: usize, runner: InstanceId, tokens: usize) -> Result<(), BrokenInvariant> {
-        let slot = slot_of_instance(runner);
+        let (slot, _) = self.config.place_of(slot_of_instance(runner));
         let longest = self.longest(slot, index);
-        if self.config.truncates && tokens < longest && self.liveness.is_calm(self.now) {
+        // Nobody knows what a node will lend before its first load.
+        let is_known = self.nodes.iter().filter_map(|node| node.path.as_ref()).all(|path| path.lifecycle.has_started);
+        if self.config.truncates && tokens < longest && is_known && self.liveness.is_intact(self.now) {
             let broken = format!("request {index} ended after {tokens} tokens, but {slot} can hold {longest}");
             return Err(BrokenInvariant(broken));
         }
@@ -201,10 +208,14 @@ impl World {
     fn failed(&mut self, index: usize, failure: &Failure) -> Result<(), BrokenInvariant> {
         self.note(format_args!("request {index} has failed: {failure:?}"));
         match failure {
-            Failure::Failed(RequestError::MemoryUnavailable(_)) => self.report.unavailable += 1,
+            Failure::Failed(RequestError::MemoryUnavailable(_) | RequestError::MemoryAway(_)) => {
+                self.report.unavailable += 1
+            }
             // The engine's own report has been checked.
             Failure::Failed(RequestError::TooLong(_)) => return self.ended_early(index),
-            Failure::Refused(Refusal::LoadQueueFull | Refusal::Engine(Rejected::Overloaded { .. })) => {}
+            Failure::Refused(
+                Refusal::LoadQueueFull | Refusal::Needed | Refusal::Engine(Rejected::Overloaded { .. }),
+            ) => {}
             // A failed load is not repeated for a while after its fault.
             Failure::Refused(Refusal::LoadFailed(_)) => self.liveness.excuse(self.now + RETRY_DELAY),
             _ if self.liveness.is_calm(self.now) => {

@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -10,6 +9,7 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::{self, StatusCode};
 use distkv_engine::node::{ClusterView, host};
+use distkv_lifecycle::{Interrupt, Purpose, Role, Serving};
 use distkv_server::local_router;
 use distkv_support::error_line;
 use distkv_support::log::status_line;
@@ -22,7 +22,6 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::oneshot;
 
 use super::{Args, ranks};
-use crate::cli::serve::{self, Interrupt, Purpose, Role, Serving};
 
 /// Requests in flight for each sequence of a step, so that no engine waits for the next request.
 const REQUESTS_PER_SEQUENCE: usize = 2;
@@ -54,17 +53,18 @@ fn run(
     ensure!(!args.node.no_model, "--no-model is only for the ranks other than 0");
     let (ranks, cores) = (role.nodes, host::cores(None, 1).max(2));
     // Without a limit, each request in flight could tokenize on a thread of its own.
-    let runtime = serve::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
+    let runtime =
+        distkv_lifecycle::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
     let runtime = runtime.context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args.node, &runtime, role, Purpose::Batch)?;
-    let (state, ready, view) = (serving.state.clone(), serving.ready.clone(), serving.node.view().clone());
+    let mut serving = Serving::start(std::slice::from_ref(&args.node), &runtime, role, Purpose::Batch)?;
+    let (state, view) = (serving.state.clone(), serving.node.view().clone());
 
     let mut started = None;
     let work = async {
         let deadline = Instant::now() + args.wait_limit();
-        while !ready.load(Ordering::Acquire) {
+        while !state.is_ready() {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            if Instant::now() > deadline && !ready.load(Ordering::Acquire) {
+            if Instant::now() > deadline && !state.is_ready() {
                 bail!("only {} other nodes have joined within --wait-seconds {}", view.members(), args.wait_seconds);
             }
         }

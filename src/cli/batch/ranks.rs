@@ -2,16 +2,15 @@
 //! draining; rank 0 stays in the cluster until they are draining too, so that none misses it.
 
 use std::process::ExitCode;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use distkv_cluster::control::message::Service;
 use distkv_engine::node::ClusterView;
+use distkv_lifecycle::{Purpose, Role, Serving};
 use distkv_support::log::status_line;
 
 use super::Args;
-use crate::cli::serve::{self, Purpose, Role, Serving};
 
 /// How long rank 0 may be missing from the ledger, or wait for the others. A node that was wrongly declared dead rejoins
 /// well within this time.
@@ -20,13 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a rank other than 0. It fails only if it loses rank 0 or its device, so rank 0 determines the job's exit code.
 pub fn follow(args: &Args, role: &mut Role, rank: u32) -> anyhow::Result<ExitCode> {
-    let runtime = serve::runtime(2).build().context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args.node, &runtime, role, Purpose::Batch)?;
-    // Rank 0 may see all ranks before this one does, and would then skip it for a while.
-    serving.ready.store(true, Ordering::Release);
+    let runtime = distkv_lifecycle::runtime(2).build().context("cannot start the server's threads")?;
+    let mut serving = Serving::start(std::slice::from_ref(&args.node), &runtime, role, Purpose::BatchRunner)?;
     let view = serving.node.view().clone();
     let outcome = runtime.block_on(serving.run(wait_for_end(&view, args.wait_limit())))?;
-    status_line(format_args!("rank {rank} generated {} tokens", serving.node.stats().generated_tokens));
+    status_line(format_args!("rank {rank} generated {} tokens", serving.state.stats().generated_tokens));
     serving.stop(&runtime, async {})?;
     outcome.unwrap_or(Ok(())).map(|()| ExitCode::SUCCESS)
 }

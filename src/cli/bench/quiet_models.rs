@@ -28,6 +28,9 @@ pub struct Args {
     /// Instead of the capacity, simulate seven quiet models and a few prompts that are too long for one GPU.
     #[arg(long, conflicts_with = "quiet")]
     rare_contexts: bool,
+    /// Simulate only these policies, comma-separated.
+    #[arg(long, value_delimiter = ',', value_parser = ["fixed", "lending", "swapping", "packed", "resident", "arranged"])]
+    policies: Vec<String>,
     /// Random seeds, comma-separated.
     #[arg(long, value_delimiter = ',', default_value = "1")]
     seeds: Vec<u64>,
@@ -45,6 +48,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         |seconds: &u64| (format!("swapping in {seconds} s"), Policy::Swapping(Duration::from_secs(*seconds)));
     let mut policies = vec![("fixed".into(), Policy::Fixed), ("lending".into(), Policy::Lending)];
     policies.extend(args.load_seconds.iter().map(swapping).chain([("packed".into(), Policy::Packed)]));
+    policies.push(("resident".into(), Policy::Resident));
+    let fastest = args.load_seconds.iter().min().filter(|_| !args.rare_contexts);
+    policies.extend(fastest.map(|seconds| ("arranged".into(), Policy::Arranged(Duration::from_secs(*seconds)))));
+    policies.retain(|(name, _)| args.policies.is_empty() || args.policies.iter().any(|it| name.starts_with(it)));
     let broken = |violation: Violation| anyhow!("the simulation broke an invariant: {violation:?}");
     let mut host = Host::new(0, (args.min_answer, args.max_answer));
     for &seed in &args.seeds {
@@ -61,11 +68,16 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             for (name, policy) in &policies {
                 let outcome = host.capacity(quiet.into(), *policy).map_err(broken)?;
                 let layout = outcome.layout.iter().map(|(instances, tensor)| format!("{instances} x tp{tensor}"));
-                let name = format!("seed {seed}, {quiet} quiet, {name} ({})", Vec::from_iter(layout).join(" + "));
+                let layout = if outcome.layout.is_empty() {
+                    format!("{GPUS} nodes")
+                } else {
+                    Vec::from_iter(layout).join(" + ")
+                };
+                let name = format!("seed {seed}, {quiet} quiet, {name} ({layout})");
                 // Each search takes up to minutes.
                 eprintln!("{name}: {:.2} requests/s", outcome.requests_s);
                 report.figure(format!("{name}: capacity"), outcome.requests_s, "requests/s");
-                if *policy == Policy::Lending {
+                if matches!(policy, Policy::Lending | Policy::Resident | Policy::Arranged(_)) {
                     latencies(&mut report, &name, &outcome.report);
                 }
             }

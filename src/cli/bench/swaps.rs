@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use distkv_cluster::control::residency_row::MAX_MODELS;
 use distkv_sim::cost::CostModel;
-use distkv_sim::swaps::{Policy, Setup, capacity};
+use distkv_sim::many_models::{Policy, Scenario};
 use distkv_tools::bench::report::{Output, Report};
 
 /// Arguments of `distkv bench swaps`.
@@ -27,7 +27,10 @@ pub struct Args {
     /// Device and model: a100-7b, a100-13b, h200 or h100-32b.
     #[arg(long, default_value = "h200")]
     cost: String,
-    /// Random seeds, comma-separated; each draws another hour of requests.
+    /// Time in which requests arrive, in minutes.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u16).range(1..=1440))]
+    minutes: u16,
+    /// Random seeds, comma-separated; each draws other requests.
     #[arg(long, value_delimiter = ',', default_value = "1")]
     seeds: Vec<u64>,
     #[command(flatten)]
@@ -46,10 +49,16 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let policies = [("cluster", Policy::Priced), ("gateway", Policy::Gateway), ("fixed", Policy::Fixed)];
     for seed in args.seeds {
         for (name, policy) in policies.into_iter().filter(|(_, policy)| *policy != Policy::Fixed || models <= nodes) {
-            let setup = Setup { models, nodes, skew: args.skew, load, cost: cost.clone(), seed, policy };
-            let (rate, outcome) = capacity(&setup);
+            let (skew, cost, seconds) = (args.skew, cost.clone(), 60.0 * f64::from(args.minutes));
+            let found = Scenario { models, nodes, skew, load, cost, seed, policy, seconds }.capacity();
+            let (rate, outcome) =
+                found.map_err(|it| anyhow!("invariant violated: seed {seed}, {name}: {}", it.broken))?;
             report.figure(format!("seed {seed}, {name}: capacity"), rate, "requests/s");
-            report.figure(format!("seed {seed}, {name}: p99 to the first token"), outcome.first_token[1], "s");
+            report.figure(
+                format!("seed {seed}, {name}: p99 to the first token"),
+                outcome.first_token_ms.p99 / 1e3,
+                "s",
+            );
             report.figure(format!("seed {seed}, {name}: swaps"), outcome.swaps as f64, "");
         }
     }

@@ -1,13 +1,20 @@
-//! The memory plan that `distkv model inspect --gpu` prints, for a GPU that need not be present.
+//! The memory plan that `distkv model inspect --gpu` prints, for a GPU that need not be present, and the smallest
+//! layouts that hold a context.
+
+use std::fmt;
 
 use anyhow::Context;
+use distkv_command::args::requests::token_count;
 use distkv_engine::node::host::HostMemory;
 use distkv_engine::node::memory_plan::{self, MemoryPlan, Needs, Peers};
 use distkv_kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
+use distkv_model::config::ModelConfig;
 use distkv_model::load::ModelFiles;
-use distkv_model::share::{Layout, Partition};
+use distkv_model::share::{Division, Layout, LayoutError, Partition, max_stages, tensor_sizes};
+use distkv_model::weights::WeightSource;
 use distkv_schedule::interface::SchedulerConfig;
 use distkv_support::Bytes;
+use serde::Serialize;
 
 /// The memory that CUDA reports for each GPU, in MiB. It differs a little between drivers.
 const GPUS: [(&str, usize); 5] =
@@ -21,9 +28,18 @@ pub struct PlanOptions {
     /// The host has this many such GPUs, and runs a rank on each.
     #[arg(long, requires = "gpu", value_parser = clap::value_parser!(u8).range(1..), value_name = "N")]
     gpus: Option<u8>,
-    /// The ranks of each instance.
+    /// As in `distkv serve`.
     #[arg(long, requires = "gpu", value_parser = clap::value_parser!(u8).range(1..), value_name = "N")]
     tensor_parallel_size: Option<u8>,
+    /// As in `distkv serve`.
+    #[arg(long, requires = "gpu", value_parser = clap::value_parser!(u8).range(1..), value_name = "N")]
+    pipeline_parallel_size: Option<u8>,
+    /// As in `distkv serve`.
+    #[arg(long, requires = "gpu", value_parser = clap::value_parser!(u8).range(1..), value_name = "N")]
+    decode_context_parallel_size: Option<u8>,
+    /// Recommend the smallest layouts that hold a context of this many tokens [default: the model's longest].
+    #[arg(long, requires = "gpu", value_parser = token_count, value_name = "TOKENS")]
+    max_model_len: Option<u32>,
     /// The free memory of that host, e.g. 2TiB [default: that of this host].
     #[arg(long, requires = "gpu", value_name = "SIZE")]
     host_memory: Option<Bytes>,
@@ -36,34 +52,145 @@ fn gpu_memory(text: &str) -> Result<usize, String> {
     named.or_else(size).ok_or_else(|| format!("name one of {names}, or give the GPU's memory, such as 96GiB"))
 }
 
+/// The GPUs of a host, unless `--gpus` says otherwise. Recommended layouts keep tensor parallelism within a host.
+const HOST_GPUS: usize = 8;
+
+/// The sizes of an instance.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Sizes {
+    tensor_parallel_size: usize,
+    pipeline_parallel_size: usize,
+    decode_context_parallel_size: usize,
+}
+
+impl fmt::Display for Sizes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "-tp {}", self.tensor_parallel_size)?;
+        let others = [("-pp", self.pipeline_parallel_size), ("-dcp", self.decode_context_parallel_size)];
+        others.iter().filter(|(_, size)| *size > 1).try_for_each(|(option, size)| write!(f, " {option} {size}"))
+    }
+}
+
+#[derive(Serialize)]
+struct Recommended {
+    #[serde(flatten)]
+    sizes: Sizes,
+    gpus: usize,
+    pool_tokens: usize,
+}
+
+/// What `inspect` adds to its report.
+#[derive(Serialize)]
+pub struct Plan {
+    /// Of the rank that holds the fewest tokens, with the default options.
+    memory_plan: MemoryPlan,
+    /// The context that `layouts` hold.
+    layouts_context: usize,
+    /// Those with the fewest GPUs.
+    layouts: Vec<Recommended>,
+}
+
+impl Plan {
+    pub fn print(&self, line: impl Fn(&str, String)) {
+        line("memory", self.memory_plan.to_string());
+        if self.memory_plan.pool_tokens == 0 {
+            line("", "the model does not fit with these sizes".into());
+        }
+        let context = self.layouts_context;
+        let Some(Recommended { gpus, .. }) = self.layouts.first() else {
+            return line("layouts", format!("none holds {context} tokens; borrow KV memory, or use --kv-dtype fp8"));
+        };
+        line("layouts", format!("a context of {context} tokens needs {gpus} GPU{}", if *gpus == 1 { "" } else { "s" }));
+        self.layouts.iter().for_each(|it| line("", format!("{}: {} tokens", it.sizes, it.pool_tokens)));
+    }
+}
+
+struct Planner<'a> {
+    config: ModelConfig,
+    weights: &'a dyn WeightSource,
+    gpu: usize,
+    gpus: Option<usize>,
+    host: HostMemory,
+}
+
+impl Planner<'_> {
+    fn partition(&self, layout: Layout) -> Result<Partition, LayoutError> {
+        Partition::new(&self.config, self.weights, layout, &vec![self.gpu as u64; layout.pipeline])
+    }
+
+    /// The plan of the rank that holds the fewest tokens, and whether a context of `tokens` fits.
+    fn plan(&self, partition: Partition, token_ranks: usize, tokens: usize) -> Result<(MemoryPlan, bool), LayoutError> {
+        let partition = partition.divide(self.weights, Division { token_ranks, ..Division::GPU })?;
+        let (layout, first) = (partition.layout(), partition.share(0));
+        let (ranks, gpus) = (layout.ranks(), self.gpus.unwrap_or(layout.ranks()));
+        let of_stage = |stage| {
+            let share = partition.share(stage * layout.tensor);
+            let needs = Needs {
+                share: &share,
+                weights: memory_plan::weight_bytes(&share, self.weights, 0),
+                shape: share.config.kv_shape(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16),
+                schedule: &SchedulerConfig::GPU,
+                kv_bytes: None,
+                spare_bytes: 0,
+                host_tier: if stage == 0 { self.host.default_tier(ranks.min(gpus), gpus) } else { 0 },
+                is_default_tier: true,
+                ranks,
+                peers: Peers { local: (gpus / ranks).saturating_sub(1), remote: 0 },
+            };
+            MemoryPlan::new(self.gpu, &needs)
+        };
+        let plan = (0..layout.pipeline).map(of_stage).min_by_key(|plan| plan.pool_tokens).expect("there is a stage");
+        let block_tokens = DEFAULT_BLOCK_TOKENS * first.token_part().count as usize;
+        let groups = partition.local_groups(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16);
+        Ok((plan, groups.scheduled_blocks(tokens.div_ceil(block_tokens), 1) <= plan.pool_tokens / block_tokens))
+    }
+
+    /// The layouts with the fewest GPUs that hold a context of `tokens`. They divide tokens only as far as they must.
+    fn smallest(&self, tokens: usize) -> Vec<Recommended> {
+        let mut tensor_sizes = tensor_sizes(&self.config, self.weights);
+        tensor_sizes.retain(|size| *size <= self.gpus.unwrap_or(HOST_GPUS));
+        let stages = max_stages(&self.config);
+        let that_fits = |layout: Layout| {
+            let partition = self.partition(layout).ok()?;
+            partition.token_sizes().into_iter().find_map(|token_ranks| {
+                let (plan, _) = self.plan(partition.clone(), token_ranks, tokens).ok().filter(|(_, fits)| *fits)?;
+                let sizes = Sizes {
+                    tensor_parallel_size: layout.tensor,
+                    pipeline_parallel_size: layout.pipeline,
+                    decode_context_parallel_size: token_ranks,
+                };
+                Some(Recommended { sizes, gpus: layout.ranks(), pool_tokens: plan.pool_tokens })
+            })
+        };
+        let with = |gpus: usize| {
+            let sizes =
+                tensor_sizes.iter().rev().filter(|tensor| gpus.is_multiple_of(**tensor) && gpus / **tensor <= stages);
+            Vec::from_iter(sizes.filter_map(|&tensor| that_fits(Layout { tensor, pipeline: gpus / tensor })))
+        };
+        // No layout has less than the weights and one copy of the context's KV.
+        let least = (self.weights.total_bytes() as usize)
+            .saturating_add(tokens.saturating_mul(self.config.kv_shape(1, KvDtype::Bf16).token_bytes()));
+        let counts = least.div_ceil(self.gpu).max(1)..=stages * tensor_sizes.last().unwrap_or(&1);
+        counts.map(with).find(|layouts| !layouts.is_empty()).unwrap_or_default()
+    }
+}
+
 impl PlanOptions {
-    /// The plan of an instance's first rank with the default options. `None` without `--gpu`.
-    pub fn plan(&self, model: &ModelFiles) -> anyhow::Result<Option<MemoryPlan>> {
+    /// `None` without `--gpu`.
+    pub fn plan(&self, model: &ModelFiles) -> anyhow::Result<Option<Plan>> {
         let Some(gpu) = self.gpu else { return Ok(None) };
-        let ranks = self.tensor_parallel_size.map_or(1, usize::from);
-        let gpus = self.gpus.map_or(ranks, usize::from);
+        anyhow::ensure!(model.encoder.is_none(), "--gpu plans KV memory, and an encoder has none; omit the option");
         let given = self.host_memory.map(|bytes| HostMemory { available: bytes.0, cgroup: None });
         let host = given.or_else(HostMemory::now).context("cannot determine the free memory; set --host-memory")?;
-        let mut config = model.config.clone();
+        let (mut config, weights) = (model.config.clone(), model.expected_weights()?);
         config.extras.keeps_all_kv = !config.windows.is_empty();
-        let share = Partition::new(&config, &*model.weights, Layout { tensor: ranks, pipeline: 1 }, &[1])?.share(0);
-        let weights = match model.weights.total_bytes() {
-            // Without weight files, they are taken to have 16 bits.
-            0 => model.params.all(&config).map(|(_, (rows, cols))| 2 * rows * cols).sum::<usize>() / ranks,
-            _ => memory_plan::weight_bytes(&share, &*model.weights, 0),
-        };
-        let needs = Needs {
-            share: &share,
-            weights,
-            shape: share.config.kv_shape(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16),
-            schedule: &SchedulerConfig::GPU,
-            kv_bytes: None,
-            spare_bytes: 0,
-            host_tier: host.default_tier(ranks, gpus),
-            is_default_tier: true,
-            ranks,
-            peers: Peers { local: (gpus / ranks).saturating_sub(1), remote: 0 },
-        };
-        Ok(Some(MemoryPlan::new(gpu, &needs)))
+        let context =
+            self.max_model_len.filter(|tokens| *tokens > 0).map_or(config.max_positions, |tokens| tokens as usize);
+        let planner = Planner { config, weights: &*weights, gpu, gpus: self.gpus.map(usize::from), host };
+        let [tensor, pipeline, token_ranks] =
+            [self.tensor_parallel_size, self.pipeline_parallel_size, self.decode_context_parallel_size]
+                .map(|size| size.map_or(1, usize::from));
+        let (memory_plan, _) = planner.plan(planner.partition(Layout { tensor, pipeline })?, token_ranks, context)?;
+        Ok(Some(Plan { memory_plan, layouts_context: context, layouts: planner.smallest(context) }))
     }
 }

@@ -1,61 +1,28 @@
-//! Starts the node from the arguments of `distkv serve`.
+//! Derives the configuration of a node and of its instances from the arguments of `distkv serve`.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use distkv_command::join::Bootstrap;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host::{self, HostMemory, Launcher};
 use distkv_engine::node::memory_plan::Peers;
-use distkv_engine::node::weights::Loaders;
-use distkv_engine::node::{HostTierConfig, MemorySettings, ModelParts, Node, NodeConfig, numa, rank::Rank};
-use distkv_engine::parallel::Group;
+use distkv_engine::node::{ApiKeys, HostTierConfig, MemorySettings, ModelParts, NodeConfig, numa, rank::Rank};
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_model::load::ModelFiles;
 use distkv_schedule::interface::DEFAULT_LEND;
-use distkv_server::LoadProgress;
+use distkv_schedule::interface::{SharePrompts, SplitSteps};
 use distkv_support::Bytes;
 use distkv_support::log::status_line;
 
-use super::instance::rank_parts;
-use super::{Args, Placement, updates};
+use super::{Args, Placement, pooling, updates};
 
-/// Loads the model and starts the node's threads, without waiting for the cluster. The node's host memory is divided
-/// among `host_tiers` models.
-pub fn engine(
-    args: &Args,
-    (rank, group, loaders): (Option<&Rank>, Option<Group>, Option<Loaders>),
-    mut config: NodeConfig,
-    (files, host_tiers): (&ModelFiles, usize),
-    loading: Arc<LoadProgress>,
-) -> Result<Node> {
-    let mut parts = model_parts(args, rank, (files, host_tiers), loaders)?;
-    parts.updates.as_mut().map_or(Ok(()), |config| updates::read_modules(args, files, config))?;
-    loading.set_total(files.weights.total_bytes());
-    let mut show = parts.progress;
-    let progress = Box::new(move |bytes| {
-        loading.set_loaded(bytes);
-        show(bytes);
-    });
-    config.host_tier = host_tier_config(args, parts.threads);
-    let parts = ModelParts { progress, ..parts };
-    Ok(match group {
-        Some(group) => Node::leader(&config, parts, rank_parts(args, group))?,
-        None => Node::engine(&config, parts)?,
-    })
-}
-
-pub fn lender(args: &Args, rank: Option<&Rank>, config: &NodeConfig) -> Result<Node> {
-    Ok(Node::lender(config, kv_bytes(args, None, rank)?.unwrap_or(0))?)
-}
-
-pub fn model_parts(
-    args: &Args,
-    rank: Option<&Rank>,
-    (files, host_tiers): (&ModelFiles, usize),
-    loaders: Option<Loaders>,
-) -> Result<ModelParts> {
+pub fn model_parts(args: &Args, rank: Option<&Rank>, (files, host_tiers): (&ModelFiles, usize)) -> Result<ModelParts> {
+    pooling::check(args, files)?;
+    pooling::report(args, files);
+    if rank.is_none_or(|rank| rank.rank == 0) {
+        report_head(args, files);
+    }
     let (kv_bytes, local) = (kv_bytes(args, Some(files), rank)?, rank.map_or(1, |rank| rank.local_size as usize));
     let threads =
         args.engine.threads.unwrap_or_else(|| host::cores(rank.and_then(|_| Launcher::find()).as_ref(), local));
@@ -67,12 +34,11 @@ pub fn model_parts(
     if let Some(rank) = rank.filter(|_| args.engine.device == DeviceName::Cpu && !args.engine.no_pin) {
         numa::bind(rank, threads);
     }
-    let chunk_source = loaders.map_or(Ok(None), |loaders| loaders.share(files)).context("cannot read the weights")?;
     let updates = updates::config(args, files)?;
     let parts = args.engine.model_parts(files, kv_bytes, threads)?;
     let peers = Peers::expected(rank, args.parallel.layout().ranks(), gpus);
     let memory = MemorySettings { spare_bytes, peers, host_kv_bytes, ..parts.memory };
-    Ok(ModelParts { memory, chunk_source, updates, ..parts })
+    Ok(ModelParts { memory, updates, token_ranks: args.parallel.decode_context_parallel_size.into(), ..parts })
 }
 
 pub fn host_tier_config(args: &Args, cores: usize) -> HostTierConfig {
@@ -105,25 +71,55 @@ pub fn node_config(
     Ok(config)
 }
 
-/// Address at which other nodes can forward requests to this one, if any.
+/// Says what the lack of a cluster key means for a node that `listens` for peers at this address.
+pub fn report_exposure(args: &Args, listens: SocketAddr) {
+    if args.fabric.cluster_key_file.is_some() {
+        return;
+    }
+    let keys = args.api_keys();
+    if !listens.ip().is_loopback() {
+        let more = if keys == ApiKeys::None {
+            ", run requests, clear the cache and make any update that is enabled"
+        } else {
+            ""
+        };
+        status_line(format_args!(
+            "the cluster has no key, so anyone who reaches {} and guesses the cluster's name can join it, read and \
+             supply KV{more}; create a key with `distkv keygen FILE`, and pass --cluster-key-file FILE to all nodes",
+            listens.ip()
+        ));
+    }
+    if keys == ApiKeys::OnlyFile {
+        status_line(format_args!(
+            "this node takes no updates and no requests to clear its cache from other nodes, because --api-key-file \
+             gives them no secret to prove; to allow that, give all nodes the same --api-key"
+        ));
+    }
+}
+
+/// Address at which other nodes can forward requests to this one, or ask for the updates that it keeps.
 fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketAddr> {
-    if args.no_model || args.place == Placement::Local {
+    let is_local = args.place == Placement::Local;
+    if args.no_model || is_local && !args.can_unload() {
         return None;
     }
     if http.ip().is_unspecified() {
         return Some(SocketAddr::new(fabric, http.port()));
     }
-    if http.ip().is_loopback() && !fabric.is_loopback() {
+    let is_unreachable = http.ip().is_loopback() && !fabric.is_loopback();
+    if is_unreachable && !is_local {
         status_line(format_args!(
             "--listen {http} is unreachable from other nodes, so they cannot forward requests here; set --listen \
              to a network address, or use --place local"
         ));
-        return None;
     }
-    Some(http)
+    Some(http).filter(|_| !is_unreachable)
 }
 
-fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Result<Option<usize>> {
+pub fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Result<Option<usize>> {
+    if files.is_some_and(|files| files.encoder.is_some()) {
+        return Ok(Some(0));
+    }
     if let Some(tokens) = args.kv_tokens {
         let Some(files) = files else { bail!("--kv-tokens requires a model; with --no-model, use --kv-memory") };
         return Ok(Some(args.engine.kv_bytes(&files.config, tokens)));
@@ -143,4 +139,19 @@ fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Res
     }
     let host = HostMemory::now().context("cannot determine the amount of free memory; set --kv-memory")?;
     Ok(Some(host.share(rank.map_or(1, |rank| rank.local_size as usize))))
+}
+
+/// vLLM's option for a head does not stop a node, whatever it is combined with.
+fn report_head(args: &Args, files: &ModelFiles) {
+    args.engine.speculation.report_head(files);
+    if let Some(option) = args.head_excluded_by().filter(|_| args.model.wants_head()) {
+        tracing::warn!("--prediction-head has no effect with {option}");
+    }
+    let shares_prompts = args.engine.share_prompts.is_some_and(|mode| mode != SharePrompts::Off);
+    let splits_steps = args.engine.split_steps.is_some_and(|mode| mode != SplitSteps::Never);
+    for (option, is_given) in [("--share-prompts", shares_prompts), ("--split-steps", splits_steps)] {
+        if is_given && files.config.extras.has_head {
+            tracing::warn!("{option} has no effect with --prediction-head");
+        }
+    }
 }

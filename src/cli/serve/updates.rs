@@ -131,7 +131,7 @@ pub fn check(args: &Args, files: &ModelFiles) -> Result<()> {
 }
 
 fn check_routing(args: &Args, files: &ModelFiles) -> Result<()> {
-    if args.updates.enable_return_routed_experts {
+    if args.updates.enable_return_routed_experts && files.encoder.is_none() {
         let option = "--enable-return-routed-experts";
         ensure!(files.config.mixture.is_some(), "{option}: the model is not a mixture of experts");
         ensure!(args.updates.are_taken(), "{option} needs --enable-training-api or --enable-lora");
@@ -145,7 +145,7 @@ pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
     let options @ UpdateOptions { enable_lora, enable_training_api, max_lora_rank: rank, .. } = &args.updates;
     let records_routing = options.enable_return_routed_experts;
     check_routing(args, files)?;
-    if !enable_lora && !enable_training_api {
+    if !enable_lora && !enable_training_api || files.encoder.is_some() {
         return Ok(None);
     }
     // Slots for all experts can take more of a GPU than the KV cache.

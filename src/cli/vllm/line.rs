@@ -25,6 +25,13 @@ pub struct ModelWords {
     overridden: Vec<String>,
 }
 
+impl ModelWords {
+    /// True if the model's entry decides this option, so that the value for all of the node's models does not apply.
+    pub fn overrides(&self, option: &str) -> bool {
+        self.overridden.iter().any(|name| name == option)
+    }
+}
+
 /// Where a model's arguments come from, as far as errors and a new reading of the list need it.
 #[derive(Clone, Default)]
 pub struct Source {

@@ -86,6 +86,9 @@ impl CommandLine {
             from_file.into_iter().filter(|it| !is_overridden(&it.name)).try_for_each(|it| line.add(it, own))?;
         }
         options.into_iter().try_for_each(|option| line.add(option, own))?;
+        if subcommand == "batch" && line.value("--nnodes", own, env).is_some_and(|hosts| hosts != "1") {
+            return Err("--nnodes: start the ranks of a batch job with srun, mpirun or `distkv launch`".into());
+        }
         if subcommand == "batch" && line.value("--data-parallel-size", own, env).is_some_and(|size| size != "1") {
             return Err("--data-parallel-size: start the instances of a batch job with `distkv launch -n N`".into());
         }
@@ -159,11 +162,19 @@ impl CommandLine {
             Rule::Variable(variable) => self.environment.push((variable, option.text()?.into())),
             Rule::Renamed(ours) => self.set(Given { name: ours.into(), ..option }, own),
             Rule::Mapped(map) => {
-                let mapped = map(option.text()?).map_err(|reason| refused(&reason))?;
+                let models = self.words.options.iter().filter(|it| it.name == "--model").flat_map(|it| &it.values);
+                let models: Vec<_> = self.words.models.iter().chain(models).collect();
+                let text = match name {
+                    "--speculative-config" => values::with_implied_method(option.text()?, &models),
+                    _ => option.text()?.into(),
+                };
+                let mapped = map(&text).map_err(|reason| refused(&reason))?;
                 if mapped.is_empty() {
                     self.accepted.push(option.name);
                 }
-                mapped.into_iter().for_each(|(name, value)| self.set(Given::new(name, [value]), own));
+                for (name, value) in mapped {
+                    self.set(Given::new(name, Some(value).filter(|value| value != values::SWITCH)), own);
+                }
             }
         }
         Ok(())

@@ -10,15 +10,18 @@ use super::words::{self, Given};
 use super::yaml::Node;
 
 /// The options that may differ between the models of a node. All others belong to the node.
-pub(super) const PER_MODEL: [&str; 43] = [
+pub(super) const PER_MODEL: [&str; 49] = [
     "--always-speculate",
     "--batch-invariant",
     "--block-tokens",
     "--chat-template",
     "--chat-template-kwargs",
     "--chunk-tokens",
+    "--convert",
     "--cpu-moe",
+    "--decode-context-parallel-size",
     "--draft-model",
+    "--draft-tokens",
     "--dtype",
     "--enable-lora",
     "--generation-config",
@@ -45,9 +48,12 @@ pub(super) const PER_MODEL: [&str; 43] = [
     "--no-enable-prefix-caching",
     "--no-kv-scales",
     "--override-generation-config",
+    "--pooler-config",
+    "--prediction-head",
     "--quantization",
     "--reasoning-parser",
     "--revision",
+    "--runner",
     "--served-model-name",
     "--share-prompts",
     "--sliding-window-kv",
@@ -57,14 +63,16 @@ pub(super) const PER_MODEL: [&str; 43] = [
 ];
 
 /// Our options that one of vLLM's stands for, if it has another name.
-const EQUIVALENTS: [(&str, &[&str]); 7] = [
+const EQUIVALENTS: [(&str, &[&str]); 9] = [
     ("--block-size", &["--block-tokens"]),
     ("--enable-prefix-caching", &["--no-enable-prefix-caching"]),
     ("--kv-cache-dtype", &["--kv-dtype"]),
     ("--kv-cache-memory-bytes", &["--kv-memory"]),
     ("--max-num-batched-tokens", &["--chunk-tokens"]),
     ("--max-num-seqs", &["--max-sequences"]),
-    ("--speculative-config", &["--speculative-tokens", "--draft-model"]),
+    ("--override-pooler-config", &["--pooler-config"]),
+    ("--task", &["--runner", "--convert"]),
+    ("--speculative-config", &["--speculative-tokens", "--draft-model", "--draft-tokens", "--prediction-head"]),
 ];
 
 /// A model and its own options.

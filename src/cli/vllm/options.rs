@@ -112,6 +112,10 @@ impl VllmOptions {
 
     /// Rejects a `--dtype` or `--quantization` that differs from the type of the loaded weights.
     pub fn check(&self, files: &ModelFiles, engine: &EngineOptions) -> anyhow::Result<()> {
+        // An encoder's files have any of these types, and the options may be meant for the node's other models.
+        if files.encoder.is_some() {
+            return Ok(());
+        }
         if let Some(method) = &self.quantization {
             // Checkpoints leave some layers, or all but the experts, unquantized.
             let matrices = [LayerParam::Q, LayerParam::Down, LayerParam::ExpertDown(0)];

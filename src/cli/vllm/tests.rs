@@ -61,6 +61,12 @@ fn options_are_mapped_in_every_spelling() {
         ("--no-enable-prefix-caching --enable-prefix-caching", ""),
         ("-sc.method ngram --speculative_config.num_speculative_tokens=99", "--speculative-tokens=15"),
         (r#"-sc {"model":"d"} -sc.num_speculative_tokens 3"#, "--speculative-tokens=3 --draft-model=d"),
+        (r#"--speculative-config {"method":"mtp"}"#, "--draft-tokens=1 --prediction-head"),
+        ("-sc.method qwen3_next_mtp -sc.num_speculative_tokens 2", "--draft-tokens=2 --prediction-head"),
+        ("--spec-method deepseek_mtp --spec_tokens=3", "--draft-tokens=3 --prediction-head"),
+        ("--spec-method mtp --spec-model org/M-assistant", ""),
+        ("--spec-model M", "--draft-tokens=1 --prediction-head"),
+        ("--spec-model M --spec-method draft_model --spec-tokens 2", "--speculative-tokens=2 --draft-model=M"),
         (r#"-sc {"model":"org/x-Eagle3","num_speculative_tokens":3}"#, ""),
         (
             "--default-chat-template-kwargs.a_b.c false --chat-template-kwargs.d+ x,y",

@@ -1,8 +1,11 @@
 //! Maps the values of vLLM's options to options of ours.
 
 use distkv_command::args::options::{MAX_CHUNK_TOKENS, MAX_SEQUENCES, block_tokens};
+use std::ffi::OsString;
+
 use distkv_engine::engine::speculation::MAX_PROPOSED;
 use serde::Deserialize;
+use serde_json::Value;
 
 /// Our options with their values, none if the value has no effect, or the reason why it is refused.
 pub(super) type Mapped = Result<Vec<(&'static str, String)>, String>;
@@ -31,6 +34,18 @@ pub(super) fn max_num_batched_tokens(text: &str) -> Mapped {
 
 pub(super) fn max_num_seqs(text: &str) -> Mapped {
     Ok(vec![("--max-sequences", number(text)?.min(MAX_SEQUENCES.into()).to_string())])
+}
+
+/// The option of earlier releases that `--runner` and `--convert` have replaced.
+pub(super) fn task(text: &str) -> Mapped {
+    match text {
+        "auto" => Ok(Vec::new()),
+        "generate" => Ok(vec![("--runner", text.into())]),
+        "embed" | "embedding" => Ok(vec![("--convert", "embed".into())]),
+        "classify" => Ok(vec![("--convert", text.into())]),
+        "score" => Ok(vec![("--runner", "pooling".into())]),
+        _ => Err(format!("`{text}` is not supported; use generate, embed, classify or score")),
+    }
 }
 
 pub(super) fn kv_cache_memory_bytes(text: &str) -> Mapped {
@@ -63,15 +78,42 @@ pub(super) fn allowed_origins(text: &str) -> Mapped {
     Ok(origins.into_iter().map(|origin| ("--allow-origin", origin)).collect())
 }
 
+/// The value of one of our options that takes none.
+pub(super) const SWITCH: &str = "\0";
+
+fn is_mtp(method: Option<&str>) -> bool {
+    method.is_some_and(|method| method == "mtp" || method.ends_with("_mtp"))
+}
+
+/// A `--speculative-config` that names one of the served `models` and no other method asks for that model's own head.
+pub(super) fn with_implied_method(text: &str, models: &[&OsString]) -> String {
+    let Ok(Value::Object(mut config)) = serde_json::from_str(text) else { return text.into() };
+    let model = config.get("model").and_then(Value::as_str);
+    let is_served = model.is_some_and(|model| models.iter().any(|served| *served == model));
+    if is_served && is_mtp(config.entry("method").or_insert("mtp".into()).as_str()) {
+        config.remove("model");
+    }
+    Value::Object(config).to_string()
+}
+
 /// Speculation does not change the output's distribution, so a method that we lack is left out instead of refused.
 pub(super) fn speculative_config(text: &str) -> Mapped {
     #[derive(Deserialize)]
     struct Config {
         method: Option<String>,
         model: Option<String>,
+        #[serde(alias = "num-speculative-tokens")]
         num_speculative_tokens: Option<usize>,
     }
     let config: Config = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    // A head in another checkpoint is not supported.
+    if is_mtp(config.method.as_deref()) && config.model.is_none() {
+        // As in vLLM, the default is the number of the head's layers.
+        let tokens = config.num_speculative_tokens.unwrap_or(1).min(MAX_PROPOSED);
+        // The limit is not for proposals from the context, which are all that a checkpoint without a head has.
+        let options = vec![("--draft-tokens", tokens.to_string()), ("--prediction-head", SWITCH.into())];
+        return Ok(if tokens > 0 { options } else { Vec::new() });
+    }
     // Without a method, the name tells a prediction head from a model that runs by itself.
     let is_head = |model: &str| {
         let name = model.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_lowercase();

@@ -8,6 +8,10 @@ use serde_json::{Map, Value};
 
 use super::table::{self, Rule};
 
+/// vLLM's options that stand for a key of `--speculative-config`.
+const SPECULATIVE_KEYS: [(&str, &str); 3] =
+    [("--spec-method", "method"), ("--spec-model", "model"), ("--spec-tokens", "num_speculative_tokens")];
+
 /// An option and its values.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Given {
@@ -110,6 +114,9 @@ fn with_attached_value(word: &OsStr, spelled: &str, own: &Command) -> Option<Giv
 
 /// The long form of an option, and the JSON keys after its first dot.
 pub(super) fn canonical<'a>(spelled: &'a str, own: &Command) -> (String, Option<&'a str>) {
+    if let Some((_, key)) = SPECULATIVE_KEYS.iter().find(|(option, _)| *option == spelled.replace('_', "-")) {
+        return ("--speculative-config".into(), Some(key));
+    }
     let (name, keys) = spelled.split_once('.').map_or((spelled, None), |(name, keys)| (name, Some(keys)));
     let name = table::long_form(name).map_or_else(|| name.replace('_', "-"), String::from);
     // `-h` and `-V` print less than their long forms, and an alias may have a rule of its own.

@@ -24,8 +24,8 @@ use crate::reference::limit;
 use crate::{SKIPPED, Settings, text};
 use rank::{Job, Task};
 
-/// Tensor-parallel and pipeline-parallel sizes.
-const LAYOUTS: [(usize, usize); 3] = [(2, 1), (1, 2), (2, 2)];
+/// Tensor-parallel and pipeline-parallel sizes, and [`Job::most_token_ranks`].
+const LAYOUTS: [(usize, usize, usize); 4] = [(2, 1, 1), (1, 2, 1), (2, 2, 1), (2, 1, 2)];
 /// Dense, with experts and the kernels of real models, hybrid, with latent attention, and with norms after the sums.
 const MODELS: [&str; 5] = ["llama-biases", "fused", "qwen3-next", "deepseek-v3", "gemma4-moe"];
 /// A rank that takes longer to answer is taken to hang.
@@ -100,7 +100,7 @@ fn start(job: &Job, tasks: &[Task]) -> Result<Vec<Process>, String> {
 
 fn job(settings: &Settings, folder: &Path, kv: KvDtype) -> Result<Job, String> {
     let (gpu, is_f16) = (ordinal(settings)?, kv == KvDtype::F16);
-    Ok(Job { gpu, folder: folder.into(), is_f16, layout: (1, 1), index: 0, task: Task::Logits })
+    Ok(Job { gpu, folder: folder.into(), is_f16, layout: (1, 1), most_token_ranks: 1, index: 0, task: Task::Logits })
 }
 
 /// The rows of logits of an instance.
@@ -118,15 +118,16 @@ fn logits(job: &Job) -> Result<Vec<Vec<f32>>, String> {
 fn compare<T>(
     settings: &Settings,
     kv: KvDtype,
-    layouts: &[(usize, usize)],
+    layouts: &[(usize, usize, usize)],
     write: impl FnOnce(&Path) -> distkv_model::error::Result<T>,
 ) -> Result<f64, String> {
     let folder = tempfile::tempdir().map_err(text)?;
     write(folder.path()).map_err(text)?;
     let job = job(settings, folder.path(), kv)?;
     let (want, mut worst) = (rank::logits_of_one_device(&job).map_err(text)?, 0f64);
-    for &layout in layouts {
-        let got = logits(&Job { layout, ..job.clone() }).map_err(|error| format!("as {layout:?}: {error}"))?;
+    for layout @ &(tensor, pipeline, most_token_ranks) in layouts {
+        let got = logits(&Job { layout: (tensor, pipeline), most_token_ranks, ..job.clone() })
+            .map_err(|error| format!("as {layout:?}: {error}"))?;
         if got.len() != want.len() {
             return Err(format!("as {layout:?}: {} rows of logits instead of {}", got.len(), want.len()));
         }
@@ -173,7 +174,7 @@ pub fn formats(settings: &Settings) -> Result<String, String> {
         return Ok(format!("{SKIPPED}{reason}"));
     }
     let Model { config, seed, .. } = if settings.is_short() { Model::first(settings) } else { Model::fused() };
-    let layouts = [(2, 2)];
+    let layouts = [(2, 2, 1)];
     let fp8 =
         |scaling| compare(settings, KvDtype::Bf16, &layouts, |to| synth::synth_fp8_to(to, &config, seed, scaling));
     let errors = [

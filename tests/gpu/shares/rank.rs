@@ -15,7 +15,7 @@ use distkv_kv::rblock::KvDtype;
 use distkv_model::hook::LocalOnly;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::sampler::{Sampler, SamplingParams};
-use distkv_model::share::{Layout, Nccl, NcclHandle, Partition, Share, check_nccl};
+use distkv_model::share::{Division, Layout, Nccl, NcclHandle, Partition, Share, check_nccl};
 use distkv_model::transformer::Transformer;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -58,6 +58,8 @@ pub struct Job {
     pub is_f16: bool,
     /// Tensor-parallel and pipeline-parallel size.
     pub layout: (usize, usize),
+    /// Ranks divide the tokens of a KV head as far as this, and the queries of latent attention if it is above 1.
+    pub most_token_ranks: usize,
     pub index: usize,
     pub task: Task,
 }
@@ -186,10 +188,17 @@ impl Rank {
     fn start(job: &Job) -> Result<Self> {
         let (ModelFiles { config, weights, .. }, mut device) = job.open()?;
         let (layout, handle) = (job.layout(), NcclHandle::default());
-        let id = job.exchange(if job.index == 0 { Nccl::unique_id(&device, layout)? } else { Vec::new() })?;
-        let nccl = Nccl::connect(&mut device, &id, layout, job.index, config.hidden, handle.clone())?;
-        let partition = Partition::new(&config, &*weights, layout, &vec![1; layout.pipeline])?;
-        let (share, groups) = (partition.share(job.index), partition.local_groups(BLOCK_TOKENS, job.kv_dtype()));
+        let mut partition = Partition::new(&config, &*weights, layout, &vec![1; layout.pipeline])?;
+        if job.most_token_ranks > 1 {
+            let token_ranks =
+                partition.token_sizes().into_iter().rfind(|size| *size <= job.most_token_ranks).unwrap_or(1);
+            partition = partition.divide(&*weights, Division { token_ranks, collective_bytes: 0 })?;
+        }
+        let share = partition.share(job.index);
+        let groups = partition.local_groups(BLOCK_TOKENS / share.token_part().count as usize, job.kv_dtype());
+        let groups_of = (layout, share.token_part().count as usize);
+        let id = job.exchange(if job.index == 0 { Nccl::unique_id(&device, groups_of)? } else { Vec::new() })?;
+        let nccl = Nccl::connect(&mut device, &id, groups_of, job.index, config.hidden, handle.clone())?;
         let model = Transformer::load_share(&mut device, &share, &*weights, groups, MAX_ROWS, 8, |_| {})?;
         let pool = job.pool(&mut device, &share, groups)?;
         Ok(Self { nccl, handle, device, model, pool, share, groups })

@@ -58,6 +58,16 @@ fn blocks_are_reduced_in_bf16_and_logits_are_gathered() {
 }
 
 #[test]
+fn ranks_that_divide_tokens_gather_their_log_sum_exps_and_scatter_their_values() {
+    let ranks = Ranks::start("-tp 2 -dcp 2");
+    ranks.operations();
+    ranks.complete(&json!({"prompt": vec![7; 40], "max_tokens": 1}));
+    // A rank attends with both heads, and keeps one of 32 elements.
+    let layer = [("all-gather", 2 * 4), ("reduce-scatter", 32 * 2), ("all-reduce", 64 * 2), ("all-reduce", 64 * 2)];
+    assert_eq!(ranks.operations()[1..5], layer.map(|(kind, bytes)| format!("{kind} {}", 40 * bytes)));
+}
+
+#[test]
 fn the_message_of_a_decode_step_does_not_grow_with_the_context() {
     let ranks = Ranks::start("-tp 2 --speculative-tokens 0");
     ranks.complete(&json!({"prompt": vec![7; 400], "max_tokens": 6, "ignore_eos": true}));
@@ -65,7 +75,7 @@ fn the_message_of_a_decode_step_does_not_grow_with_the_context() {
     let bytes = log.lines().filter_map(|line| line.split_once("sending a step rows=1 bytes="));
     let bytes: Vec<usize> = bytes.map(|(_, bytes)| bytes.parse().unwrap()).collect();
     // The context's 26 runs alone have over 78 bytes.
-    assert_eq!(bytes, [39; 5], "{log}");
+    assert_eq!(bytes, [42; 5], "{log}");
 }
 
 #[test]

@@ -12,9 +12,17 @@ use serde_json::{Map, Value};
 use super::json;
 use super::lines::{Lines, Span, content};
 
-/// The routes that a line's `url` may name. Files for Azure OpenAI omit `/v1`.
-const ROUTES: [&str; 5] =
-    ["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/v1/embeddings"];
+/// The routes that a line's `url` may name, with or without a version. Files for Azure OpenAI omit `/v1`.
+const ROUTES: [&str; 8] = [
+    "/v1/chat/completions",
+    "/v1/completions",
+    "/v1/responses",
+    "/v1/messages",
+    "/v1/embeddings",
+    "/v1/score",
+    "/v1/rerank",
+    "/classify",
+];
 /// Twice the server's limit for a body, since escaped characters shrink when the body is serialized again.
 const MAX_LINE_BYTES: u64 = 64 << 20;
 
@@ -152,8 +160,9 @@ impl Request {
             return invalid("invalid_method", "`method` must be POST".into());
         }
         let given = fields.get("url").and_then(Value::as_str).unwrap_or_default().trim_matches('/');
-        let given = given.strip_prefix("v1/").unwrap_or(given);
-        let Some(url) = ROUTES.into_iter().find(|route| route.strip_prefix("/v1/") == Some(given)) else {
+        let given = if given == "v2/rerank" { "rerank" } else { given.strip_prefix("v1/").unwrap_or(given) };
+        let Some(url) = ROUTES.into_iter().find(|route| route.strip_prefix("/v1/").unwrap_or(&route[1..]) == given)
+        else {
             return invalid("invalid_url", format!("`url` must be one of {}", ROUTES.join(", ")));
         };
         let Some(Value::Object(mut body)) = fields.swap_remove("body") else {

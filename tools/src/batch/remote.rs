@@ -112,7 +112,7 @@ impl Server {
     }
 
     async fn send(self: Arc<Self>, method: Method, route: &'static str, body: Bytes) -> Result<Reply, Failure> {
-        let url = format!("{}{}", self.base, route.trim_start_matches("/v1"));
+        let url = format!("{}{route}", self.base.strip_suffix("/v1").unwrap_or(&self.base));
         let attempt = move || {
             self.exchange(method, &url, &body).map_err(|error| {
                 let problem = format!("no response from {url} ({error}){}", hint(&error));

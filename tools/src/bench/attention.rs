@@ -12,8 +12,8 @@ use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Fe
 use distkv_compute::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{
-    AttentionShape, AttnSeq, DeviceError, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Rope, RowSlot,
-    SlotBody, StepImages, StepInput,
+    AttentionShape, AttnSeq, DeviceError, HeadRows, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Rope,
+    RowSlot, SlotBody, StepImages, StepInput,
 };
 use distkv_engine::node::device::DeviceName;
 use distkv_kv::exchange::QueryDtype;
@@ -207,6 +207,7 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize, report: &mut Report) -> a
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
     device.begin_step(&rope.clone().into(), &step, &pool, &[])?;

@@ -195,7 +195,6 @@ fn measure_transport(subject: Subject, args: &Args, pools: &Pools, report: &mut 
             http,
             peers: None,
             updates: None,
-            parent: None,
         };
         ledger.merge(Row::new(instance, profile));
     }

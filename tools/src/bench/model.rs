@@ -15,7 +15,7 @@ use distkv_engine::node::device::{DeviceName, EngineDevice};
 use distkv_engine::qualify::KERNEL_FEATURES;
 use distkv_model::config::{Mixer, Mixture, ModelConfig};
 use distkv_model::load::ModelFiles;
-use distkv_model::share::{Layout, Partition, Share};
+use distkv_model::share::{Division, Layout, Partition, Share, Traffic};
 use distkv_model::synth;
 use distkv_model::transformer::Transformer;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
@@ -35,9 +35,13 @@ pub struct Args {
     /// Instead of a model, use a built-in shape with random bf16 weights, which are generated in memory.
     #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(synth::SHAPES))]
     shape: Option<String>,
-    /// Measure one rank's share of the model at this tensor-parallel size, alone and without communication.
+    /// Measure one rank's share of the model at this tensor-parallel size, alone and without communication. The report
+    /// has the bytes that its collectives would send.
     #[arg(long, default_value_t = 1)]
     tensor_parallel_size: usize,
+    /// As in `distkv serve`. Prompt and context lengths then count this rank's tokens.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    decode_context_parallel_size: u16,
     /// Prompt lengths to measure prefill at, in tokens; 0 skips prefill.
     #[arg(long, value_delimiter = ',', default_value = "512")]
     prefill: Vec<usize>,
@@ -87,9 +91,13 @@ where
     let batch = args.batch.iter().copied().max().unwrap_or(1);
     ensure!(batch > 0 && args.steps > 0, "--batch and --steps must be at least 1");
     ensure!(weights.total_bytes() > 0, "the model has no weights");
+    ensure!(!files.config.extras.has_head, "unsupported: --prediction-head, because this benchmark does not speculate");
     let layout = Layout { tensor: ranks, pipeline: 1 };
     // No rank has a larger share than the first.
     let partition = Partition::new(&args.engine.with_kv_layout(&files.config), weights, layout, &[1])?;
+    let of_device = if args.engine.device == DeviceName::Cpu { Division::CPU } else { Division::GPU };
+    let token_ranks = args.decode_context_parallel_size.into();
+    let partition = partition.divide(weights, Division { token_ranks, ..of_device })?;
     let share = partition.share(0);
     let longest = args.prefill.iter().copied().max().unwrap_or(0);
     let threads = args.engine.threads();
@@ -102,6 +110,7 @@ where
     parts.memory.kv_bytes = Some(blocks * parts.kv_shape().block_bytes());
     (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
     let (rows, bytes) = (parts.schedule.max_rows, share.weight_bytes(weights) as f64);
+    parts.token_ranks = token_ranks;
     parts.gpu.request.limit_to(KERNEL_FEATURES);
     parts.qualify(layout)?;
     nvtx::open();
@@ -176,6 +185,7 @@ fn measure_prefill<D: Device>(
         report.figure(format!("prefill {prefill} best"), prefill as f64 / best.as_secs_f64(), "tokens/s");
         let flops = flops(files, prefill) / args.tensor_parallel_size as f64;
         report.figure(format!("prefill {prefill}"), flops / median / 1e12, "TFLOP/s");
+        report_traffic(&format!("prefill {prefill}"), bench.model.traffic(), report);
     }
     Ok(())
 }
@@ -208,10 +218,20 @@ fn measure_decode<D: Device>(
             report.figure(format!("{name} median"), batch as f64 / median, "tokens/s");
             report.figure(format!("{name} bytes read"), bytes / median / 1e9, "GB/s");
             report.figure(format!("{name} of read bandwidth"), bytes / median / bandwidth, "");
+            report_traffic(&name, bench.model.traffic(), report);
         }
     }
     report.figure("read bandwidth", best / 1e9, "GB/s");
     Ok(())
+}
+
+fn report_traffic(step: &str, traffic: Traffic, report: &mut Report) {
+    let Traffic { all_reduce, all_gather, reduce_scatter } = traffic;
+    let kinds = [("all-reduces", all_reduce), ("all-gathers", all_gather), ("reduce-scatters", reduce_scatter)];
+    for (kind, bytes) in kinds.into_iter().chain([("all collectives", traffic.total())]).filter(|(_, bytes)| *bytes > 0)
+    {
+        report.figure(format!("{step} sent in {kind}"), bytes as f64 / 1e3, "kB");
+    }
 }
 
 /// Runs a step, checks that its logits are finite and returns its duration.

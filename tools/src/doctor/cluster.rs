@@ -10,6 +10,7 @@ mod coordinator;
 mod findings;
 mod plan;
 mod protocol;
+mod reach;
 mod report;
 mod transfer;
 

@@ -8,7 +8,7 @@ use distkv_compute::device::tensor::DType;
 use distkv_engine::qualify::subject::Format;
 use distkv_engine::qualify::{self, FeatureStatus, KERNEL_FEATURES, Mode, Request, Session, Subject, Verdict};
 use distkv_model::load::ModelFiles;
-use distkv_model::share::Layout;
+use distkv_model::share::{Division, Layout};
 use distkv_model::vision;
 use distkv_support::log::status_line;
 use serde::Serialize;
@@ -41,7 +41,7 @@ pub fn check(ordinal: usize, model: Option<&ModelFiles>, time_limit: std::time::
     };
     let subjects = match model {
         Some(files) => {
-            let subject = Subject::of_model(&files.config, &*files.weights, Layout::SINGLE)?;
+            let subject = Subject::of_model(&files.config, &*files.weights, Layout::SINGLE, Division::GPU)?;
             vec![(files.name.clone(), Subject { tower: vision::read_config(files).unwrap_or_default(), ..subject })]
         }
         None => SHAPES.iter().map(built_in).collect(),

@@ -115,7 +115,7 @@ fn locked_advice(soft: Option<u64>, privileged: bool, registers: bool) -> Option
     let little = soft.is_some_and(|bytes| bytes < LOCKED_ENOUGH);
     (registers && little && !privileged).then(|| {
         "RDMA locks the memory that it reads and writes: `ulimit -l unlimited`, LimitMEMLOCK=infinity in a systemd \
-         unit, --ulimit memlock=-1 for a container"
+         unit, --ulimit memlock=-1 for a container; under Slurm, the hard limit is that of slurmd"
             .into()
     })
 }

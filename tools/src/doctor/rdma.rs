@@ -101,7 +101,7 @@ pub fn inspect(sysfs: &Path, near: &Location, config: &VerbsConfig) -> Verbs {
     }
     let mut devices: Vec<DeviceLine> = found.devices.iter().map(|device| DeviceLine::of(device, config)).collect();
     devices.extend(found.failed.into_iter().map(|(name, error)| DeviceLine::unknown(name, error)));
-    let Rails { selected: chosen, skipped: passed_over, .. } = rails(&found.devices, near, config);
+    let Rails { selected: chosen, spare, skipped, .. } = rails(&found.devices, near, config);
     let refused = chosen.first().and_then(|rail| try_register(lib, &rail.device).err());
     let refused = refused.map(|error| error.to_string());
     let rails = chosen.into_iter().map(|rail| RailLine {
@@ -113,7 +113,9 @@ pub fn inspect(sysfs: &Path, near: &Location, config: &VerbsConfig) -> Verbs {
         mtu: rail.mtu,
         gigabits: rail.gigabits,
     });
-    let passed_over = passed_over.into_iter().map(|(port, because)| PassedOver { port, because });
+    let spare =
+        spare.iter().map(|rail| (rail.name(), "usable; opened for a peer on its rail, or if a port fails".into()));
+    let passed_over = skipped.into_iter().chain(spare).map(|(port, because)| PassedOver { port, because });
     let (rails, passed_over) = (rails.collect(), passed_over.collect());
     Verbs { error: None, devices, rails, passed_over, refused, found: found.devices }
 }
@@ -230,7 +232,7 @@ impl DeviceLine {
 impl PortLine {
     fn of(device: &Device, port: &Port, config: &VerbsConfig) -> Self {
         let gid = match device.transport {
-            Transport::InfiniBand => gid::select(port.link, &port.gids, config.gid_index),
+            Transport::InfiniBand => gid::select(port.link, &port.gids, config.gid_index_for(port.link)),
             Transport::Iwarp | Transport::Other(_) => {
                 Err(Unusable("the port is neither InfiniBand nor RoCE".to_string()))
             }

@@ -1,6 +1,6 @@
 //! Scenario tests with a few controllers.
 
-use distkv_kv::rblock::{InstanceId, LoanId};
+use distkv_kv::rblock::{InstanceId, LoanId, NodeId};
 use proptest::prelude::*;
 
 use super::network::{LEASE, NodeSpec, World, gossip, ms};
@@ -46,7 +46,6 @@ fn profile(address: &str) -> Profile {
         http: String::new(),
         peers: None,
         updates: None,
-        parent: None,
     }
 }
 
@@ -209,7 +208,7 @@ fn restarted_node_replaces_its_predecessor() {
     world.nodes[1].alive = false;
     let second = world.start(known);
     world.run_for(ms(1500));
-    assert!(world.nodes[0].notes.contains(&Note::Down(first)));
+    assert!(world.nodes[0].notes.contains(&Note::Down(first.node())));
     assert!(world.up(0, second) && !world.up(0, 1));
     assert_eq!(world.nodes[0].control.rmanager().lent(), 0, "a replaced process's loans end immediately");
     world.check_quiet();
@@ -400,7 +399,7 @@ impl MockPeer {
     pub(super) fn new() -> Self {
         let mut world = World::new(1);
         world.start(NodeSpec::new("node-0", &[], 16));
-        let me = Member { address: gossip(PEER), instance: PEER_ID, incarnation: 0 };
+        let me = Member { address: gossip(PEER), node: PEER_ID.node(), incarnation: 0 };
         let mut swim = Swim::new(me, ms(1000), 1);
         swim.announce(ms(0), gossip("node-0"));
         let conn = world.raw_connection(0);
@@ -429,8 +428,10 @@ impl MockPeer {
 
     fn row(&mut self, version: u32, change: impl FnOnce(&mut Row)) {
         let mut row = Row {
+            is_unloading: false,
             index_span: None,
             residency: None,
+            seat: None,
             listing: None,
             host_tier: None,
             backlog: Default::default(),
@@ -569,7 +570,7 @@ fn digest_reply_sends_newer_rows_and_requests_missing_ones() {
     let mut peer = MockPeer::new();
     let asked = peer.world.log.matches("> Datagram").count();
     let me = (PEER_ID, Stamp { incarnation: 0, version: 99 });
-    let digest = Digest { from: InstanceId(0), until: None, stamps: vec![me], is_reply: false };
+    let digest = Digest { from: NodeId(0), until: None, stamps: vec![(me.0.node(), me.1)], is_reply: false };
     peer.post(&Packet::Digest(digest.clone()));
     // Expect two replies: the controller's ledger row, which the peer's digest lacks, and the controller's own digest,
     // because its copy of the peer's row is stale.
@@ -578,7 +579,7 @@ fn digest_reply_sends_newer_rows_and_requests_missing_ones() {
     peer.post(&Packet::Digest(Digest { is_reply: true, ..digest.clone() }));
     assert_eq!(peer.world.log.matches("> Datagram").count() - asked, 1, "a reply digest gets only rows");
     // A digest whose instance id range is reversed must be treated as an empty range.
-    peer.post(&Packet::Digest(Digest { from: InstanceId(9), until: Some(InstanceId(3)), ..digest }));
+    peer.post(&Packet::Digest(Digest { from: NodeId(9), until: Some(NodeId(3)), ..digest }));
 }
 
 #[test]
@@ -622,16 +623,19 @@ fn draining_node_refuses_loans_and_reports_when_drained() {
     world.run_for(ms(400));
     world.input(0, Input::Borrow { request: 2, blocks: 1, avoid: &[], only: None, host_tiers: false });
     assert_eq!(world.nodes[0].refused, [2], "the creditor's row shows that it is draining");
-    assert!(!world.nodes[1].drained);
+    assert!(!world.nodes[1].control.is_drained());
     world.repay(0, 1);
     world.run_for(ms(500));
-    assert!(world.nodes[1].drained);
+    assert!(world.nodes[1].control.is_drained());
     world.input(1, Input::Leave);
     assert_eq!(world.nodes[1].control.deadline(), None);
     world.run_for(ms(1000));
     assert_eq!(world.nodes[0].control.members(), 0);
     let gone = world.nodes[1].instance;
-    assert!(world.nodes[0].notes.contains(&Note::Left(gone)) && !world.nodes[0].notes.contains(&Note::Down(gone)));
+    assert!(
+        world.nodes[0].notes.contains(&Note::Left(gone.node()))
+            && !world.nodes[0].notes.contains(&Note::Down(gone.node()))
+    );
 }
 
 #[test]

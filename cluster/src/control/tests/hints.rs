@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distkv_kv::name::{BlockName, Segment};
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::{CacheTier, DiskIndex};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -164,10 +164,9 @@ fn a_full_table_keeps_the_large_segments_and_the_newest() {
     assert_eq!(small.iter().filter(|it| !contents.holders(**it).is_empty()).count(), SLOTS - large.len());
 }
 
-fn members(count: u16) -> BTreeMap<InstanceId, Member> {
-    let member =
-        |i| Member { address: SocketAddr::from(([10, 0, 0, 1], i)), instance: InstanceId(i.into()), incarnation: 0 };
-    (1..=count).map(member).map(|member| (member.instance, member)).collect()
+fn members(count: u16) -> BTreeMap<NodeId, Member> {
+    let member = |i| Member { address: SocketAddr::from(([10, 0, 0, 1], i)), node: NodeId(i.into()), incarnation: 0 };
+    (1..=count).map(member).map(|member| (member.node, member)).collect()
 }
 
 #[test]
@@ -217,7 +216,7 @@ fn an_instance_without_cached_blocks_is_silent() {
     let sent = |advertiser: &mut Advertiser, rounds: std::ops::Range<u32>| -> usize {
         rounds.map(|round| advertiser.poll(ROUND * round, own, &up).len()).sum()
     };
-    advertiser.reset(InstanceId(1));
+    advertiser.reset(NodeId(1));
     assert_eq!(sent(&mut advertiser, 0..100), 0);
     advertiser.record(CacheTier::Main, Segment(1), 1);
     assert_eq!(sent(&mut advertiser, 100..200), 3 + 50, "one delta per peer, and five probes per second");

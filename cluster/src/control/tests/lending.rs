@@ -176,7 +176,7 @@ impl Model {
                 assert!(!self.manager.renew(now, InstanceId(debtor), LoanId(loan), 0, 1));
             }
             Op::Gone { debtor } => {
-                let ended = self.manager.debtor_gone(InstanceId(debtor));
+                let ended = self.manager.debtor_gone(InstanceId(debtor).node());
                 assert_eq!(ended.len(), self.loans.values().filter(|l| l.debtor == debtor).count());
                 self.loans.retain(|_, l| l.debtor != debtor);
             }

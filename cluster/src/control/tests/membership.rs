@@ -1,6 +1,6 @@
 //! Failure detection under network partitions and process restarts.
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 use rand::Rng;
 
 use super::network::{NodeSpec, World, ms};
@@ -18,7 +18,7 @@ fn cluster(seed: u64, nodes: usize) -> World {
 
 /// The nodes that `node` has reported as down.
 fn reported_down(world: &World, node: usize) -> Vec<usize> {
-    let index_of = |id: &InstanceId| world.nodes.iter().position(|n| n.instance == *id).unwrap();
+    let index_of = |id: &NodeId| world.nodes.iter().position(|n| n.instance.node() == *id).unwrap();
     world.nodes[node]
         .notes
         .iter()

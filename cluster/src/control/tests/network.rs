@@ -98,7 +98,6 @@ pub struct Node {
     pub notes: Vec<Note>,
     /// Requests to clear the cache, which the test must carry out.
     pub clears: Vec<u64>,
-    pub drained: bool,
     pub alive: bool,
 }
 
@@ -203,7 +202,6 @@ impl World {
             http: String::new(),
             peers: None,
             updates: None,
-            parent: None,
         };
         let config = Config {
             shape: (!plan.lender).then_some(shape),
@@ -240,7 +238,6 @@ impl World {
             creditors: BTreeMap::new(),
             notes: Vec::new(),
             clears: Vec::new(),
-            drained: false,
             alive: true,
         });
         let node = self.nodes.len() - 1;
@@ -510,7 +507,6 @@ impl World {
                 assert!(until > now, "the reported lease has already expired");
                 node.leases.insert(creditor, until);
             }
-            ControlAction::Drained => node.drained = true,
             ControlAction::ClearCache { at_ms } => node.clears.push(at_ms),
             ControlAction::Datagram { .. }
             | ControlAction::Connect { .. }

@@ -234,7 +234,7 @@ fn a_draining_host_tier_serves_only_its_own_engine() {
     assert_eq!((world.nodes[0].leaving, world.nodes[1].leaving), (Some(host), None));
     assert!(world.nodes[1].moves.iter().all(|planned| planned.why != Reason::CreditorLeaves));
     repay(&mut world, 1, 3);
-    assert!(!world.nodes[1].drained);
+    assert!(!world.nodes[1].control.is_drained());
     repay(&mut world, 0, 1);
-    assert!(world.nodes[1].drained);
+    assert!(world.nodes[1].control.is_drained());
 }

@@ -32,7 +32,6 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
         http: String::new(),
         peers: None,
         updates: None,
-        parent: None,
     };
     Row {
         shape: Some(SHAPE),

@@ -1,6 +1,6 @@
 //! What goes into and comes out of a [`Dispatcher`](super::Dispatcher).
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 
 use crate::control::residency_row::ModelId;
@@ -34,8 +34,7 @@ pub trait Cluster<R> {
 /// A node that may run a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// The member that takes the node's offers: its parent, if it has one.
-    pub node: InstanceId,
+    pub node: NodeId,
     pub model: ModelId,
     /// See [`Source::weights`]. The hash from the node's latest load of the model; `None` until it has loaded it.
     pub weights: Option<Hash>,
@@ -67,9 +66,9 @@ pub enum Event<R: Payload> {
     /// The client's buffer is full. The request leaves its runner until `Drained`.
     Full(RequestId),
     Drained(RequestId),
-    Frame(InstanceId, Frame<R::Detail>),
+    Frame(NodeId, Frame<R::Detail>),
     /// The link to a node could not be opened, or has ended.
-    Closed(InstanceId, Loss),
+    Closed(NodeId, Loss),
     /// See [`poll_timeout`](super::Dispatcher::poll_timeout).
     Timeout,
 }
@@ -77,9 +76,9 @@ pub enum Event<R: Payload> {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action<R: Payload> {
     /// Opens a link to the node if there is none.
-    Send(InstanceId, Message<R>),
+    Send(NodeId, Message<R>),
     /// No event may follow from this link.
-    Disconnect(InstanceId),
+    Disconnect(NodeId),
     /// An engine has queued the request for the first time.
     Accepted(RequestId, Source),
     /// For the client. `Started` comes once, and `Finished` ends the request. `Failed` does not occur.
@@ -144,7 +143,7 @@ impl Failure {
         )
     }
 
-    pub(super) fn is_memory_away(&self) -> bool {
+    pub fn is_memory_away(&self) -> bool {
         matches!(
             self,
             Self::Failed(RequestError::MemoryAway(_)) | Self::Refused(Refusal::Engine(Rejected::MemoryAway(_)))
@@ -186,12 +185,12 @@ pub enum Move {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Note {
     /// Another node's engine has accepted a request, for the first time or after a failover.
-    Forwarded(InstanceId),
+    Forwarded(NodeId),
     /// Another node has not accepted an offer.
-    Declined(InstanceId, Failure),
-    Withdrawn(InstanceId, Move),
+    Declined(NodeId, Failure),
+    Withdrawn(NodeId, Move),
     /// A request has lost its runner after this many tokens, and looks for another.
-    Interrupted(InstanceId, Failure, usize),
+    Interrupted(NodeId, Failure, usize),
     /// No runner has resumed an interrupted request.
     Abandoned,
 }

@@ -9,7 +9,7 @@ mod placement;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_kv::table::BrokenInvariant;
 use distkv_schedule::failure::{FinishReason, Rejected};
 use distkv_schedule::planted::{Bug, planted};
@@ -33,7 +33,7 @@ const BRIEF_BACKOFF: Duration = Duration::from_millis(500);
 
 /// One offer of a request.
 struct Binding {
-    node: InstanceId,
+    node: NodeId,
     model: ModelId,
     ticket: Ticket,
     /// Set once an engine has accepted the request.
@@ -42,7 +42,7 @@ struct Binding {
     credit: Delay,
     since: Duration,
     /// Where the request goes once it has been withdrawn.
-    next: Option<InstanceId>,
+    next: Option<NodeId>,
 }
 
 enum Wait {
@@ -104,7 +104,7 @@ struct Request<R> {
     /// How often it has moved in quick succession.
     moves: u32,
     /// The nodes that it has moved away from.
-    left: Vec<InstanceId>,
+    left: Vec<NodeId>,
     search: placement::Search,
 }
 
@@ -112,13 +112,13 @@ struct Request<R> {
 /// any fixed instant.
 pub struct Dispatcher<R: Payload> {
     /// This node, as a [`Holder`] names it.
-    own: InstanceId,
+    own: NodeId,
     directory: Directory,
     router: Router,
     requests: BTreeMap<RequestId, Request<R>>,
     /// The requests in [`Wait::Retry`].
     retries: BTreeSet<RequestId>,
-    peers: BTreeMap<InstanceId, Peer>,
+    peers: BTreeMap<NodeId, Peer>,
     next_tick: Duration,
     /// When a review is due before the next tick, because something has changed.
     next_review: Option<Duration>,
@@ -128,7 +128,7 @@ pub struct Dispatcher<R: Payload> {
 
 impl<R: Payload> Dispatcher<R> {
     pub fn new(directory: Directory) -> Self {
-        let own = directory.read().own;
+        let own = directory.read().own.node();
         Self {
             own,
             directory,
@@ -197,7 +197,7 @@ impl<R: Payload> Dispatcher<R> {
     }
 
     /// The offer of a request that the dispatcher listens to, and its node.
-    pub fn offer_of(&self, id: RequestId) -> Option<(InstanceId, OfferId)> {
+    pub fn offer_of(&self, id: RequestId) -> Option<(NodeId, OfferId)> {
         let request = self.requests.get(&id)?;
         Some((request.stage.binding()?.node, OfferId { request: id, attempt: request.attempt }))
     }
@@ -241,7 +241,7 @@ impl<R: Payload> Dispatcher<R> {
 
     // ---- links ------------------------------------------------------------------------
 
-    fn send(&mut self, now: Duration, node: InstanceId, message: Message<R>, bytes: usize) {
+    fn send(&mut self, now: Duration, node: NodeId, message: Message<R>, bytes: usize) {
         if node != self.own {
             let peer = self.peers.entry(node).or_default();
             peer.link.get_or_insert_with(|| Link::new(now)).sent(
@@ -253,7 +253,7 @@ impl<R: Payload> Dispatcher<R> {
         self.actions.push_back(Action::Send(node, message));
     }
 
-    fn receive(&mut self, now: Duration, node: InstanceId, frame: Frame<R::Detail>, cluster: &impl Cluster<R>) {
+    fn receive(&mut self, now: Duration, node: NodeId, frame: Frame<R::Detail>, cluster: &impl Cluster<R>) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.link.iter_mut().for_each(|link| link.heard(now, frame.received));
         if let Some(status) = frame.status {
@@ -270,7 +270,7 @@ impl<R: Payload> Dispatcher<R> {
     }
 
     /// The link to `node` has ended, and all of its requests look for other runners, the oldest first.
-    fn lose(&mut self, now: Duration, node: InstanceId, loss: &Loss, cluster: &impl Cluster<R>) {
+    fn lose(&mut self, now: Duration, node: NodeId, loss: &Loss, cluster: &impl Cluster<R>) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         (peer.link, peer.status) = (None, None);
         if std::mem::take(&mut peer.is_probed) || !peer.requests.is_empty() {
@@ -304,7 +304,7 @@ impl<R: Payload> Dispatcher<R> {
                 ended.extend((now > link.heard + LINK_IDLE).then_some((*node, Loss::Silent)));
             } else if link.is_silent(now) {
                 ended.push((*node, Loss::Silent));
-            } else if self.directory.read().ledger.get(*node).is_none() {
+            } else if self.directory.read().ledger.node(*node).is_none() {
                 ended.push((*node, Loss::Down));
             }
         }
@@ -349,8 +349,9 @@ impl<R: Payload> Dispatcher<R> {
             Reply::Refused(refusal @ Refusal::LoadFailed(_)) if !is_queued => {
                 // Another node may have intact files. But if this node has unloaded its model in vain, no other should.
                 let node = request.stage.binding().map(|binding| binding.node).filter(|node| *node != self.own);
-                let of_peer = |node| self.peers.get(&node)?.status.as_ref()?.1.instance;
-                request.search.is_hopeless |= node.map_or_else(|| cluster.status().instance, of_peer).is_none();
+                let of_peer = |node| Some(self.peers.get(&node)?.status.as_ref()?.1.instances.len());
+                request.search.is_hopeless |=
+                    node.map_or_else(|| Some(cluster.status().instances.len()), of_peer).unwrap_or(0) == 0;
                 Failure::Refused(refusal)
             }
             Reply::Refused(refusal) if !is_queued => Failure::Refused(refusal),

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 
 use super::placement::Class;
 use super::{Cluster, Dispatcher, Move, Payload, Request, RequestId, Stage};
@@ -42,7 +42,7 @@ impl<R: Payload> Dispatcher<R> {
 
     pub(super) fn review(&mut self, now: Duration, cluster: &impl Cluster<R>) {
         self.reviews.last = now;
-        let first = InstanceId(self.reviews.next_node);
+        let first = NodeId(self.reviews.next_node);
         let (later, earlier) = (self.peers.range(first..), self.peers.range(..first));
         let nodes = later.chain(earlier).filter(|(_, peer)| !peer.unstarted.is_empty()).map(|(node, _)| *node);
         for node in Vec::from_iter(nodes.take(NODES_PER_REVIEW)) {
@@ -57,7 +57,7 @@ impl<R: Payload> Dispatcher<R> {
         }
     }
 
-    fn move_or_probe(&mut self, now: Duration, (id, node): (RequestId, InstanceId), next: InstanceId, cause: Move) {
+    fn move_or_probe(&mut self, now: Duration, (id, node): (RequestId, NodeId), next: NodeId, cause: Move) {
         let peer = self.peers.entry(next).or_default();
         if next != self.own && peer.status.as_ref().is_none_or(|(at, _)| now > *at + FRESH) {
             self.send(now, next, Message::Probe, 0);
@@ -73,7 +73,7 @@ impl<R: Payload> Dispatcher<R> {
     }
 
     /// The oldest request at `node`, and one more in turn, because the oldest may be held by its prefix or its model.
-    fn select_for_review(&mut self, node: InstanceId) -> Vec<RequestId> {
+    fn select_for_review(&mut self, node: NodeId) -> Vec<RequestId> {
         let peer = self.peers.get_mut(&node).expect("the node has requests");
         let is_offered = |id: &RequestId| matches!(self.requests[id].stage, Stage::Offered(_));
         let from = |first| peer.unstarted.range(first..).map(|(id, _)| *id).find(is_offered);
@@ -83,7 +83,7 @@ impl<R: Payload> Dispatcher<R> {
         [oldest].into_iter().chain(next).collect()
     }
 
-    fn better_node(&self, now: Duration, id: RequestId, cluster: &impl Cluster<R>) -> Option<(InstanceId, Move)> {
+    fn better_node(&self, now: Duration, id: RequestId, cluster: &impl Cluster<R>) -> Option<(NodeId, Move)> {
         let request = &self.requests[&id];
         let binding = request.stage.binding()?;
         let (candidates, _) = self.candidates(now, request, cluster);

@@ -3,17 +3,18 @@
 use std::cell::OnceCell;
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected};
 use distkv_schedule::planted::{Bug, planted};
 
 use super::{Action, Binding, Cluster, Dispatcher, Failure, Holder, Payload, Request, RequestId, Stage, Wait};
 use crate::control::gossip::publish_interval;
 use crate::control::ledger::Ledger;
-use crate::control::message::Service;
+use crate::control::message::Role;
+use crate::control::row::Row;
 use crate::dispatch::message::{HEARTBEAT_INTERVAL, Message, Offer, OfferId, Output, Refusal, Status};
 use crate::policy::routing::{Candidate, Demand, Load, Route};
-use crate::residency::price::{Market, Pressure, Site, engine_of, site_of};
+use crate::residency::price::{Market, Pressure, Site};
 
 /// After this many runners in a row have been lost without a new token, only the ingress's own node is tried.
 const MAX_LOSSES: u32 = 4;
@@ -35,13 +36,15 @@ const PIN_PATIENCE: Duration = Duration::from_millis(600);
 #[derive(Default)]
 pub(super) struct Search {
     /// The nodes that will never run it.
-    unfit: Vec<InstanceId>,
+    unfit: Vec<NodeId>,
     /// The nodes that have refused it since it was last queued, for a reason that may pass.
-    refusing: Vec<InstanceId>,
+    refusing: Vec<NodeId>,
     /// How often a place in a queue has made it forget those.
     returns: u32,
     /// What its client gets if no node is left.
     failure: Option<Failure>,
+    /// The same from only the `unfit` nodes, which stands when the others' failures have been forgotten.
+    lasting: Option<Failure>,
     losses: u32,
     runners: u32,
     too_long: u32,
@@ -51,8 +54,12 @@ pub(super) struct Search {
     waits_since: Option<Duration>,
 }
 
+fn more_telling(earlier: Option<Failure>, later: Failure) -> Failure {
+    earlier.filter(|earlier| earlier.rank() < later.rank()).unwrap_or(later)
+}
+
 impl Search {
-    pub fn failed(&mut self, node: InstanceId, failure: Failure, was_accepted: bool) {
+    pub fn failed(&mut self, node: NodeId, failure: Failure, was_accepted: bool) {
         use Refusal::*;
         if failure.is_memory_away() {
             self.refusing.push(node);
@@ -71,13 +78,16 @@ impl Search {
                 LoadQueueFull | Engine(Rejected::Overloaded { .. }) | Pinned(_) | NotReady(_) | Asleep,
             )
             | Failure::Leaving(_) => self.refusing.push(node),
-            _ => self.unfit.push(node),
+            _ => {
+                self.unfit.push(node);
+                self.lasting = Some(more_telling(self.lasting.take(), failure.clone()));
+            }
         }
         self.note(failure);
     }
 
     fn note(&mut self, failure: Failure) {
-        self.failure = self.failure.take().filter(|earlier| earlier.rank() < failure.rank()).or(Some(failure));
+        self.failure = Some(more_telling(self.failure.take(), failure));
     }
 
     /// The request has a place in a queue. If it waits there for long, the nodes that were full may take it after all.
@@ -95,6 +105,8 @@ impl Search {
 
     pub fn progressed(&mut self) {
         (self.losses, self.too_long, self.is_hopeless) = (0, 0, false);
+        // It has outgrown what was too little elsewhere.
+        self.lasting.take_if(|failure| failure.is_lack_of_memory());
     }
 
     pub fn was_interrupted(&self) -> bool {
@@ -136,7 +148,7 @@ pub(super) enum Class {
 
 impl<R: Payload> Dispatcher<R> {
     /// Offers a request that is at no node, or else lets it wait or ends it. A review may have chosen its `next` node.
-    pub(super) fn place(&mut self, now: Duration, id: RequestId, next: Option<InstanceId>, cluster: &impl Cluster<R>) {
+    pub(super) fn place(&mut self, now: Duration, id: RequestId, next: Option<NodeId>, cluster: &impl Cluster<R>) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         // A runner can be lost between the last token and the end.
         if let Some(&last) = request.tokens.last()
@@ -162,7 +174,8 @@ impl<R: Payload> Dispatcher<R> {
             if request.search.waits(now, request.is_accepted) {
                 self.retries.insert(id);
             } else {
-                let failure = request.search.failure.take().unwrap_or(Failure::NoHolder);
+                let failure =
+                    request.search.failure.take().or(request.search.lasting.take()).unwrap_or(Failure::NoHolder);
                 self.give_up(id, failure);
             }
             return;
@@ -252,7 +265,7 @@ struct Survey<'a, R: Payload> {
 }
 
 impl<R: Payload> Survey<'_, R> {
-    fn status(&self, node: InstanceId) -> Option<&Status> {
+    fn status(&self, node: NodeId) -> Option<&Status> {
         if node == self.dispatcher.own {
             return self.own.as_ref();
         }
@@ -262,33 +275,42 @@ impl<R: Payload> Survey<'_, R> {
     }
 
     /// `None` unless the node can swap or sleep.
-    fn site(&self, node: InstanceId) -> Option<Site> {
-        let Some(Status { instance, residency }) = self.status(node) else {
-            return site_of(self.ledger.get(node)?, self.ledger);
+    fn site(&self, node: NodeId) -> Option<Site> {
+        let Some(Status { instances, residency }) = self.status(node) else {
+            return Site::of(self.ledger.node(node)?, self.ledger);
         };
-        let pressure = |(id, load): &(_, Load)| Pressure::new(load, self.ledger.get(*id).and_then(|row| row.perf));
-        Some(Site { id: node, row: residency.clone()?, pressure: instance.as_ref().map(pressure).unwrap_or_default() })
+        let pressure = |seat| {
+            let (id, load) = instances.iter().find(|(id, _)| id.node() == seat)?;
+            Some(Pressure::new(load, self.ledger.get(*id).and_then(|row| row.perf)))
+        };
+        Some(Site::new(node, residency.clone()?, pressure))
     }
 
     fn market(&self) -> &Market {
         self.market.get_or_init(|| {
             let swapping = self.ledger.rows().filter(|row| row.residency.is_some());
-            Market::new(&Vec::from_iter(swapping.filter_map(|row| self.site(row.instance))))
+            Market::new(&Vec::from_iter(swapping.filter_map(|row| self.site(row.node()))))
         })
     }
 
     fn candidate(&self, Holder { node, model, shares_names, .. }: Holder) -> Option<(Class, Candidate)> {
         let (row, peer, is_own) =
-            (self.ledger.get(node), self.dispatcher.peers.get(&node), node == self.dispatcher.own);
-        let is_draining = row.is_some_and(|row| row.service != Service::Serving);
+            (self.ledger.node(node), self.dispatcher.peers.get(&node), node == self.dispatcher.own);
+        let is_draining = row.is_some_and(Row::is_leaving);
         if !is_own && (row.is_none() || is_draining) {
             return None;
         }
         let (status, site) = (self.status(node), self.site(node));
-        let from_row = || engine_of(row?, self.ledger).map(|engine| (engine.instance, Load::of(engine)));
-        let is_on_device = site.as_ref().is_none_or(|site| site.row.on_device() == Some(model));
-        let instance = status.map_or_else(from_row, |status| status.instance).filter(|_| is_on_device);
-        let turn = site.filter(|site| site.row.serving() != Some(model)).map(|site| self.market().price(&site, model));
+        let of_seat = |seat: NodeId| match status {
+            Some(status) => status.instances.iter().find(|(id, _)| id.node() == seat).copied(),
+            None => {
+                let row = self.ledger.node(seat).filter(|row| row.profile.role == Role::Engine)?;
+                Some((row.instance, Load::of(row)))
+            }
+        };
+        let seat = site.as_ref().map_or(Some(node), |site| Some(site.row.on_device(model)?.seat.unwrap_or(node)));
+        let instance = seat.and_then(of_seat);
+        let turn = site.filter(|site| !site.row.serves(model)).map(|site| self.market().price(&site, model));
         let class = match turn {
             Some(None) => Class::Unable,
             _ if peer.is_some_and(|peer| self.now < peer.shunned_until) && !is_own => Class::Shunned,

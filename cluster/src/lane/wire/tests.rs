@@ -19,8 +19,9 @@ fn message() -> impl Strategy<Value = LaneMessage> {
     let view = any::<(u32, u32, u32)>().prop_map(|(l, epoch, visible)| LoanView { loan: LoanId(l), epoch, visible });
     let entry = (any::<u32>(), any::<u32>(), prop::collection::vec(view, 0..4))
         .prop_map(|(rows, position, loans)| PlanEntry { rows, position, loans });
-    let plan = (any::<(u64, bool)>(), prop::collection::vec(entry, 0..6))
-        .prop_map(|((step, direct), entries)| LaneMessage::Plan(StepPlan { step, direct, entries }));
+    let plan = (any::<(u64, bool, bool)>(), prop::collection::vec(entry, 0..6)).prop_map(
+        |((step, direct, relayed_graph), entries)| LaneMessage::Plan(StepPlan { step, direct, relayed_graph, entries }),
+    );
     let selection = (any::<(u64, u32)>(), prop::collection::vec(prop::collection::vec(any::<u32>(), 0..6), 0..4))
         .prop_map(|((step, first_row), gaps)| LaneMessage::Select(SelectedRows { step, first_row, gaps }));
     prop_oneof![
@@ -136,7 +137,7 @@ fn a_hello_that_cannot_be_served_is_refused() {
 #[test]
 fn the_hello_of_an_earlier_release_is_refused_with_both_versions() {
     let error = LaneHello::decode(b"DKvL\x09\0\0\0 and the rest").unwrap_err().to_string();
-    assert!(error.contains("version 9 of the lane protocol, this node speaks 13"), "{error}");
+    assert!(error.contains("version 9 of the lane protocol, this node speaks 14"), "{error}");
 }
 
 #[test]

@@ -112,7 +112,6 @@ impl Cluster {
                 http,
                 peers,
                 updates: None,
-                parent: None,
             };
             let tiers = vec![TierRow { tier: Tier::Host, total, free: total, cached: 0, lent: 0, lend_cap }];
             let row = Row { shape: Some(SHAPE), tiers, ..Row::new(InstanceId(id), profile) };

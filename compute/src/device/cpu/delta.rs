@@ -73,9 +73,11 @@ impl<'a> State<'a> {
     }
 }
 
+/// `round` is applied to the activations that a GPU stores between its kernels.
 pub(super) fn run(
     threads: &mut ThreadPool,
     isa: Isa,
+    round: Option<fn(f32) -> f32>,
     input: &GroupInput,
     net: &DeltaNet<Vector>,
     layer: StateLayer,
@@ -88,6 +90,8 @@ pub(super) fn run(
     assert!(input.runs.iter().all(|run| run.block < pool.blocks()), "a state's block is outside the pool");
     assert!(qkvz.cols() == channels + width && convolved.cols() == channels && out.cols() == width);
     let (qkvz, gates) = (&*qkvz, &*gates);
+    let round_all =
+        |values: &mut [f32]| round.into_iter().for_each(|round| values.iter_mut().for_each(|x| *x = round(*x)));
     let state = |seq: usize| State::new(pool, input, &input.seqs[seq], shape, layer);
 
     let (pieces, target) = (channels.div_ceil(shape.value_dim), Shared::new(convolved.as_mut_slice()));
@@ -97,7 +101,8 @@ pub(super) fn run(
             unsafe { convolve(net, &state(item / pieces), item % pieces, qkvz, &target) };
         }
     });
-    let is_delta = shape.rule == UpdateRule::Delta;
+    round_all(&mut convolved.as_mut_slice()[..rows * channels]);
+    let (is_delta, target) = (shape.rule == UpdateRule::Delta, Shared::new(convolved.as_mut_slice()));
     threads.run(if is_delta { rows } else { 0 }, 8, &|_, range| {
         for row in range {
             // SAFETY: only this chunk of the parallel loop accesses row `row`.
@@ -123,8 +128,10 @@ pub(super) fn run(
                 let at = head * shape.value_dim;
                 // SAFETY: as above.
                 let out = unsafe { out.range(row * width + at..row * width + at + shape.value_dim) };
+                round_all(out);
                 norm_in_place(isa, out, Norm { weight: &net.norm, eps: net.eps });
                 out.iter_mut().zip(&qkvz.row(row)[channels + at..]).for_each(|(out, &z)| *out *= z * sigmoid(z));
+                round_all(out);
             }
         }
     });
@@ -133,7 +140,10 @@ pub(super) fn run(
         for row in range {
             let (v, z) = (&convolved.row(row)[channels - width..], &qkvz.row(row)[channels..]);
             // SAFETY: only this chunk of the parallel loop accesses row `row`.
-            mamba_norm(net, skip.as_slice(), v, z, unsafe { out.range(row * width..(row + 1) * width) });
+            let out = unsafe { out.range(row * width..(row + 1) * width) };
+            round_all(out);
+            mamba_norm(net, skip.as_slice(), v, z, out);
+            round_all(out);
         }
     });
 }

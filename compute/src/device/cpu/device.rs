@@ -15,7 +15,7 @@ use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
     AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm,
-    Pass, PositionEncoding, Result, StateLayer, StepInput,
+    PartOrder, Pass, PositionEncoding, Result, StateLayer, StepInput,
 };
 
 impl CpuDevice {
@@ -87,6 +87,10 @@ impl Storage for CpuDevice {
         Buffer::new(rows, cols)
     }
 
+    fn row_bytes(x: &Buffer) -> usize {
+        x.cols() * size_of::<f32>()
+    }
+
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         self.mixture.reserve(&mut self.matmul, rows, layer)
     }
@@ -119,7 +123,17 @@ impl Steps for CpuDevice {
         self.lanes.begin(None, lanes)?;
         self.step.set_encoding(positions);
         self.set_rows(step, pool)?;
+        self.threads.begin_step();
         Ok(Pass::Run { rows: step.tokens.len(), logits: step.logit_rows.len() })
+    }
+
+    fn end_step(&mut self) -> Result<()> {
+        self.threads.end_step();
+        Ok(())
+    }
+
+    fn has_busy_neighbor(&self) -> bool {
+        self.threads.has_busy_neighbor()
     }
 
     fn switch_half(&mut self, half: u8, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<()> {
@@ -136,21 +150,11 @@ impl Steps for CpuDevice {
 
 impl LayerKernels for CpuDevice {
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
-        let (stride, cols) = (out.cols(), table.cols());
-        for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.tokens) {
-            assert!((token as usize) < table.outs(), "token {token} is outside a vocabulary of {}", table.outs());
-            table.read_row(token as usize, &mut row[..cols]);
-        }
+        rows::embed(table, None, &self.step.tokens, out);
     }
 
     fn embed_part(&mut self, table: &Matrix, first: usize, out: &mut Buffer) {
-        let (stride, cols) = (out.cols(), table.cols());
-        for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.tokens) {
-            match (token as usize).checked_sub(first).filter(|index| *index < table.outs()) {
-                Some(index) => table.read_row(index, &mut row[..cols]),
-                None => row.fill(0.0),
-            }
-        }
+        rows::embed(table, Some(first), &self.step.tokens, out);
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
@@ -207,6 +211,15 @@ impl LayerKernels for CpuDevice {
                 to.fill(0.0);
                 to[slice.clone()].copy_from_slice(x.row(row));
             }
+        }
+    }
+
+    fn reorder_parts(&mut self, x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer) {
+        assert!(x.cols() == out.cols() && x.cols().is_multiple_of(parts), "reordering parts: shape mismatch");
+        let (width, [outer, inner]) =
+            (x.cols() / parts, if order == PartOrder::ByRow { [rows, parts] } else { [parts, rows] });
+        for (index, to) in out.as_mut_slice()[..rows * x.cols()].chunks_exact_mut(width).enumerate() {
+            to.copy_from_slice(&x.as_slice()[(index % inner * outer + index / inner) * width..][..width]);
         }
     }
 
@@ -311,7 +324,7 @@ impl MixerKernels for CpuDevice {
         }
     }
 
-    fn weigh_partial(&mut self, lse: &Buffer, rows: usize, part: TokenPart, o: &mut Buffer) {
+    fn weigh_partial(&mut self, lse: &Buffer, rows: usize, part: TokenPart, sinks: Option<&Vector>, o: &mut Buffer) {
         let (heads, cols) = (lse.cols() / part.count as usize, o.cols());
         for (row, o) in o.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
             for (head, o) in o.chunks_exact_mut(cols / heads).enumerate() {
@@ -320,7 +333,8 @@ impl MixerKernels for CpuDevice {
                     o.fill(0.0);
                     continue;
                 }
-                let weight = 1.0 / lse.row(row)[head..].iter().step_by(heads).map(|lse| (lse - own).exp()).sum::<f32>();
+                let all = lse.row(row)[head..].iter().step_by(heads).chain(sinks.map(|sinks| &sinks.as_slice()[head]));
+                let weight = 1.0 / all.map(|lse| (lse - own).exp()).sum::<f32>();
                 o.iter_mut().for_each(|o| *o *= weight);
             }
         }
@@ -367,7 +381,16 @@ impl MixerKernels for CpuDevice {
         pool: &KvPool,
         buffers: DeltaBuffers<'_, Buffer>,
     ) {
-        delta::run(&mut self.threads, self.isa, &self.step.groups[1], net, layer, pool, buffers);
+        delta::run(
+            &mut self.threads,
+            self.isa,
+            self.recurrent_rounding,
+            &self.step.groups[1],
+            net,
+            layer,
+            pool,
+            buffers,
+        );
     }
 }
 

@@ -56,7 +56,7 @@ impl Gemv<'_> {
     #[inline(always)]
     unsafe fn panels<F: Format, S: Simd, const V: usize>(self) {
         // Sixteen SIMD registers fit 2 rows of 4 vectors or 4 rows of 2. More tile shapes would slow every build for
-        // little gain, since later passes find the weight panel in cache.
+        // little gain, since later passes find the weight panel in cache. Two rows are a token with one proposal.
         let passes = self.rows.div_ceil(8 / V);
         for panel in self.panels.clone() {
             let mut ahead = Prefetcher::new(self.segment.panel(panel).as_ptr_range().end, F::BYTES, passes);
@@ -66,7 +66,7 @@ impl Gemv<'_> {
                 row += unsafe {
                     if self.rows - row == 1 {
                         self.block::<F, S, V, 1>(panel, row, &mut ahead)
-                    } else if const { V == 2 } {
+                    } else if const { V == 2 } && self.rows > 2 {
                         self.block::<F, S, V, 4>(panel, row, &mut ahead)
                     } else {
                         self.block::<F, S, V, 2>(panel, row, &mut ahead)
@@ -98,7 +98,7 @@ impl Gemv<'_> {
             for done in (0..self.segment.groups).step_by(DEPTH / F::K) {
                 let mut acc = [[S::splat(0.0); V]; R];
                 for _ in 0..(DEPTH / F::K).min(self.segment.groups - done) {
-                    if R > 1 && !F::PREFETCHES {
+                    if R * V > 4 && !F::PREFETCHES {
                         ahead.prefetch::<S>(F::BYTES);
                     }
                     step::<F, S, V, R>(group, &mut x, &mut sums, &mut acc);
@@ -166,7 +166,7 @@ unsafe fn step<F: Format, S: Simd, const V: usize, const R: usize>(
 ) {
     // SAFETY: the caller passes a valid weight group and its activations.
     unsafe {
-        if R == 1 && !F::PREFETCHES {
+        if R * V <= 4 && !F::PREFETCHES {
             prefetch::<S>(group, F::BYTES);
         }
         F::gemv::<S, V, R>(group, x, sums, acc);

@@ -27,8 +27,16 @@ impl CpuHolder {
 
     /// Like [`new`](Self::new), but idle workers spin for `spin` before they sleep.
     pub fn with_spin(options: CpuOptions, spin: std::time::Duration) -> Result<Self> {
+        Self::with_threads(ThreadPool::with_spin(options.threads, options.pin, spin)?, &options)
+    }
+
+    /// Runs on the threads of the [shared](super::CpuDevice::shared) devices, between two of their loops.
+    pub fn shared(options: CpuOptions) -> Result<Self> {
+        Self::with_threads(ThreadPool::shared(options.threads, options.pin)?, &options)
+    }
+
+    fn with_threads(threads: ThreadPool, options: &CpuOptions) -> Result<Self> {
         let isa = options.isa.map_or_else(Isa::detect, Isa::checked)?;
-        let threads = ThreadPool::with_spin(options.threads, options.pin, spin)?;
         let attention = Attention::new(isa, threads.threads());
         Ok(Self { threads, attention, staging: Default::default() })
     }

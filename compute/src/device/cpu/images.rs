@@ -5,16 +5,14 @@ use std::ops::Range;
 
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
-use distkv_kv::step::{RowSlot, StepImages};
+use distkv_kv::step::{NOT_STORED, RowSlot, StepImages};
 
 use super::buffer::Shared;
-use super::row_kernels::Glu;
-use super::rows::{grain, merge_head, norm_in_place};
-use super::simd::dispatch;
+use super::encoder::{activate, layer_norm};
+use super::rows::{grain, merge_head};
 use super::threads::ThreadPool;
 use super::{Buffer, CpuDevice, Vector, reference};
-use crate::device::experts::Gating;
-use crate::device::{AttentionShape, DeviceError, Gelu, ImageKernels, KvLayer, Norm, Result};
+use crate::device::{Activation, AttentionShape, DeviceError, Gelu, ImageKernels, KvLayer, Norm, Result};
 
 /// Independent sums in a reduction, so that the compiler can vectorize it.
 const SUMS: usize = 16;
@@ -44,6 +42,7 @@ impl ImageKernels for CpuDevice {
     ) {
         let (span, d, isa) = (span.start as usize..span.end as usize, shape.head_dim, self.isa);
         let slots = &self.step.groups[layer.group].slots[span.clone()];
+        let stored: Vec<_> = slots.iter().copied().enumerate().filter(|(_, slot)| slot.block != NOT_STORED).collect();
         let (group, o_cols, lse_cols) = (shape.heads / shape.kv_heads, o.cols(), lse.cols());
         let (o, lse) = (Shared::new(o.as_mut_slice()), Shared::new(lse.as_mut_slice()));
         self.threads.run(shape.heads, group.min(2), &|_, heads| {
@@ -62,11 +61,12 @@ impl ImageKernels for CpuDevice {
                             index,
                         )
                     };
-                    slots.iter().flat_map(|&slot| (0..d).map(move |index| element(slot, index))).collect()
+                    stored.iter().flat_map(|&(_, slot)| (0..d).map(move |index| element(slot, index))).collect()
                 };
                 let (keys, values) = (read(false), read(true));
-                for (index, row) in span.clone().enumerate().take(span.len().saturating_sub(1)) {
-                    let (query, later) = (&qkv.row(row)[head * d..][..d], (index + 1) * d);
+                for (index, row) in span.clone().enumerate().take(stored.last().map_or(0, |(last, _)| *last)) {
+                    let (query, later) =
+                        (&qkv.row(row)[head * d..][..d], stored.partition_point(|it| it.0 <= index) * d);
                     scores.clear();
                     scores.extend(keys[later..].chunks_exact(d).map(|key| dot(query, key) * shape.scale));
                     let own_lse = weighted_sum(&scores, &values[later..], &mut sum);
@@ -82,25 +82,14 @@ impl ImageKernels for CpuDevice {
     fn layer_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, bias: &Vector, out: &mut Buffer) {
         let isa = self.isa;
         for_each_row(&mut self.threads, rows, out, &|row, out| {
-            let (x, (whole, rest)) = (x.row(row), x.row(row).as_chunks::<SUMS>());
-            let sums = whole.iter().fold([0.0; SUMS], |sums, x| std::array::from_fn(|i| sums[i] + x[i]));
-            let mean = sums.iter().chain(rest).sum::<f32>() / x.len() as f32;
-            out.iter_mut().zip(x).for_each(|(out, x)| *out = x - mean);
-            norm_in_place(isa, out, norm);
-            out.iter_mut().zip(bias.as_slice()).for_each(|(out, bias)| *out += bias);
+            out.copy_from_slice(x.row(row));
+            layer_norm(isa, out, norm, bias);
         });
     }
 
     fn gelu(&mut self, x: &mut Buffer, rows: usize, kind: Gelu) {
-        let (isa, ones) = (self.isa, vec![1.0; x.cols()]);
-        for_each_row(&mut self.threads, rows, x, &|_, x| match kind {
-            Gelu::Exact => x.iter_mut().for_each(|x| *x *= normal_cdf(*x)),
-            Gelu::Tanh => {
-                let (cols, out) = (x.len(), x.as_mut_ptr());
-                // SAFETY: each pointer is valid for `cols` elements, and the kernel reads an element before it writes it.
-                unsafe { dispatch(isa, Glu { gate: out, up: ones.as_ptr(), cols, gating: Gating::Gelu, out }) };
-            }
-        });
+        let (isa, activation) = (self.isa, if kind == Gelu::Exact { Activation::Gelu } else { Activation::GeluTanh });
+        for_each_row(&mut self.threads, rows, x, &|_, x| activate(isa, activation, x, None));
     }
 
     fn clamp(&mut self, x: &Buffer, rows: usize, [min, max]: [f32; 2], first: usize, out: &mut Buffer) {
@@ -117,7 +106,12 @@ impl ImageKernels for CpuDevice {
 }
 
 /// Calls `compute` in parallel with the index and the elements of each of the first `rows` rows of `out`.
-fn for_each_row(threads: &mut ThreadPool, rows: usize, out: &mut Buffer, compute: &(dyn Fn(usize, &mut [f32]) + Sync)) {
+pub(super) fn for_each_row(
+    threads: &mut ThreadPool,
+    rows: usize,
+    out: &mut Buffer,
+    compute: &(dyn Fn(usize, &mut [f32]) + Sync),
+) {
     assert!(rows <= out.rows(), "too many rows");
     let cols = out.cols();
     let target = Shared::new(out.as_mut_slice());
@@ -145,13 +139,4 @@ fn weighted_sum(scores: &[f32], values: &[f32], sum: &mut [f32]) -> f32 {
         sum.iter_mut().zip(value).for_each(|(sum, value)| *sum += weight * value);
     }
     lse
-}
-
-/// The standard normal distribution function, within 1e-7 (Abramowitz and Stegun, formula 7.1.26).
-fn normal_cdf(x: f32) -> f32 {
-    const COEFFICIENTS: [f32; 5] = [1.061_405_4, -1.453_152_1, 1.421_413_8, -0.284_496_72, 0.254_829_6];
-    let z = x.abs() * std::f32::consts::FRAC_1_SQRT_2;
-    let t = 1.0 / (1.0 + 0.327_591_1 * z);
-    let tail = 0.5 * COEFFICIENTS.iter().fold(0.0, |sum, coefficient| (sum + coefficient) * t) * (-z * z).exp();
-    if x < 0.0 { tail } else { 1.0 - tail }
 }

@@ -11,7 +11,7 @@ use super::*;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::tensor::{DType, Scales};
-use crate::device::{Rope, StepImages, StepInput};
+use crate::device::{HeadRows, Rope, StepImages, StepInput};
 
 pub(super) const DTYPES: [DType; 27] = [
     DType::F32,
@@ -316,6 +316,7 @@ fn embedding_lookup_returns_table_rows() {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &[],
+            head: HeadRows::NONE,
         };
         device.begin_step(&rope.clone().into(), &step, &pool, &[]).unwrap();
         let mut out = device.buffer(5, 256).unwrap();

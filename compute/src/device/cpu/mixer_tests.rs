@@ -9,8 +9,8 @@ use super::{Buffer, CpuDevice, CpuOptions, Vector};
 use crate::device::prelude::*;
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{
-    AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentBuffers, LatentShape, PositionEncoding, Rope,
-    RowSlot, StateLayer, StepImages, StepInput, UpdateRule,
+    AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, HeadRows, KvLayer, Latent, LatentBuffers, LatentShape,
+    PositionEncoding, Rope, RowSlot, StateLayer, StepImages, StepInput, UpdateRule,
 };
 
 fn device() -> CpuDevice {
@@ -79,6 +79,7 @@ fn begin(
         local_groups,
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     let encoding = PositionEncoding::from(Rope { inv_freq: Vec::new(), magnitude: 1.0, interleaved: true });
     device.begin_step(&encoding, &step, pool, &[]).unwrap();

@@ -21,6 +21,9 @@ mod device;
 mod dot;
 #[cfg(test)]
 mod dot_tests;
+mod encoder;
+mod encoder_attention;
+mod encoder_rows;
 mod experts;
 #[cfg(test)]
 mod experts_tests;
@@ -31,6 +34,7 @@ mod gemm;
 mod gemm_int8;
 mod gemv;
 mod gemv_int8;
+mod head;
 mod holder;
 mod images;
 mod index;
@@ -46,6 +50,8 @@ mod matrix;
 mod mixer_tests;
 pub mod quant;
 pub mod reference;
+#[cfg(target_arch = "x86_64")]
+mod row_groups;
 mod row_kernels;
 mod rows;
 #[cfg(test)]
@@ -55,6 +61,10 @@ mod simd;
 mod step;
 mod ternary;
 pub mod threads;
+#[cfg(target_arch = "x86_64")]
+mod wide_gemm;
+#[cfg(target_arch = "x86_64")]
+mod winograd;
 
 pub use buffer::{Buffer, Vector};
 pub use holder::CpuHolder;
@@ -64,6 +74,7 @@ pub use simd::Isa;
 use adapters::Adapters;
 use attention::Attention;
 use buffer::Arena;
+use encoder::EncoderState;
 use experts::Mixture;
 use index::IndexScratch;
 use lanes::Lanes;
@@ -120,7 +131,10 @@ pub struct CpuDevice {
     mixture: Mixture,
     attention: Attention,
     latent: Option<LatentScratch>,
+    /// See [`Self::round_recurrent_layers`].
+    recurrent_rounding: Option<fn(f32) -> f32>,
     index: IndexScratch,
+    encoder: EncoderState,
     adapters: Adapters,
     lanes: Lanes,
 }
@@ -128,8 +142,16 @@ pub struct CpuDevice {
 impl CpuDevice {
     /// Starts the thread pool.
     pub fn new(options: CpuOptions) -> Result<Self> {
+        Self::with_threads(ThreadPool::new(options.threads, options.pin)?, options)
+    }
+
+    /// For a model that is resident together with others: all have the same threads, and take turns for their steps.
+    pub fn shared(options: CpuOptions) -> Result<Self> {
+        Self::with_threads(ThreadPool::shared(options.threads, options.pin)?, options)
+    }
+
+    fn with_threads(threads: ThreadPool, options: CpuOptions) -> Result<Self> {
         let isa = options.isa.map_or_else(Isa::detect, Isa::checked)?;
-        let threads = ThreadPool::new(options.threads, options.pin)?;
         let mut step = Step::default();
         step.reserve(options.max_rows);
         let matmul = Matmul::new(isa, options.math, threads.threads())?;
@@ -145,9 +167,17 @@ impl CpuDevice {
             mixture,
             attention,
             latent: None,
+            recurrent_rounding: None,
             index: IndexScratch::default(),
+            encoder: EncoderState::default(),
             adapters: Adapters::default(),
             lanes: Lanes::default(),
         })
+    }
+
+    /// Makes this device a reference for a GPU's recurrent layers. It applies `round` where the GPU stores activations in
+    /// 16 bits: after the convolution, the recurrence and the gated norm. The state stays f32, as on the GPU.
+    pub fn round_recurrent_layers(&mut self, round: fn(f32) -> f32) {
+        self.recurrent_rounding = Some(round);
     }
 }

@@ -101,7 +101,7 @@ const SQRT_8_BY_PI: f32 = std::f32::consts::FRAC_2_SQRT_PI * std::f32::consts::S
 /// Every gated activation is `gate · sigmoid(z) · up`. SiLU has `z = gate`; GELU (tanh approximation) has `z = √(8/π) ·
 /// (gate + 0.044715 · gate³)`.
 #[inline(always)]
-unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::F {
+pub(super) unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::F {
     // SAFETY: the caller guarantees that the instruction set is available.
     unsafe {
         let (mut gate, mut up, mut z) = (gate, up, gate);
@@ -171,7 +171,8 @@ pub(super) struct RopeAppend<'a> {
     pub norms: ([*const f32; 3], f32),
     pub rotation: Rotation<'a>,
     /// This token's KV cache address in the first K head. Heads are `head_stride` bytes apart; V heads follow K heads.
-    pub kv: *mut u8,
+    /// `None` if another rank stores the token.
+    pub kv: Option<*mut u8>,
     pub head_stride: usize,
     pub dtype: KvDtype,
 }
@@ -195,8 +196,8 @@ impl Kernel for RopeAppend<'_> {
                 if !is_value {
                     self.rotation.apply::<S>(head, d);
                 }
-                if h >= self.heads {
-                    store_kv::<S>(head, d, self.kv.add((h - self.heads) * self.head_stride), self.dtype);
+                if let Some(kv) = self.kv.filter(|_| h >= self.heads) {
+                    store_kv::<S>(head, d, kv.add((h - self.heads) * self.head_stride), self.dtype);
                 }
             }
         }

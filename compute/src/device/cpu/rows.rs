@@ -5,6 +5,7 @@
 use std::ops::Range;
 
 use distkv_kv::pool::KvPool;
+use distkv_kv::step::{NOT_STORED, RowSlot};
 
 use super::buffer::{Buffer, Shared, Vector};
 use super::matmul::SendPtr;
@@ -172,7 +173,8 @@ pub(super) fn rope_append(
     assert!(stride >= shape.qkv_width() && step.rows() <= qkv.rows());
     let slots = &step.groups[layer.group].slots;
     let (layer, part) = pool.shape().locate(shape, layer.index).expect("the KV pool has the layer");
-    assert!(slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens), "KV slot is outside the pool");
+    let is_slot = |s: &RowSlot| (s.block < pool.blocks() || s.block == NOT_STORED) && s.offset < kv.block_tokens;
+    assert!(slots.iter().all(is_slot), "KV slot is outside the pool");
     let eps = norms.map_or(0.0, |norms| norms.eps);
     let norms = norms.map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v]).map(|weight| {
         let weight = weight.map(Vector::as_slice);
@@ -194,11 +196,11 @@ pub(super) fn rope_append(
                 norms: (norms.map(SendPtr::get), eps),
                 rotation: step.rotation(rope, r),
                 // SAFETY: layer, block and offset were checked above.
-                kv: unsafe {
+                kv: (slot.block != NOT_STORED).then(|| unsafe {
                     pool.memory()
                         .as_ptr()
                         .add(pool.offset(layer, slot.block) + part + slot.offset as usize * token_bytes)
-                },
+                }),
                 head_stride: kv.head_bytes(),
                 dtype: kv.dtype,
             };
@@ -265,4 +267,16 @@ pub(super) fn merge_head(isa: Isa, a: &mut [f32], a_lse: &mut f32, b: &[f32], b_
     // SAFETY: both slices have `len` elements.
     unsafe { dispatch(isa, kernel) };
     *a_lse = max + sum.ln();
+}
+
+/// `out[r] = table[tokens[r]]`. With `first`, the table begins at that token, and tokens outside it get zeros.
+pub(super) fn embed(table: &super::Matrix, first: Option<usize>, tokens: &[u32], out: &mut Buffer) {
+    let (stride, cols) = (out.cols(), table.cols());
+    for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(tokens) {
+        match (token as usize).checked_sub(first.unwrap_or(0)).filter(|index| *index < table.outs()) {
+            Some(index) => table.read_row(index, &mut row[..cols]),
+            None if first.is_some() => row.fill(0.0),
+            None => panic!("token {token} is outside a vocabulary of {}", table.outs()),
+        }
+    }
 }

@@ -15,7 +15,7 @@ use super::*;
 use crate::device::experts::Gating;
 use crate::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
 use crate::device::prelude::*;
-use crate::device::{AttentionShape, HeadNorms, Norm, Rope, StepImages, StepInput};
+use crate::device::{AttentionShape, HeadNorms, HeadRows, Norm, Rope, StepImages, StepInput};
 use crate::device::{LaneRows, RowSlot};
 
 const CREDITOR: InstanceId = InstanceId(7);
@@ -48,6 +48,7 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &[],
+        head: HeadRows::NONE,
     };
     device
         .begin_step(
@@ -144,7 +145,7 @@ proptest! {
             .map(|r| RowSlot { position: 100 + r, block: (r / 16 + 1) % 3, offset: r % 16 })
             .collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 100, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, eager: false, logit_rows: &[], local_groups: &[], images: StepImages::NONE, adapters: &[] };
+        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, eager: false, logit_rows: &[], local_groups: &[], images: StepImages::NONE, adapters: &[], head: HeadRows::NONE };
         let (q_norm, k_norm) = (noise(seed + 1, d), noise(seed + 2, d));
         for isa in isas() {
             let pool = KvPool::new(kv, 3).unwrap();
@@ -288,6 +289,7 @@ fn an_inconsistent_step_is_rejected() {
                     local_groups: &[],
                     images: StepImages::NONE,
                     adapters: &[],
+                    head: HeadRows::NONE,
                 },
                 &pool,
                 &[],

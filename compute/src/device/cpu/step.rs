@@ -22,6 +22,11 @@ pub(super) struct Step {
     pub groups: Vec<GroupInput>,
     /// Number of decode rows, which come first in the batch.
     pub decoding: usize,
+    /// See [`HeadRows`](crate::device::HeadRows).
+    pub next_tokens: Vec<u32>,
+    pub saved: Vec<u32>,
+    /// The size of the buffer that `saved` refers to.
+    pub saved_rows: usize,
     encoding: PositionEncoding,
     /// The cosines and sines of each RoPE, `[rows, pairs]`.
     tables: Vec<[Vec<f32>; 2]>,
@@ -46,7 +51,12 @@ impl Step {
     /// Validates and copies a step's inputs.
     pub fn begin(&mut self, step: &StepInput<'_>, max_rows: usize) -> Result<()> {
         step.groups().try_for_each(|group| check(&group, max_rows))?;
+        if !step.head.fits(step.tokens.len(), self.saved_rows) {
+            return Err(DeviceError::Unsupported("the rows of the prediction head do not match the step".into()));
+        }
         refill(&mut self.tokens, step.tokens);
+        refill(&mut self.next_tokens, &step.head.next_tokens);
+        refill(&mut self.saved, &step.head.saved);
         self.groups.resize_with(1 + step.local_groups.len(), GroupInput::default);
         for (to, from) in self.groups.iter_mut().zip(step.groups()) {
             refill(&mut to.slots, from.slots);

@@ -3,6 +3,8 @@
 //! Threads claim chunks dynamically, and the caller works too. It never waits for a worker that the OS has not
 //! scheduled, only for chunks already started, which matters when several nodes or processes share cores. Idle workers
 //! spin briefly (within a step, loops are microseconds apart), then sleep.
+//!
+//! The models that are resident together [share](ThreadPool::shared) one set of workers, and take turns for whole steps.
 #![allow(unsafe_code)]
 
 use std::any::Any;
@@ -10,12 +12,13 @@ use std::cell::UnsafeCell;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
 
+use crate::device::turns::{Turn, Turns};
 use crate::device::{DeviceError, Result};
 
 /// Default spin time: long enough to bridge the gap between the parallel loops of a step.
@@ -26,6 +29,8 @@ const SPIN_CONTENDED: Duration = Duration::from_micros(2);
 const PREEMPTED: Duration = Duration::from_micros(200);
 /// Number of times that a thread sleeps without spinning first, after it was preempted.
 const BACK_OFF: u32 = 64;
+/// A step that has run no loop for this long is waiting for a peer, and must let the neighbors' steps pass.
+const STEP_PATIENCE: Duration = Duration::from_millis(20);
 
 const ACTIVE: u64 = 0xffff;
 const OPEN: u64 = 1 << 16;
@@ -44,6 +49,8 @@ static START: OnceLock<Instant> = OnceLock::new();
 const OVERLAP_WINDOW: Duration = Duration::from_millis(20);
 /// The core for the next pinned worker.
 static NEXT_CORE: AtomicUsize = AtomicUsize::new(0);
+/// The workers that pools share, by their number.
+static SHARED_CREWS: Mutex<Vec<Weak<Crew>>> = Mutex::new(Vec::new());
 
 type Body = dyn Fn(usize, Range<usize>) + Sync;
 
@@ -71,7 +78,7 @@ struct Shared {
     spin: Duration,
 }
 
-// SAFETY: only the single caller (`run` takes `&mut self`) writes `job`, and only while no worker is in the job and
+// SAFETY: only one caller at a time (see `ThreadPool::fork_join`) writes `job`, and only while no worker is in the job and
 // none may enter. Workers read it only between entering (acquire on `state`) and leaving (release on `state`).
 unsafe impl Sync for Shared {}
 // SAFETY: as above; the pointer in `job` is used only while `run` keeps its target alive.
@@ -79,10 +86,29 @@ unsafe impl Send for Shared {}
 
 /// A thread pool of `threads − 1` workers plus the calling thread.
 pub struct ThreadPool {
+    crew: Arc<Crew>,
+    spinner: Spinner,
+    /// If the pool is shared: its turn during a step, and the ticket of its latest one.
+    step: Option<Turn>,
+    latest_step: Option<u64>,
+}
+
+/// The workers of a pool.
+struct Crew {
     id: usize,
     shared: Arc<Shared>,
     workers: Vec<JoinHandle<()>>,
-    spinner: Spinner,
+    /// Set if several pools have these workers.
+    sharing: Option<Sharing>,
+}
+
+#[derive(Default)]
+struct Sharing {
+    /// Held for each parallel loop, so that the workers have one caller at a time.
+    loops: Arc<Turns>,
+    steps: Arc<Turns>,
+    /// Taken as well by the loops within steps, so that a creditor's loops do not make a waiting step look busy.
+    loops_of_steps: Arc<Turns>,
 }
 
 impl ThreadPool {
@@ -94,44 +120,46 @@ impl ThreadPool {
 
     /// Like [`new`](Self::new), but idle threads spin for `spin` before they sleep.
     pub fn with_spin(threads: usize, pin: bool, spin: Duration) -> Result<Self> {
-        let threads = threads.clamp(1, ACTIVE as usize);
-        let allowed = allowed_cores();
-        let shared = Arc::new(Shared {
-            state: CachePadded::new(AtomicU64::new(0)),
-            next: CachePadded::new(AtomicUsize::new(0)),
-            job: UnsafeCell::new(None),
-            asleep: (1..threads).map(|_| CachePadded::new(AtomicBool::new(false))).collect(),
-            panic: Mutex::new(None),
-            caller: Mutex::new(None),
-            stop: AtomicBool::new(false),
-            cores: allowed.len().max(1),
-            spin,
-        });
-        POOL_THREADS.fetch_add(threads, Ordering::Relaxed);
-        let id = POOLS.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut pool = Self { id, shared, workers: Vec::with_capacity(threads - 1), spinner: Spinner::default() };
-        // The first core of this pool's range is left for the caller, which is not pinned.
-        let first = NEXT_CORE.fetch_add(threads, Ordering::Relaxed);
-        for index in 1..threads {
-            let shared = Arc::clone(&pool.shared);
-            let core = if pin && !allowed.is_empty() { Some(allowed[(first + index) % allowed.len()]) } else { None };
-            let worker = std::thread::Builder::new()
-                .name(format!("cpu-{index}"))
-                .spawn(move || {
-                    if let Some(core) = core {
-                        pin_to(core);
-                    }
-                    work(&shared, index);
-                })
-                .map_err(|e| DeviceError::System(format!("cannot start a worker thread: {e}")))?;
-            pool.workers.push(worker);
+        Ok(Self::of(Crew::start(threads, pin, spin, None)?.into()))
+    }
+
+    /// Like [`new`](Self::new), but all such pools of this size in the process have the same workers.
+    pub fn shared(threads: usize, pin: bool) -> Result<Self> {
+        let mut crews = lock(&SHARED_CREWS);
+        crews.retain(|crew| crew.strong_count() > 0);
+        if let Some(crew) = crews.iter().filter_map(Weak::upgrade).find(|crew| crew.workers.len() + 1 == threads) {
+            return Ok(Self::of(crew));
         }
-        Ok(pool)
+        let crew = Arc::new(Crew::start(threads, pin, SPIN, Some(Sharing::default()))?);
+        crews.push(Arc::downgrade(&crew));
+        Ok(Self::of(crew))
+    }
+
+    fn of(crew: Arc<Crew>) -> Self {
+        Self { crew, spinner: Spinner::default(), step: None, latest_step: None }
+    }
+
+    /// Waits for the steps of the pools that share the workers and have asked earlier. Loops outside of steps, such as the
+    /// attention of a creditor, wait only for one loop.
+    pub fn begin_step(&mut self) {
+        self.end_step();
+        self.step = self.crew.sharing.as_ref().map(|it| it.steps.take_from_idle(&it.loops_of_steps, STEP_PATIENCE));
+        self.latest_step = self.step.as_ref().map(Turn::ticket);
+    }
+
+    pub fn end_step(&mut self) {
+        self.step = None;
+    }
+
+    /// True if another pool has begun a step since this one last did, or waits to.
+    pub fn has_busy_neighbor(&self) -> bool {
+        let steps = self.crew.sharing.as_ref().zip(self.latest_step);
+        steps.is_some_and(|(sharing, ticket)| sharing.steps.has_been_wanted_since(ticket))
     }
 
     /// Thread count, including the caller.
     pub fn threads(&self) -> usize {
-        self.shared.asleep.len() + 1
+        self.crew.shared.asleep.len() + 1
     }
 
     /// Parallel loop: calls `body(thread, range)` for disjoint ranges of at most `grain` items that cover `0..items`.
@@ -151,8 +179,10 @@ impl ThreadPool {
         if items == 0 {
             return;
         }
-        let grain = grain.max(1);
-        if items <= grain || self.workers.is_empty() {
+        let (grain, sharing) = (grain.max(1), self.crew.sharing.as_ref());
+        let _working = sharing.filter(|_| self.step.is_some()).map(|sharing| sharing.loops_of_steps.take());
+        let _turn = sharing.map(|sharing| sharing.loops.take());
+        if items <= grain || self.crew.workers.is_empty() {
             let mut start = 0;
             while start < items {
                 let end = items.min(start + grain);
@@ -162,24 +192,24 @@ impl ThreadPool {
             }
             return;
         }
-        if LAST_POOL.load(Ordering::Relaxed) != self.id {
-            LAST_POOL.store(self.id, Ordering::Relaxed);
+        if LAST_POOL.load(Ordering::Relaxed) != self.crew.id {
+            LAST_POOL.store(self.crew.id, Ordering::Relaxed);
             CHANGED.store(micros(Instant::now()), Ordering::Relaxed);
         }
-        let shared = &*self.shared;
+        let shared = &*self.crew.shared;
         // SAFETY: only the lifetime is erased. The pointer is not used after this call, which closes the job and waits
         // for every worker that entered.
         let body =
             unsafe { std::mem::transmute::<*const (dyn Fn(usize, Range<usize>) + Sync + '_), *const Body>(body) };
         let job = Job { body, items, grain, shares };
-        // SAFETY: no worker is inside (the previous call waited), none may enter (the job is closed), and `&mut self`
-        // excludes other callers.
+        // SAFETY: no worker is inside (the previous call waited), none may enter (the job is closed), and other callers
+        // are excluded: by `&mut self` if only this pool has the workers, and otherwise by `_turn`.
         unsafe { *shared.job.get() = Some(job) };
         shared.next.store(0, Ordering::Relaxed);
         let epoch = (shared.state.load(Ordering::Relaxed) & !(EPOCH - 1)).wrapping_add(EPOCH);
         shared.state.store(epoch | OPEN, Ordering::SeqCst);
         let wanted = items.div_ceil(grain) - 1;
-        for (asleep, worker) in shared.asleep.iter().zip(&self.workers).take(wanted) {
+        for (asleep, worker) in shared.asleep.iter().zip(&self.crew.workers).take(wanted) {
             if asleep.load(Ordering::SeqCst) && asleep.swap(false, Ordering::SeqCst) {
                 worker.thread().unpark();
             }
@@ -189,7 +219,7 @@ impl ThreadPool {
         if state & ACTIVE != 0 {
             self.wait();
         }
-        let panic = lock(&self.shared.panic).take();
+        let panic = lock(&self.crew.shared.panic).take();
         if let Some(panic) = panic {
             resume_unwind(panic);
         }
@@ -198,7 +228,7 @@ impl ThreadPool {
     /// Waits until all workers have left the current parallel loop, which no new worker may enter.
     #[cold]
     fn wait(&mut self) {
-        let shared = &*self.shared;
+        let shared = &*self.crew.shared;
         let empty = || shared.state.load(Ordering::Acquire) & ACTIVE == 0;
         if self.spinner.until(shared, empty) {
             return;
@@ -212,7 +242,45 @@ impl ThreadPool {
     }
 }
 
-impl Drop for ThreadPool {
+impl Crew {
+    fn start(threads: usize, pin: bool, spin: Duration, sharing: Option<Sharing>) -> Result<Self> {
+        let threads = threads.clamp(1, ACTIVE as usize);
+        let allowed = allowed_cores();
+        let shared = Arc::new(Shared {
+            state: CachePadded::new(AtomicU64::new(0)),
+            next: CachePadded::new(AtomicUsize::new(0)),
+            job: UnsafeCell::new(None),
+            asleep: (1..threads).map(|_| CachePadded::new(AtomicBool::new(false))).collect(),
+            panic: Mutex::new(None),
+            caller: Mutex::new(None),
+            stop: AtomicBool::new(false),
+            cores: allowed.len().max(1),
+            spin,
+        });
+        POOL_THREADS.fetch_add(threads, Ordering::Relaxed);
+        let id = POOLS.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut pool = Self { id, shared, workers: Vec::with_capacity(threads - 1), sharing };
+        // The first core of this pool's range is left for the caller, which is not pinned.
+        let first = NEXT_CORE.fetch_add(threads, Ordering::Relaxed);
+        for index in 1..threads {
+            let shared = Arc::clone(&pool.shared);
+            let core = if pin && !allowed.is_empty() { Some(allowed[(first + index) % allowed.len()]) } else { None };
+            let worker = std::thread::Builder::new()
+                .name(format!("cpu-{index}"))
+                .spawn(move || {
+                    if let Some(core) = core {
+                        pin_to(core);
+                    }
+                    work(&shared, index);
+                })
+                .map_err(|e| DeviceError::System(format!("cannot start a worker thread: {e}")))?;
+            pool.workers.push(worker);
+        }
+        Ok(pool)
+    }
+}
+
+impl Drop for Crew {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::SeqCst);
         self.shared.state.fetch_add(EPOCH, Ordering::SeqCst);
@@ -222,7 +290,8 @@ impl Drop for ThreadPool {
             let _ = worker.join();
         }
         // The pools of the next model get the same cores.
-        if POOL_THREADS.fetch_sub(self.threads(), Ordering::Relaxed) == self.threads() {
+        let threads = self.shared.asleep.len() + 1;
+        if POOL_THREADS.fetch_sub(threads, Ordering::Relaxed) == threads {
             NEXT_CORE.store(0, Ordering::Relaxed);
         }
     }
@@ -431,11 +500,37 @@ mod tests {
     }
 
     #[test]
+    fn shared_pools_have_the_same_workers_and_never_run_loops_at_once() {
+        let pools = [(); 3].map(|()| ThreadPool::shared(3, false).unwrap());
+        assert!(Arc::ptr_eq(&pools[0].crew, &pools[2].crew));
+        let busy = &[(); 3].map(|()| AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            for (index, mut pool) in pools.into_iter().enumerate() {
+                scope.spawn(move || {
+                    for _ in 0..200 {
+                        // The first stands for a creditor, which takes no turns for steps.
+                        if index > 0 {
+                            pool.begin_step();
+                        }
+                        let sum = AtomicUsize::new(0);
+                        pool.run(16, 1, &|thread, range| {
+                            assert!(!busy[thread].swap(true, Ordering::SeqCst));
+                            sum.fetch_add(range.start, Ordering::Relaxed);
+                            busy[thread].store(false, Ordering::SeqCst);
+                        });
+                        assert_eq!(sum.into_inner(), 120);
+                    }
+                });
+            }
+        });
+    }
+
+    #[test]
     fn sleeping_workers_are_woken() {
         let mut pool = ThreadPool::new(2, false).unwrap();
         // The two loop iterations wait for each other, so the loop finishes only if the worker wakes up.
         for _ in 0..3 {
-            while !pool.shared.asleep[0].load(Ordering::SeqCst) {
+            while !pool.crew.shared.asleep[0].load(Ordering::SeqCst) {
                 std::thread::yield_now();
             }
             let met = AtomicUsize::new(0);

@@ -1,7 +1,6 @@
 //! The device traits of a GPU. Most methods hand their work to the module that launches the kernel.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
@@ -15,7 +14,6 @@ use super::attention::paged::{self, AttentionIo};
 use super::attention::short::NormAddresses;
 use super::gemm::job::{Epilogue, LinearOp};
 use super::gemm::linear::{Linears, NormFusion};
-use super::sampling::sampler::GpuSampler;
 use super::{Buffer, CudaDevice, Feature, LOGIT_ROWS, Matrix, Vector, pool_address};
 use crate::device::experts::{Experts, Gating};
 use crate::device::inbox::{InboxAllocator, PeerInbox};
@@ -23,14 +21,12 @@ use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
-    PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
+    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, PartOrder,
+    Pass, PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
 };
 
 /// The layer group of a hybrid model's recurrent state.
 const STATE_GROUP: usize = 1;
-/// Several times as long as a debtor's step may keep a stream waiting.
-const UNLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Storage for CudaDevice {
     type Matrix = Matrix;
@@ -78,6 +74,10 @@ impl Storage for CudaDevice {
         Ok(buffer)
     }
 
+    fn row_bytes(x: &Buffer) -> usize {
+        x.cols() * if x.is_f32() { size_of::<f32>() } else { size_of::<u16>() }
+    }
+
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         self.context.bind()?;
         self.moe.reserve(&self.stream, rows, layer)
@@ -107,11 +107,8 @@ impl Storage for CudaDevice {
         self.forget_graphs()?;
         self.moe.forget_layers();
         drop_weights();
-        // The new weights need that memory, but nothing can be freed while a debtor's step waits at this GPU.
-        let (frees, started) = (self.context.deferred_free(), Instant::now());
-        while frees.has_pending() && started.elapsed() < UNLOAD_TIMEOUT {
-            frees.exclusive(|| frees.free_pending());
-        }
+        // The new weights need that memory.
+        self.context.deferred_free().finish();
         Ok(())
     }
 
@@ -167,11 +164,15 @@ impl Steps for CudaDevice {
         self.try_launch(|d| d.kv_loads.finish().and_then(|()| d.check_rank_links()));
         let ended = self.graphs.end(&self.stream, self.failed.take());
         self.release_gpu().and(ended)?;
-        self.clock.end_forward(&self.stream)
+        self.end_forward()
     }
 
     fn max_decode_rows(&self, shape: &AttentionShape) -> usize {
         paged::decode_rows(shape).max(1)
+    }
+
+    fn has_busy_neighbor(&self) -> bool {
+        self.step_lock.has_busy_neighbor()
     }
 
     fn is_capturing(&self) -> bool {
@@ -200,11 +201,11 @@ impl Steps for CudaDevice {
 
 impl LayerKernels for CudaDevice {
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
-        self.embed_from(table, None, out);
+        self.embed_from(self.metadata, table, None, out);
     }
 
     fn embed_part(&mut self, table: &Matrix, first: usize, out: &mut Buffer) {
-        self.embed_from(table, Some(first as u32), out);
+        self.embed_from(self.metadata, table, Some(first as u32), out);
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
@@ -298,6 +299,11 @@ impl LayerKernels for CudaDevice {
         self.try_launch(|d| d.rows.copy_slice(&d.stream, d.counts(), rows, x, first, out));
     }
 
+    fn reorder_parts(&mut self, x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.reorder_parts(&d.stream, d.counts(), rows, x, (parts, order), out));
+    }
+
     fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
         self.try_launch(|d| d.rows.scale(&d.stream, d.counts(), rows, x, factor));
     }
@@ -353,7 +359,7 @@ impl MixerKernels for CudaDevice {
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
             let (kv, (at, info)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
-            assert!(!info.has_rows_elsewhere, "only latent attention is divided by tokens");
+            assert!(!info.has_rows_elsewhere || d.short.is_none(), "the short-context kernel stores every row");
             if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
                 d.short = None; // the KV split was computed for another head shape or pool
@@ -414,8 +420,10 @@ impl MixerKernels for CudaDevice {
         self.try_launch(|d| d.rows.sink(&d.stream, d.counts(), rows, sinks, lse, o));
     }
 
-    fn weigh_partial(&mut self, lse: &Buffer, rows: usize, part: TokenPart, o: &mut Buffer) {
-        self.try_launch(|d| d.rows.weigh_partial(&d.stream, d.counts(), rows, lse, part, o));
+    fn weigh_partial(&mut self, lse: &Buffer, rows: usize, part: TokenPart, sinks: Option<&Vector>, o: &mut Buffer) {
+        // That kernel stores every row. Its use also depends on a rank's own pages, and ranks must capture alike.
+        self.attention.disable_short();
+        self.try_launch(|d| d.rows.weigh_partial(&d.stream, d.counts(), rows, (lse, sinks), part, o));
     }
 
     fn latent_append(
@@ -527,15 +535,10 @@ impl Sampling for CudaDevice {
     const SAMPLES_ON_DEVICE: bool = true;
 
     fn sample(&mut self, logits: &mut Buffer, requests: &[SampleRequest<'_>]) -> Result<bool> {
-        self.context.bind()?;
-        let rows = self.info.logits;
-        if !self.sampler.as_ref().is_some_and(|c| c.fits(rows, logits.cols())) {
-            let max_rows = self.options.max_seqs.max(rows);
-            self.sampler = Some(GpuSampler::new(&self.context, &self.kernels, max_rows, logits.cols())?);
-        }
-        let counts = self.metadata.step + LOGIT_ROWS;
+        self.prepare_sampler(logits)?;
+        let (rows, counts) = (self.info.logits, self.metadata.step + LOGIT_ROWS);
         let Self { sampler: Some(sampler), stream, sampled: chosen, clock, .. } = self else {
-            unreachable!("created above")
+            unreachable!("it was just prepared")
         };
         let staged = sampler.stage(rows, requests)?;
         clock.begin_sampling(stream)?;

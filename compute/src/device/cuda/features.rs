@@ -59,6 +59,8 @@ features! {
     Copies = "copies", Some("there is no host tier, and no cached KV is exchanged with peers");
     /// Queries and partials travel between GPU memories, and steps wait for them inside CUDA graphs.
     DirectExchanges = "direct-exchanges", Some("the host passes on queries and partials");
+    /// A creditor enqueues a layer's attention behind a gate before the query arrives from another host.
+    LaunchAhead = "launch-ahead", Some("a creditor launches its kernels after each query from another host");
     /// A debtor sends KV layer by layer during a step, and a creditor stores it in the background.
     OverlappedTransfers = "overlapped-transfers", Some("KV is sent to creditors between steps");
     /// One half of a step computes while the other waits for creditors.
@@ -77,6 +79,8 @@ features! {
     Reloading = "reloading", None;
     /// The rBlocks outside sliding windows are freed and used again, which `--sliding-window-kv release` asks for.
     ReleasedWindows = "released-windows", None;
+    /// The steps of a prediction head, with their CUDA graphs, which `--prediction-head` asks for.
+    PredictionHead = "prediction-head", Some("the model is served without its prediction head");
 }
 
 impl fmt::Display for Feature {

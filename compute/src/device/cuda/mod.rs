@@ -16,9 +16,11 @@ mod delta;
 mod device;
 pub mod driver;
 mod element;
+mod encoder;
 mod exchange;
 mod features;
 mod gemm;
+mod head;
 mod moe;
 mod options;
 mod pass;
@@ -51,6 +53,7 @@ use driver::kernels::Kernels;
 use driver::memory::GpuMemory;
 use driver::step_lock::StepLock;
 use driver::{Context, Stream};
+use encoder::EncoderState;
 use exchange::inbox::CudaInboxAllocator;
 use exchange::lanes::Lanes;
 use exchange::sm_reserve::SmReserve;
@@ -72,9 +75,11 @@ pub use driver::memory::ExportableMemory;
 pub use element::Element;
 pub use exchange::holder::CudaHolder;
 pub use exchange::host_tier::TierHolder;
+pub use exchange::responder::RESPONDER_BYTES;
 pub use features::{Feature, Features};
 pub use gemm::cublaslt::check_available as matrix_library;
 pub use gemm::fp8_trial;
+pub use gemm::repack::matrix_bytes;
 pub use options::{CudaOptions, LendingOptions};
 pub use ranks::{BareGpu, Part, RankLinks};
 
@@ -108,6 +113,8 @@ pub struct CudaDevice {
     indexer: Option<Indexer>,
     delta: DeltaKernels,
     images: Images,
+    /// Set for an encoder.
+    encoder: Option<EncoderState>,
     adapters: Option<Adapters>,
     lanes: Lanes,
     step_lock: StepLock,
@@ -127,6 +134,8 @@ pub struct CudaDevice {
     info: StepInfo,
     /// Set after `gather`: the rest of the step operates only on the rows that produce logits.
     gathered: bool,
+    /// The step runs only the prediction head. The clock counts its time as idle.
+    is_head_step: bool,
     /// Set if all contexts are short: one fused kernel then does RoPE, KV append and attention.
     short: Option<ShortStep>,
     /// The step's first error. Later kernel calls are skipped, and `end_step` returns it.
@@ -182,6 +191,7 @@ impl CudaDevice {
             logits: options.max_seqs.max(1),
             groups: 1,
             pages: INITIAL_PAGES,
+            saved_rows: None,
         };
         let step = StepMemory::new(&context, capacity, MAX_GRAPH_ROWS)?;
         let at = step.addresses(0, 0);
@@ -203,6 +213,7 @@ impl CudaDevice {
             indexer: None,
             delta: DeltaKernels::new(&kernels, &options)?,
             images: Images::new(&context, &kernels)?,
+            encoder: None,
             adapters: None,
             lanes: Lanes::new(&context, &kernels, options.element)?,
             step_lock: StepLock::new(&context, options.ordinal)?,
@@ -220,6 +231,7 @@ impl CudaDevice {
             metadata: at,
             info: StepInfo::default(),
             gathered: false,
+            is_head_step: false,
             short: None,
             failed: None,
             stream,
@@ -300,16 +312,26 @@ impl CudaDevice {
     }
 
     /// `first` is the first token of a table that holds only a part of the vocabulary.
-    fn embed_from(&mut self, table: &Matrix, first: Option<u32>, out: &mut Buffer) {
+    fn embed_from(&mut self, at: Addresses, table: &Matrix, first: Option<u32>, out: &mut Buffer) {
         out.deferred_norm = None;
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
             let chosen = d.sampled.address();
-            match d.linears.quantized().embed(&d.stream, &d.metadata, chosen, rows, (table, first), out)? {
+            match d.linears.quantized().embed(&d.stream, &at, chosen, rows, (table, first), out)? {
                 true => Ok(()),
-                false => d.rows.embed(&d.stream, &d.metadata, chosen, rows, (table, first), out),
+                false => d.rows.embed(&d.stream, &at, chosen, rows, (table, first), out),
             }
         });
+    }
+
+    /// Makes sure that there is a sampler for the step's rows of `logits`.
+    fn prepare_sampler(&mut self, logits: &Buffer) -> Result<()> {
+        self.context.bind()?;
+        if !self.sampler.as_ref().is_some_and(|sampler| sampler.fits(self.info.logits, logits.cols())) {
+            let max_rows = self.options.max_seqs.max(self.info.logits);
+            self.sampler = Some(GpuSampler::new(&self.context, &self.kernels, max_rows, logits.cols())?);
+        }
+        Ok(())
     }
 
     /// Device address of the number of rows in use.

@@ -8,7 +8,7 @@ use super::attention::short::{NormAddresses, ShortStep};
 use super::driver::graphs::{GraphKey, MAX_GRAPH_ROWS, padded_batch_size};
 use super::driver::memory::copy_within;
 use super::{Buffer, CudaDevice, Feature};
-use crate::device::{LaneRows, Pass, PositionEncoding, Result, StepInput};
+use crate::device::{LaneRows, Pass, PositionEncoding, Result, StepInput, StepKind};
 
 impl CudaDevice {
     /// See [`Steps::begin_step`](crate::device::Steps::begin_step).
@@ -20,7 +20,7 @@ impl CudaDevice {
         lanes: &[LaneRows<'_>],
     ) -> Result<Pass> {
         self.kv_loads = self.overlaps.take();
-        (self.failed, self.gathered) = (None, false);
+        (self.failed, self.gathered, self.is_head_step) = (None, false, step.head.kind != StepKind::Model);
         self.attention.begin();
         self.context.deferred_free().free_pending();
         // Growing discards all CUDA graphs, so start with room for a step that reads the whole pool.
@@ -38,7 +38,8 @@ impl CudaDevice {
         let adapted = Adapters::begin(self.adapters.as_mut(), step.adapters, self.info.rows)?;
         let has_images = !step.images.rows.is_empty();
         self.images.begin(&self.stream, step.images)?;
-        let is_eager = step.eager || has_images || lanes.iter().any(|lane| lane.is_eager);
+        // A creditor expects the queries of all layers from a graph.
+        let is_eager = step.eager || has_images || lanes.iter().any(|lane| lane.is_eager || self.is_head_step);
         if let Some(sharing) = self.sharing.as_mut().filter(|_| self.indexer.is_none())
             && sharing.plan(&self.stream, step.seqs, step.runs, pool)?
         {
@@ -46,7 +47,9 @@ impl CudaDevice {
         }
         let shares_prefixes = self.sharing.as_ref().is_some_and(Sharing::is_planned);
         self.sm_reserve.iter().for_each(|reserve| reserve.begin_step(&self.stream, pool, self.info.rows));
-        self.clock.begin(&self.stream)?;
+        if !self.is_head_step {
+            self.clock.begin(&self.stream)?;
+        }
         self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
         let (mut rows, mut logits) = (self.info.rows, self.info.logits);
         let padded = padded_batch_size(rows);
@@ -59,14 +62,14 @@ impl CudaDevice {
         let shares = self
             .attention
             .short_split(padded, &self.info)
-            .filter(|_| fits && lanes.is_empty() && !is_eager && !scaled && !shares_prefixes);
+            .filter(|_| fits && lanes.is_empty() && !is_eager && !scaled && !shares_prefixes && !self.is_head_step);
         self.short = shares.map(|shares| ShortStep { split: shares, rope: 0, norms: NormAddresses::default() });
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
         let seq_rows = self.info.max_seq_rows;
         let features = self.options.features;
         let verifies = features.has(Feature::Speculation) && logits == rows && self.attention.decodes_all(seq_rows);
-        let use_graph =
-            features.has(Feature::Graphs) && !is_eager && fits && (self.info.plain_decode || verifies) && small_batch;
+        let decodes = self.info.plain_decode || verifies || self.is_head_step && seq_rows == 1;
+        let use_graph = features.has(Feature::Graphs) && !is_eager && fits && decodes && small_batch;
         if use_graph && (lanes.is_empty() || features.has(Feature::DirectExchanges) && self.lanes.supports_capture()?) {
             // A CUDA graph launches all layers at once.
             self.kv_loads.finish()?;
@@ -74,6 +77,8 @@ impl CudaDevice {
             let key = GraphKey {
                 rows: padded,
                 seq_rows,
+                kind: step.head.kind,
+                has_next_tokens: !step.head.next_tokens.is_empty(),
                 adapted,
                 shares_prefixes,
                 short_split: shares,
@@ -81,7 +86,7 @@ impl CudaDevice {
                 free_sms: self.stream.free_sms(),
             };
             if self.graphs.begin(&self.stream, key)? {
-                self.clock.end_forward(&self.stream)?;
+                self.end_forward()?;
                 return Ok(Pass::Replayed);
             }
             (rows, logits) = (padded, padded);
@@ -92,6 +97,11 @@ impl CudaDevice {
         }
         self.try_launch(|d| d.ropes.fill(&d.stream, &d.metadata, rows));
         Ok(Pass::Run { rows, logits })
+    }
+
+    /// Call after a step's last kernel.
+    pub(super) fn end_forward(&mut self) -> Result<()> {
+        if self.is_head_step { Ok(()) } else { self.clock.end_forward(&self.stream) }
     }
 
     /// Call once a step is launched or abandoned.

@@ -17,7 +17,7 @@ use super::element::Element;
 use super::ranks::Part;
 use super::rope::RopeTable;
 use super::step::Addresses;
-use crate::device::{AttentionShape, DeviceError, HeadNorms, Norm, QueryScaling, Result};
+use crate::device::{AttentionShape, DeviceError, HeadNorms, Norm, PartOrder, QueryScaling, Result};
 
 /// The row-wise kernels and their buffers.
 pub struct RowKernels {
@@ -26,6 +26,7 @@ pub struct RowKernels {
     embed: Kernel,
     embed_part: Kernel,
     gather: Kernel,
+    scatter: Kernel,
     rms_norm: Kernel,
     add: Kernel,
     add_normed: Kernel,
@@ -35,6 +36,7 @@ pub struct RowKernels {
     sigmoid_gate: Kernel,
     copy_slice: Kernel,
     place_slice: Kernel,
+    reorder_parts: Kernel,
     weigh_partial: Kernel,
     scale: Kernel,
     scale_queries: Kernel,
@@ -55,6 +57,7 @@ impl RowKernels {
             embed: kernels.typed("embed", 0)?,
             embed_part: kernels.typed("embed_part", 0)?,
             gather: kernels.plain("gather", 0)?,
+            scatter: kernels.plain("scatter", 0)?,
             rms_norm: kernels.typed("rms_norm", 0)?,
             add: kernels.typed("add", 0)?,
             add_normed: kernels.typed("add_normed", 0)?,
@@ -64,6 +67,7 @@ impl RowKernels {
             sigmoid_gate: kernels.typed("sigmoid_gate", 0)?,
             copy_slice: kernels.plain("copy_slice", 0)?,
             place_slice: kernels.plain("place_slice", 0)?,
+            reorder_parts: kernels.plain("reorder_parts", 0)?,
             weigh_partial: kernels.typed("weigh_partial", 0)?,
             scale: kernels.plain("scale", 0)?,
             scale_queries: kernels.typed("grow", 0)?,
@@ -130,6 +134,16 @@ impl RowKernels {
         };
         // SAFETY: sizes were checked, and the row indices were validated when the step was uploaded.
         unsafe { self.gather.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments) }
+    }
+
+    /// `out[saved[r]] = x[r]`, for the rows that the step saves.
+    pub fn scatter(&self, stream: &Stream, at: &Addresses, rows: usize, x: &Buffer, out: &Buffer) -> Result<()> {
+        let is_alike = x.is_f32() && out.is_f32() && x.cols() == out.cols();
+        assert!(is_alike && rows <= x.rows(), "scatter: shape or dtype mismatch");
+        let (cols, x, out) = (x.cols(), x.address(), out.address());
+        let arguments = api::Gather { x, index: at.saved, out, rows: at.step, cols: cols as u32, reserved: 0 };
+        // SAFETY: sizes were checked, and the row indices were validated when the step was uploaded.
+        unsafe { self.scatter.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
     }
 
     /// `out[r] = x[r] / rms(x[r]) · weight`.
@@ -324,13 +338,60 @@ impl RowKernels {
         unsafe { self.place_slice.launch_pdl(stream, grid, &arguments) }
     }
 
+    /// See [`HeadKernels::place_columns`](crate::device::HeadKernels::place_columns).
+    pub fn place_columns(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        rows: usize,
+        x: &Buffer,
+        first: usize,
+        out: &Buffer,
+    ) -> Result<()> {
+        let is_sliced = (x.cols() | out.cols() | first).is_multiple_of(2) && first + x.cols() <= out.cols();
+        assert!(is_sliced && !x.is_f32() && !out.is_f32(), "placing columns: shape or dtype mismatch");
+        assert!(rows <= x.rows() && rows <= out.rows(), "placing columns: too many rows");
+        let [x_words, out_words, first] = [x.cols(), out.cols(), first].map(|cols| (cols / 2) as u32);
+        let arguments =
+            api::CopySlice { x: x.address(), out: out.address(), rows: counts, x_words, out_words, first, reserved: 0 };
+        // SAFETY: sizes were checked.
+        unsafe { self.place_slice.launch_pdl(stream, elementwise_grid(rows, 2 * x.cols()), &arguments) }
+    }
+
+    /// See [`LayerKernels::reorder_parts`](crate::device::LayerKernels::reorder_parts).
+    pub fn reorder_parts(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        rows: usize,
+        x: &Buffer,
+        (parts, order): (usize, PartOrder),
+        out: &Buffer,
+    ) -> Result<()> {
+        let per_word = if x.is_f32() { 1 } else { 2 };
+        let is_alike = x.cols() == out.cols() && x.is_f32() == out.is_f32();
+        assert!(is_alike && x.cols().is_multiple_of(parts * per_word), "reordering parts: shape or dtype mismatch");
+        assert!(rows <= x.rows() && rows <= out.rows(), "reordering parts: too many rows");
+        let arguments = api::ReorderParts {
+            x: x.address(),
+            out: out.address(),
+            rows: counts,
+            padded_rows: rows as u32,
+            parts: parts as u32,
+            words: (x.cols() / parts / per_word) as u32,
+            to_rows: (order == PartOrder::ByRow).into(),
+        };
+        // SAFETY: sizes were checked.
+        unsafe { self.reorder_parts.launch_pdl(stream, elementwise_grid(rows, 4 * x.cols()), &arguments) }
+    }
+
     /// See [`MixerKernels::weigh_partial`](crate::device::MixerKernels::weigh_partial).
     pub fn weigh_partial(
         &self,
         stream: &Stream,
         counts: u64,
         rows: usize,
-        lse: &Buffer,
+        (lse, sinks): (&Buffer, Option<&Vector>),
         part: TokenPart,
         o: &Buffer,
     ) -> Result<()> {
@@ -339,7 +400,9 @@ impl RowKernels {
         let is_shaped = index < count && lse.cols() as u32 == count * heads && cols.is_multiple_of(8 * heads);
         assert!(is_shaped && lse.is_f32() && !o.is_f32(), "weighing a partial: shape or dtype mismatch");
         assert!(rows <= lse.rows() && rows <= o.rows(), "weighing a partial: too many rows");
+        assert!(sinks.is_none_or(|sinks| sinks.len() == heads as usize), "weighing a partial: a head has one sink");
         let arguments = api::WeighPartial {
+            sinks: sinks.map_or(0, Vector::address),
             o: o.address(),
             lse: lse.address(),
             rows: counts,

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use distkv_kv::rblock::KvRun;
-use distkv_kv::step::{CHOSEN, NO_ADAPTER, NOT_STORED};
+use distkv_kv::step::{CHOSEN, NO_ADAPTER, NOT_SAVED, NOT_STORED};
 
 use super::api;
 use super::driver::memory::{GpuMemory, Pinned};
 use super::driver::{Context, Event, Stream};
 use crate::device::nvtx::range;
-use crate::device::{AttnSeq, DeviceError, Result, RowSlot, StepImages, StepInput};
+use crate::device::{AttnSeq, DeviceError, HeadRows, Result, RowSlot, StepImages, StepInput};
 
 const _: () = assert!(CHOSEN == api::SAMPLED_TOKEN);
 
@@ -26,6 +26,8 @@ pub struct Capacity {
     pub groups: usize,
     /// KV pages, summed over all sequences and layer groups.
     pub pages: usize,
+    /// With a prediction head: the size of its buffer of [saved rows](HeadRows::saved).
+    pub saved_rows: Option<usize>,
 }
 
 /// Byte offsets of the parts of the metadata. Each layer group has its own slots and sequences; all share the pages.
@@ -39,6 +41,8 @@ struct Layout {
     seqs: usize,
     logit_rows: usize,
     logit_adapters: usize,
+    next_tokens: usize,
+    saved: usize,
     pages: usize,
     end: usize,
 }
@@ -53,9 +57,25 @@ impl Layout {
         let seqs = align(slots + size_of::<api::Slot>() * capacity.rows * capacity.groups);
         let logit_rows = align(seqs + size_of::<api::Seq>() * capacity.seqs * capacity.groups);
         let logit_adapters = align(logit_rows + 4 * capacity.logits);
-        let pages = align(logit_adapters + 4 * capacity.logits);
+        let head_rows = capacity.saved_rows.map_or(0, |_| capacity.rows);
+        let next_tokens = align(logit_adapters + 4 * capacity.logits);
+        let saved = align(next_tokens + 4 * head_rows);
+        let pages = align(saved + 4 * head_rows);
         let end = align(pages + size_of::<api::Page>() * capacity.pages);
-        Self { capacity, tokens, adapters, positions, slots, seqs, logit_rows, logit_adapters, pages, end }
+        Self {
+            capacity,
+            tokens,
+            adapters,
+            positions,
+            slots,
+            seqs,
+            logit_rows,
+            logit_adapters,
+            next_tokens,
+            saved,
+            pages,
+            end,
+        }
     }
 
     fn slots_of(&self, group: usize) -> usize {
@@ -87,6 +107,9 @@ pub struct Addresses {
     pub logit_rows: u64,
     /// u32 `[logits]`: the adapter slots of those rows.
     pub logit_adapters: u64,
+    /// u32 `[rows]` each, with a prediction head: see [`HeadRows`].
+    pub next_tokens: u64,
+    pub saved: u64,
     /// [`api::Page`], of all sequences.
     pub pages: u64,
 }
@@ -176,6 +199,19 @@ impl StepMemory {
         Ok(true)
     }
 
+    /// Makes room for the rows of a prediction head. This invalidates all CUDA graphs.
+    pub fn reserve_head(&mut self, saved_rows: usize, stream: &Stream) -> Result<()> {
+        stream.synchronize()?;
+        let capacity = Capacity { saved_rows: Some(saved_rows), ..self.layouts[1].capacity };
+        *self = Self::new(&self.context, capacity, self.layouts[0].capacity.rows)?;
+        Ok(())
+    }
+
+    /// The rows of the buffer that steps may save to.
+    pub fn saved_rows(&self) -> usize {
+        self.layouts[1].capacity.saved_rows.unwrap_or(0)
+    }
+
     /// Validates a step against a pool of `blocks` rBlocks of `block_tokens` tokens, and enqueues its copy to the GPU.
     pub fn upload(
         &mut self,
@@ -213,6 +249,10 @@ impl StepMemory {
         put(bytes, layout.logit_rows, step.logit_rows.iter().copied());
         let adapter = |row: &u32| step.adapters.get(*row as usize).copied().unwrap_or(NO_ADAPTER);
         put(bytes, layout.logit_adapters, step.logit_rows.iter().map(adapter));
+        if capacity.saved_rows.is_some() {
+            put(bytes, layout.next_tokens, step.head.next_tokens.iter().copied());
+            put(bytes, layout.saved, (0..info.rows).map(|row| *step.head.saved.get(row).unwrap_or(&NOT_SAVED)));
+        }
         let page_at = |page: u32| layout.pages + size_of::<api::Page>() * page as usize;
         let mut first = 0;
         for (index, group) in step.groups().enumerate() {
@@ -274,6 +314,7 @@ impl StepMemory {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &[],
+            head: HeadRows::NONE,
         };
         let info = self.upload(stream, &step, blocks, block_tokens);
         self.dummy_slots = slots;
@@ -314,6 +355,8 @@ impl StepMemory {
             seqs: at(layout.seqs_of(group)),
             logit_rows: at(layout.logit_rows),
             logit_adapters: at(layout.logit_adapters),
+            next_tokens: at(layout.next_tokens),
+            saved: at(layout.saved),
             pages: at(layout.pages),
         }
     }
@@ -351,6 +394,11 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
     }
     if !step.images.fits(rows) {
         return bad(format!("its images do not match its {rows} rows"));
+    }
+    if !step.head.fits(rows, capacity.saved_rows.unwrap_or(0))
+        || step.head.next_tokens.iter().any(|it| it & CHOSEN != 0)
+    {
+        return bad(format!("the rows of its prediction head do not match its {rows} rows"));
     }
     if step.logit_rows.iter().any(|&row| row as usize >= rows) {
         return bad(format!("a logit row is out of range for {rows} rows"));
@@ -402,7 +450,7 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
 mod tests {
     use super::*;
 
-    const CAPACITY: Capacity = Capacity { rows: 8, seqs: 4, logits: 4, groups: 1, pages: 8 };
+    const CAPACITY: Capacity = Capacity { rows: 8, seqs: 4, logits: 4, groups: 1, pages: 8, saved_rows: None };
 
     /// Two sequences, of two rows and one row, in a pool of three blocks of 16 tokens.
     struct Step {
@@ -445,6 +493,7 @@ mod tests {
                     local_groups: &[],
                     images: StepImages::NONE,
                     adapters: &[],
+                    head: HeadRows::NONE,
                 },
                 &CAPACITY,
                 3,

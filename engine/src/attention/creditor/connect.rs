@@ -86,6 +86,7 @@ impl Creditor {
             self.release(earlier, &link);
         }
         self.lanes.lane(peer).filter(|lane| lane.link.ring.is_some()).into_iter().for_each(Lane::require_stores);
+        self.start_relaying(peer);
         Ok(accept)
     }
 
@@ -110,8 +111,8 @@ impl Creditor {
         let layout = GpuDirectLayout { geometry, incoming_kv: bytes };
         let has_gpu_rows = hello.device_key.is_some() && self.kernel.supports_in_place(geometry.dtype);
         let is_ring_on_gpu = slots > 0 && (has_gpu_rows || self.transport.writes_between_gpu_and_host());
-        let mut gpudirect =
-            GpuDirect::new(&mut *self.transport, allocator.as_ref().filter(|_| is_ring_on_gpu), layout, log);
+        let inboxes = allocator.as_ref().filter(|_| is_ring_on_gpu && self.is_port_near_gpu(peer));
+        let mut gpudirect = GpuDirect::new(&mut *self.transport, inboxes, layout, log);
         let (ring, pool_key) = if let Some(GpuDirect { buffer, region, .. }) = &gpudirect {
             regions.push(*region);
             (Some(Ring { bytes, host: None, device: Some(buffer.address(0)) }), self.transport.remote_key(*region)?)
@@ -156,6 +157,12 @@ impl Creditor {
         };
         let (writer, partial_key) = (SlotWriter { peer, outbox_region, gpudirect }, hello.partial_key.clone().into());
         Ok((CreditorEnd { inbox, outbox, writer, partial_key, plan_id: 0, ring, direct, regions }, accept))
+    }
+
+    /// False if the debtor is on another rail, and has reached a port that is too far from this GPU.
+    fn is_port_near_gpu(&self, peer: PeerId) -> bool {
+        let log = |error| Fallback::new(Cause::NoGpuDirect(self.transport.name()), error).log();
+        self.transport.check_gpu_path(peer).map_err(log).is_ok()
     }
 
     /// Makes host memory accessible to both the device and the transport.
@@ -238,6 +245,7 @@ impl Creditor {
     }
 
     fn release(&mut self, peer: PeerId, link: &CreditorEnd) {
+        self.stop_relaying(peer);
         self.abandon_stores(peer);
         if let Some(direct) = &link.direct {
             // Layers that are enqueued on the GPU must be able to finish without their queries.

@@ -1,12 +1,14 @@
 //! Stores: copies of a debtor's KV from a staging ring into its pool. On a GPU they may run while the creditor's thread
-//! serves queries, under two rules:
+//! serves queries, under three rules:
 //!
 //! - A store is acknowledged only once its copy has finished, because the debtor then reuses the ring slots.
+//! - Its rBlocks are not reused until then either, even if their loan ends.
 //! - A placement, which makes rBlocks visible to attention and to the prefix cache, waits for the debtor's stores. So
 //!   does everything that the debtor sent after it.
 
 use std::collections::VecDeque;
 
+use distkv_cluster::control::rmanager::Write;
 use distkv_cluster::lane::error::Refusal;
 use distkv_cluster::lane::wire::{LaneMessage, Store};
 use distkv_fabric::PeerId;
@@ -18,7 +20,7 @@ use crate::event::OwnedEvent;
 #[derive(Default)]
 pub(super) struct Stores {
     /// The debtor and the number of ring slots of each unacknowledged store, oldest first.
-    started: VecDeque<(PeerId, u32)>,
+    started: VecDeque<(PeerId, u32, Write)>,
     /// Events that wait for their debtor's stores, in order of arrival.
     pub deferred: Vec<OwnedEvent>,
 }
@@ -39,7 +41,7 @@ impl Stores {
     }
 
     fn is_storing(&self, peer: PeerId) -> bool {
-        self.started.iter().any(|(debtor, _)| *debtor == peer)
+        self.started.iter().any(|(debtor, ..)| *debtor == peer)
     }
 }
 
@@ -47,6 +49,9 @@ impl Creditor {
     /// Starts copying rBlocks from the ring into the pool.
     pub(super) fn store(&mut self, peer: PeerId, store: &Store) {
         let Some(lane) = self.lanes.lane(peer) else { return };
+        let Some(write) = lane.start_write(store) else {
+            return self.close(peer, &Refusal::Violation("a write to blocks that are not reserved"));
+        };
         let (pool, Store { layer, first_slot, blocks }) = (lane.pool_view(), store);
         let (layer, layer_bytes) = (*layer as usize, pool.shape().layer_bytes());
         let start = *first_slot as usize * layer_bytes;
@@ -61,13 +66,13 @@ impl Creditor {
         if let Err(error) = started {
             return self.close(peer, &Refusal::io(error));
         }
-        self.stores.started.push_back((peer, blocks.len() as u32));
+        self.stores.started.push_back((peer, blocks.len() as u32, write));
         self.acknowledge_stores();
     }
 
     /// Acknowledges the stores that have finished.
     pub(super) fn acknowledge_stores(&mut self) {
-        while let Some(&(peer, slots)) = self.stores.started.front() {
+        while let Some(&(peer, slots, _)) = self.stores.started.front() {
             match self.kernel.unfinished_imports() {
                 Ok(unfinished) if unfinished >= self.stores.started.len() => return,
                 Ok(_) => {
@@ -76,7 +81,7 @@ impl Creditor {
                 }
                 Err(error) => {
                     self.close(peer, &Refusal::io(error));
-                    self.stores.started.retain(|(debtor, _)| *debtor != peer);
+                    self.stores.started.retain(|(debtor, ..)| *debtor != peer);
                 }
             }
         }
@@ -90,6 +95,6 @@ impl Creditor {
         if let Err(error) = self.kernel.wait_for_imports() {
             tracing::warn!(%error, "storing the KV of a closed lane failed");
         }
-        self.stores.started.retain(|(debtor, _)| *debtor != peer);
+        self.stores.started.retain(|(debtor, ..)| *debtor != peer);
     }
 }

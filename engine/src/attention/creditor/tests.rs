@@ -43,7 +43,7 @@ fn creditor(kernel: Box<dyn HolderKernel>) -> (Creditor, RManager) {
     let pool = Arc::new(KvPool::on_device(SHAPE, Arc::new(MockGpu(4 * SHAPE.block_bytes()))));
     let manager = RManager::new(PoolSource::Pool(pool), 1.0, Duration::from_secs(1));
     let transport = Box::new(LoopbackTransport::bind());
-    (Creditor::new(transport, manager.lent_pool().clone(), kernel, Arc::default()), manager)
+    (Creditor::new(transport, manager.lent_pool().clone(), kernel, Arc::default(), Duration::ZERO), manager)
 }
 
 fn hello(debtor: InstanceId) -> Vec<u8> {
@@ -159,7 +159,7 @@ fn ring_slots_and_placements_wait_for_the_copy_but_other_debtors_do_not() {
     (0..2).for_each(|layer| storing.store(layer));
     storing.send(&LaneMessage::Place(vec![storing.placement]));
     // This plan would be refused at once if it could overtake the placement.
-    storing.send(&LaneMessage::Plan(StepPlan { step: 0, direct: false, entries: Vec::new() }));
+    storing.send(&LaneMessage::Plan(StepPlan::default()));
     other.send(&LaneMessage::Place(vec![other.placement]));
     assert_eq!(other.replies(&mut creditor), [LaneMessage::Placed]);
     assert_eq!((storing.replies(&mut creditor), unfinished.load(Ordering::Relaxed)), (vec![], 2));
@@ -174,6 +174,41 @@ fn ring_slots_and_placements_wait_for_the_copy_but_other_debtors_do_not() {
     let replies = storing.replies(&mut creditor);
     assert!(matches!(replies[..], [LaneMessage::Stored(1), LaneMessage::Placed, LaneMessage::StepRefused { .. }]));
     assert!(pool.table().writer(block).is_none() && !creditor.stores.needs_polling());
+}
+
+#[test]
+fn a_block_is_not_reused_during_a_copy_although_its_loan_has_ended() {
+    let unfinished = Arc::new(AtomicUsize::new(0));
+    let (mut creditor, mut manager) = creditor(Box::new(Background(unfinished.clone())));
+    let (mut debtor, pool) = (TestDebtor::new(&mut creditor, &mut manager, 1), manager.pool().unwrap());
+    debtor.store(0);
+    assert_eq!(debtor.replies(&mut creditor), []);
+    let record = manager.loans().next().unwrap().clone();
+    assert!(manager.repay(record.debtor, record.loan, record.epoch));
+    manager.expire(Duration::ZERO);
+    assert_eq!((pool.obtainable(), manager.lent()), (3, 1));
+
+    unfinished.store(0, Ordering::Relaxed);
+    assert_eq!(debtor.replies(&mut creditor), [LaneMessage::Stored(1)]);
+    manager.expire(Duration::ZERO);
+    assert_eq!((pool.obtainable(), manager.lent()), (4, 0));
+}
+
+#[test]
+fn a_shrinking_loan_waits_only_for_writes_to_the_blocks_that_it_loses() {
+    let mut manager = creditor(Box::new(Background(Arc::default()))).1;
+    let (debtor, loans, pool) = (InstanceId(1), manager.lent_pool().clone(), manager.pool().unwrap());
+    let grant = manager.reserve(Duration::ZERO, debtor, 1, 3, &SHAPE).unwrap();
+    let second = [grant.blocks[0].start + 1];
+    let write = loans.start_write(debtor, &pool, &second).unwrap();
+    for kept in [2, 1] {
+        assert!(manager.renew(Duration::ZERO, debtor, grant.loan, grant.epoch, kept));
+        assert_eq!(manager.lent(), 2);
+    }
+    assert!(loans.start_write(debtor, &pool, &second).is_none());
+    drop(write);
+    manager.expire(Duration::ZERO);
+    assert_eq!((pool.obtainable(), manager.lent()), (3, 1));
 }
 
 #[test]

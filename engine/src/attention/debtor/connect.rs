@@ -118,6 +118,7 @@ impl Debtor {
             stats,
             events,
             deferred: Vec::new(),
+            watched_ns: 0,
             sparse: Default::default(),
         })
     }
@@ -133,11 +134,13 @@ impl Debtor {
     pub fn open(&mut self, creditor: InstanceId, addresses: &[Address], same_host: bool, borrowed: bool) {
         for path in self.stats.paths.paths(creditor) {
             let transport = self.transports.iter().position(|transport| transport.name() == path.transport);
-            if let (Some(transport), Ok(cost)) = (transport, path.cost) {
+            let time = match path.cost {
                 // A probe on a busy host can be slow by chance, and only shm lanes can use NVLink.
-                let time = if path.transport == "shm" { Duration::ZERO } else { cost.exchange };
-                self.lanes.set_round_trip(creditor, transport, time);
-            }
+                Ok(cost) => Some(if path.transport == "shm" { Duration::ZERO } else { cost.exchange }),
+                Err(_) if path.has_failed() => None,
+                Err(_) => continue,
+            };
+            transport.into_iter().for_each(|transport| self.lanes.set_round_trip(creditor, transport, time));
         }
         if !borrowed {
             self.lanes.close_if_slower(self.now(), creditor, addresses);
@@ -228,6 +231,7 @@ impl Debtor {
             is_registered_with_device: false,
             relayed: 0,
             round_trip_ns: 0,
+            fastest: Default::default(),
             gather_choice: Default::default(),
             mapping,
             mapped_ring: None,

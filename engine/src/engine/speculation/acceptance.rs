@@ -8,6 +8,25 @@ const SHARED_MEMORY: f32 = 256.0;
 /// Speculation must promise this much more throughput, because estimates of step times are rough.
 const MIN_GAIN: f64 = 1.05;
 
+/// The engine's estimate for one kind of proposal.
+#[derive(Clone, Copy)]
+pub(super) struct SharedRate {
+    pub rate: f32,
+    observations: f32,
+}
+
+impl SharedRate {
+    /// Starts from a `rate` that is typical of all models.
+    pub fn known(rate: f32) -> Self {
+        Self { rate, observations: SHARED_MEMORY }
+    }
+
+    /// Starts from a `rate` that the first few requests may overturn.
+    pub fn guessed(rate: f32) -> Self {
+        Self { rate, observations: 2.0 * PRIOR_WEIGHT }
+    }
+}
+
 /// A sequence's observations of one kind of proposal.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Rate {
@@ -16,11 +35,11 @@ pub(super) struct Rate {
 }
 
 impl Rate {
-    /// `shared` is the engine's estimate.
-    pub fn observe(&mut self, is_right: bool, shared: &mut f32) {
+    pub fn observe(&mut self, is_right: bool, shared: &mut SharedRate) {
         let (right, keep) = (f32::from(u8::from(is_right)), 1.0 - 1.0 / OWN_MEMORY);
         *self = Self { right: self.right * keep + right, all: self.all * keep + 1.0 };
-        *shared += (right - *shared) / SHARED_MEMORY;
+        shared.observations = SHARED_MEMORY.min(shared.observations + 1.0);
+        shared.rate += (right - shared.rate) / shared.observations;
     }
 
     pub fn estimate(self, shared: f32) -> f64 {
@@ -97,9 +116,13 @@ mod tests {
 
     #[test]
     fn a_sequence_starts_from_the_shared_rate_and_soon_has_its_own() {
-        let (mut rate, mut shared) = (Rate::default(), 0.75);
-        assert_eq!(rate.estimate(shared), 0.75);
-        (0..40).for_each(|_| rate.observe(false, &mut shared));
-        assert!(rate.estimate(shared) < 0.1 && shared > 0.6, "{} {shared}", rate.estimate(shared));
+        let after_failures = |mut shared: SharedRate| {
+            let mut rate = Rate::default();
+            assert_eq!(rate.estimate(shared.rate), 0.75);
+            (0..40).for_each(|_| rate.observe(false, &mut shared));
+            assert!(rate.estimate(shared.rate) < 0.1);
+            shared.rate
+        };
+        assert!(after_failures(SharedRate::known(0.75)) > 0.6 && after_failures(SharedRate::guessed(0.75)) < 0.2);
     }
 }

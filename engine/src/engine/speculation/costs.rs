@@ -1,5 +1,7 @@
 //! Step times that are estimated from the models' shapes, for proposals that must not depend on measured times.
 
+use std::ops::Range;
+
 use distkv_model::config::ModelConfig;
 
 use super::acceptance::Outlook;
@@ -7,7 +9,7 @@ use super::acceptance::Outlook;
 /// The cost of one more row through the weights that a step reads anyway. A GPU takes under 1% of a step for it; the
 /// rest allows for the wait for the host that follows each verification.
 const ROW: f64 = 0.05;
-/// The cost of a step of the draft model besides its weights: its launches and the wait for its token.
+/// The cost of a step of the draft model or the head besides its weights: its launches and the wait for its token.
 const DRAFT_STEP: f64 = 0.1;
 
 /// Times as fractions of a plain decode step of one sequence on a GPU, which is bound by reading the weights.
@@ -15,16 +17,18 @@ const DRAFT_STEP: f64 = 0.1;
 pub struct FixedCosts {
     /// One proposed token.
     pub(super) row: f64,
-    /// One step of the draft model.
+    /// One step of the draft model, or of the prediction head.
     pub(super) draft: f64,
 }
 
 impl FixedCosts {
     pub fn new(model: &ModelConfig, draft: Option<&ModelConfig>) -> Self {
-        let (all, routed) = active_weights(model);
+        let (all, routed) = active_weights(model, 0..model.model_layers());
         // Another row reads the experts that it does not share with the first.
         let unshared = model.mixture.as_ref().map_or(0.0, |it| 1.0 - it.routing.chosen as f64 / it.experts as f64);
-        let draft = draft.map_or(0.0, |draft| DRAFT_STEP + active_weights(draft).0 / all);
+        let head = model.head_layer().map(|layer| active_weights(model, layer..layer + 1));
+        let drafting = draft.map(|draft| active_weights(draft, 0..draft.layers)).or(head);
+        let draft = drafting.map_or(0.0, |(weights, _)| DRAFT_STEP + weights / all);
         Self { row: ROW + unshared * routed / all, draft }
     }
 
@@ -34,10 +38,10 @@ impl FixedCosts {
     }
 }
 
-/// Roughly the number of weights that one token reads, and how many of them belong to routed experts.
-fn active_weights(model: &ModelConfig) -> (f64, f64) {
+/// Roughly the number of weights that one token reads in `layers` and the LM head, and how many of them belong to routed experts.
+fn active_weights(model: &ModelConfig, layers: Range<usize>) -> (f64, f64) {
     let (mut dense, mut routed) = (model.vocab, 0);
-    for layer in 0..model.layers {
+    for layer in layers {
         // The mixer is taken to have four square projections.
         dense += 4 * model.hidden + 3 * model.experts(layer).map_or(model.dense_ffn(layer), |mixture| mixture.shared);
         routed += model.experts(layer).map_or(0, |mixture| 3 * mixture.routing.chosen * mixture.ffn);

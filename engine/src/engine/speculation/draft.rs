@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use distkv_compute::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, StepImages, StepInput};
+use distkv_compute::device::{AttnSeq, Device, HeadRows, Result, RowSlot, SampleRequest, StepImages, StepInput};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 use distkv_model::hook::LocalOnly;
@@ -15,7 +15,7 @@ pub const DRAFT_SEQUENCES: usize = 4;
 /// The draft model sees at most this many of a sequence's last tokens, and at least half as many.
 pub const DRAFT_CONTEXT: usize = 4096;
 
-/// A source of proposals that has weights. A trained head would be another.
+/// A source of proposals that is a model of its own.
 pub trait Drafter: Send {
     /// Computes one more chunk of what it lacks of the `sequences`. Returns for each whether it can be drafted for now.
     /// There are at most [`DRAFT_SEQUENCES`].
@@ -107,6 +107,7 @@ impl<D: Device> DraftModel<D> {
             local_groups: &[],
             images: StepImages::NONE,
             adapters: &[],
+            head: HeadRows::NONE,
         };
         self.model.forward(&mut self.device, &self.pool, &step, &mut LocalOnly)?;
         for ((index, _), token) in parts.iter().zip(self.sample_greedily(last_rows.len())?) {

@@ -14,7 +14,7 @@ mod lookup;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use distkv_cluster::control::perf::PerfModel;
 use distkv_compute::device;
@@ -23,7 +23,7 @@ use distkv_schedule::interface::Event;
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::SeqId;
 
-use self::acceptance::{Outlook, Rate};
+use self::acceptance::{Outlook, Rate, SharedRate};
 use self::lookup::{LONG_MATCH, Lookup};
 
 pub use self::costs::FixedCosts;
@@ -31,11 +31,14 @@ pub use self::draft::{DRAFT_CONTEXT, DRAFT_SEQUENCES, DraftModel, Drafter};
 
 /// The most tokens that can be proposed for a sequence and step.
 pub const MAX_PROPOSED: usize = 15;
+const _: () = assert!(MAX_PROPOSED <= device::MAX_DRAFTS && MAX_PROPOSED < distkv_schedule::head::SAVED_PER_SEQUENCE);
 /// The first estimates of the chance that a match goes on, by the logarithm of its length.
 const MATCH_PRIORS: [f32; LONG_MATCH.ilog2() as usize] = [0.3, 0.5, 0.7, 0.85, 0.95];
 const DRAFT_PRIOR: f32 = 0.7;
 /// Stands in until the engine has timed enough steps.
 const ASSUMED: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 2e6, key_ns: 0.0 };
+/// Goes with [`ASSUMED`]. A measured time would have another scale.
+const ASSUMED_HEAD_NS: f64 = 2e6;
 /// While drafting does not pay, one token is drafted now and then, so that a change is noticed: after at least this many
 /// steps, and so rarely that it takes this share of the time. The draft model must first catch up, which is slow.
 const PROBE_INTERVAL: u32 = 64;
@@ -45,11 +48,30 @@ const PROBE_SHARE: f64 = 0.005;
 pub struct SpeculationConfig {
     /// The most tokens per proposal, up to [`MAX_PROPOSED`]; 0 turns speculation off.
     pub tokens: usize,
+    /// A lower limit for the proposals of a [`Source`].
+    pub drafts: Option<usize>,
     /// Propose that many whatever the acceptance and the load.
     pub always: bool,
     /// Set for a device on which proposals change the rounding; applies while a sequence runs alone.
     pub fixed_costs: Option<FixedCosts>,
 }
+
+/// What proposes tokens where the context suggests none.
+pub enum Source {
+    Model(Box<dyn Drafter>),
+    /// The model's [prediction head](distkv_schedule::head). It drafts only after the scheduler has filled the batch.
+    Head,
+}
+
+#[derive(Debug, PartialEq)]
+enum Proposal {
+    Tokens(Vec<u32>),
+    /// This many tokens from the head.
+    Drafts(usize),
+}
+
+/// The proposals of a [`Source`], and the time that they take if they are a probe.
+type Drafted = (Vec<(SeqId, Proposal)>, f64);
 
 /// Counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,7 +89,7 @@ struct Context {
     /// Parallel to [`MATCH_PRIORS`].
     matches: [Rate; MATCH_PRIORS.len()],
     drafts: Rate,
-    /// Its last proposal came from the drafter.
+    /// Its last proposal came from the [`Source`].
     is_drafted: bool,
     /// Its length plus its number of known tokens when a proposal was last considered.
     considered: usize,
@@ -99,9 +121,13 @@ pub struct Speculation {
     /// The most rows of logits per step.
     max_logits: usize,
     contexts: BTreeMap<SeqId, Context>,
-    match_rates: [f32; MATCH_PRIORS.len()],
-    draft_rate: f32,
-    drafter: Option<Box<dyn Drafter>>,
+    match_rates: [SharedRate; MATCH_PRIORS.len()],
+    draft_rate: SharedRate,
+    source: Option<Source>,
+    /// The head was last found to pay, or is due for a probe.
+    wants_head: bool,
+    /// The device is still sampling the newest token of a sequence.
+    is_sampling: bool,
     /// The time to draft one token, once it has been measured.
     draft_ns: Option<f64>,
     steps_until_probe: u32,
@@ -115,15 +141,17 @@ fn bucket(match_length: usize) -> usize {
 }
 
 impl Speculation {
-    pub fn new(config: SpeculationConfig, drafter: Option<Box<dyn Drafter>>, vocab: usize, max_logits: usize) -> Self {
+    pub fn new(config: SpeculationConfig, source: Option<Source>, vocab: usize, max_logits: usize) -> Self {
         Self {
             config,
             vocab,
             max_logits,
             contexts: BTreeMap::new(),
-            match_rates: MATCH_PRIORS,
-            draft_rate: DRAFT_PRIOR,
-            drafter,
+            match_rates: MATCH_PRIORS.map(SharedRate::known),
+            draft_rate: SharedRate::guessed(DRAFT_PRIOR),
+            source,
+            wants_head: true,
+            is_sampling: false,
             draft_ns: None,
             steps_until_probe: PROBE_INTERVAL,
             probe_ns: 0.0,
@@ -133,7 +161,11 @@ impl Speculation {
 
     /// True if the next proposals need the tokens that the device is still sampling.
     pub fn needs_tokens(&self, scheduler: &Scheduler) -> bool {
-        self.may_draft(scheduler.admitted().len())
+        let admitted = scheduler.admitted().len();
+        match self.source {
+            Some(Source::Head) => self.wants_head || admitted == 1 && self.config.fixed_costs.is_some(),
+            _ => self.may_draft(admitted),
+        }
     }
 
     /// Makes the proposals for the next step. `model` predicts the time of a decode step.
@@ -145,11 +177,17 @@ impl Speculation {
         if self.contexts.len() > admitted.len() {
             self.contexts.retain(|seq, _| admitted.iter().any(|s| s.id == *seq));
         }
+        self.is_sampling = admitted.iter().any(|s| s.tokens.last().is_some_and(|token| token & CHOSEN != 0));
         // A replay of accepted tokens takes no proposal.
         let decoding = admitted.iter().filter(|s| s.is_runnable() && s.is_decoding() && s.remaining() == 1);
         let decoding: Vec<_> = decoding.map(|s| (s.id, &s.tokens[..])).collect();
-        let proposals = self.proposals(&decoding, admitted.len(), model.unwrap_or(ASSUMED))?;
-        proposals.into_iter().for_each(|(seq, tokens)| scheduler.handle(Event::Proposal(seq, tokens)));
+        let proposals = self.proposals(&decoding, admitted.len(), model)?;
+        for (seq, proposal) in proposals {
+            scheduler.handle(match proposal {
+                Proposal::Tokens(tokens) => Event::Proposal(seq, tokens),
+                Proposal::Drafts(count) => Event::Draft(seq, count),
+            });
+        }
         Ok(())
     }
 
@@ -165,8 +203,15 @@ impl Speculation {
         }
     }
 
+    /// Records the time that one token has taken to draft, for all sequences of a step.
+    pub fn observe_draft_time(&mut self, time: Duration) {
+        let ns = time.as_nanos() as f64;
+        // A time that is too high would stop drafting, and with it the measurements.
+        self.draft_ns = Some(self.draft_ns.map_or(ns, |old| ns.min(0.9 * old + 0.1 * ns)));
+    }
+
     fn may_draft(&self, admitted: usize) -> bool {
-        self.drafter.is_some() && admitted <= DRAFT_SEQUENCES
+        self.source.as_ref().is_some_and(|source| matches!(source, Source::Head) || admitted <= DRAFT_SEQUENCES)
     }
 
     /// The proposals for the `decoding` ones of `admitted` sequences. A later one replaces an earlier one of its sequence.
@@ -174,8 +219,11 @@ impl Speculation {
         &mut self,
         decoding: &[(SeqId, &[u32])],
         admitted: usize,
-        model: PerfModel,
-    ) -> device::Result<Vec<(SeqId, Vec<u32>)>> {
+        model: Option<PerfModel>,
+    ) -> device::Result<Vec<(SeqId, Proposal)>> {
+        let is_assumed = model.is_none() && matches!(self.source, Some(Source::Head));
+        let draft_ns = if is_assumed { Some(ASSUMED_HEAD_NS) } else { self.draft_ns };
+        let model = model.unwrap_or(ASSUMED);
         let fixed = self.config.fixed_costs.filter(|_| admitted == 1);
         let (rows, keys) = (decoding.len() as f64, decoding.iter().map(|(_, tokens)| tokens.len() as f64).sum());
         let measured = Outlook { tokens: rows, ns: model.step_ns(rows, keys), row_ns: model.row_ns.into() };
@@ -190,15 +238,16 @@ impl Speculation {
         for ((seq, tokens), rows) in looked_up {
             let worthwhile = rows.iter().take_while(|(_, chance)| *chance >= lowest);
             let proposal: Vec<_> = worthwhile.map(|(token, _)| *token).collect();
-            let rate = self.contexts[&seq].drafts.estimate(if fixed.is_some() { DRAFT_PRIOR } else { self.draft_rate });
+            let rate =
+                self.contexts[&seq].drafts.estimate(if fixed.is_some() { DRAFT_PRIOR } else { self.draft_rate.rate });
             if self.may_draft(admitted) && (proposal.is_empty() || rows[0].1 < rate) {
                 to_draft.push((seq, tokens));
                 rates.push(rate);
             }
-            proposals.extend((!proposal.is_empty()).then_some((seq, proposal)));
+            proposals.extend((!proposal.is_empty()).then_some((seq, Proposal::Tokens(proposal))));
         }
         if !to_draft.is_empty() {
-            proposals.extend(self.draft(&to_draft, &rates, &outlook, fixed)?);
+            proposals.extend(self.draft(&to_draft, &rates, &outlook, draft_ns, fixed)?);
         }
         Ok(proposals)
     }
@@ -210,7 +259,7 @@ impl Speculation {
         // After a step without a proposal, the engine may or may not have waited for the newest token. It always has
         // after a verification, and if it drafts.
         let follows_verification = self.contexts.get(&seq).is_some_and(|it| it.verified_length == tokens.len());
-        let unknown = usize::from(is_sampling || is_fixed && !follows_verification && self.drafter.is_none());
+        let unknown = usize::from(is_sampling || is_fixed && !follows_verification && self.source.is_none());
         let known = &tokens[..tokens.len() - unknown];
         let context = self.contexts.entry(seq).or_insert_with(|| Context::new(known));
         // The arrival of a sampled token clears the scheduler's proposal, so it counts as a change.
@@ -221,7 +270,7 @@ impl Speculation {
         (context.is_drafted, context.length) = (false, tokens.len());
         let (Context { lookup, matches, .. }, shared) = (context, &mut self.match_rates);
         lookup.extend(known, |length, is_right| matches[bucket(length)].observe(is_right, &mut shared[bucket(length)]));
-        let priors = if is_fixed { &MATCH_PRIORS } else { &*shared };
+        let priors = if is_fixed { MATCH_PRIORS } else { shared.map(|shared| shared.rate) };
         let chances = lookup.predict(known).scan(1.0, |chance, (token, length)| {
             *chance *= matches[bucket(length)].estimate(priors[bucket(length)]);
             Some((token, *chance))
@@ -235,39 +284,64 @@ impl Speculation {
         sequences: &[(SeqId, &[u32])],
         rates: &[f64],
         outlook: &Outlook,
+        draft_ns: Option<f64>,
         fixed: Option<FixedCosts>,
-    ) -> device::Result<Vec<(SeqId, Vec<u32>)>> {
-        let Some(drafter) = &mut self.drafter else { return Ok(Vec::new()) };
-        let (draft_ns, steps_until_probe) = match fixed.zip(self.contexts.get_mut(&sequences[0].0)) {
-            Some((fixed, context)) => (Some(fixed.draft), &mut context.steps_until_probe),
-            None => (self.draft_ns, &mut self.steps_until_probe),
-        };
-        let SpeculationConfig { tokens: most, always, .. } = self.config;
+    ) -> device::Result<Vec<(SeqId, Proposal)>> {
+        let draft_ns = fixed.map_or(draft_ns, |fixed| Some(fixed.draft));
+        let SpeculationConfig { tokens, drafts, always, .. } = self.config;
+        let most = drafts.map_or(tokens, |drafts| drafts.min(tokens));
         let best = if always { most } else { draft_ns.map_or(1, |ns| outlook.draft_length(rates, ns, most)) };
+        let steps_until_probe = self.steps_until_probe(sequences[0].0, fixed.is_some());
         *steps_until_probe = steps_until_probe.saturating_sub(1);
         let count = best.max((*steps_until_probe == 0).into());
-        if count == 0 {
-            return Ok(Vec::new());
+        self.wants_head = count > 0;
+        let drafted = match self.source {
+            _ if count == 0 => None,
+            Some(Source::Head) => self.ask_head(sequences, count, draft_ns.unwrap_or(0.0), outlook),
+            _ => self.ask_model(sequences, count, fixed)?,
+        };
+        let Some((proposals, probe_ns)) = drafted else { return Ok(Vec::new()) };
+        let steps = if best == 0 { probe_ns / PROBE_SHARE / outlook.ns } else { 0.0 };
+        *self.steps_until_probe(sequences[0].0, fixed.is_some()) = PROBE_INTERVAL.max(steps as u32);
+        for (seq, _) in &proposals {
+            self.contexts.entry(*seq).and_modify(|context| context.is_drafted = true);
         }
+        Ok(proposals)
+    }
+
+    fn steps_until_probe(&mut self, seq: SeqId, is_fixed: bool) -> &mut u32 {
+        let own = self.contexts.get_mut(&seq).filter(|_| is_fixed);
+        own.map_or(&mut self.steps_until_probe, |context| &mut context.steps_until_probe)
+    }
+
+    /// The head must wait until the device has no sampled tokens, which its own would overwrite.
+    fn ask_head(&self, sequences: &[(SeqId, &[u32])], count: usize, ns: f64, outlook: &Outlook) -> Option<Drafted> {
+        let proposals = sequences.iter().map(|(seq, _)| (*seq, Proposal::Drafts(count)));
+        (!self.is_sampling).then(|| (proposals.collect(), ns + sequences.len() as f64 * outlook.row_ns))
+    }
+
+    /// `None` while the draft model catches up.
+    fn ask_model(
+        &mut self,
+        sequences: &[(SeqId, &[u32])],
+        count: usize,
+        fixed: Option<FixedCosts>,
+    ) -> device::Result<Option<Drafted>> {
+        let Some(Source::Model(drafter)) = &mut self.source else { return Ok(None) };
         let (started, is_ready) = (Instant::now(), drafter.catch_up(sequences)?);
         self.probe_ns += started.elapsed().as_nanos() as f64;
         let ready: Vec<_> =
             sequences.iter().zip(is_ready).filter_map(|(it, is_ready)| is_ready.then_some(*it)).collect();
         if ready.is_empty() {
-            return Ok(Vec::new());
+            return Ok(None);
         }
-        let (started, mut drafts) = (Instant::now(), drafter.draft(&ready, count)?);
-        let ns = started.elapsed().as_nanos() as f64 / count as f64;
-        // A time that is too high would stop drafting, and with it the measurements.
-        self.draft_ns = Some(self.draft_ns.map_or(ns, |old| ns.min(0.9 * old + 0.1 * ns)));
-        let measured = std::mem::take(&mut self.probe_ns) + ns;
+        let (started, drafts) = (Instant::now(), drafter.draft(&ready, count)?);
+        let time = started.elapsed() / count as u32;
+        self.observe_draft_time(time);
+        let measured = std::mem::take(&mut self.probe_ns) + time.as_nanos() as f64;
+        let known = |draft: Vec<u32>| draft.into_iter().take_while(|token| (*token as usize) < self.vocab).collect();
+        let proposals = ready.iter().zip(drafts).map(|((seq, _), draft)| (*seq, Proposal::Tokens(known(draft))));
         // A probe takes one step of the draft model to catch up, and one to draft.
-        let steps = fixed.map_or(measured, |fixed| 2.0 * fixed.draft) / PROBE_SHARE / outlook.ns;
-        *steps_until_probe = if best == 0 { PROBE_INTERVAL.max(steps as u32) } else { PROBE_INTERVAL };
-        for ((seq, _), draft) in ready.iter().zip(&mut drafts) {
-            draft.truncate(draft.iter().take_while(|token| (**token as usize) < self.vocab).count());
-            self.contexts.entry(*seq).and_modify(|context| context.is_drafted = true);
-        }
-        Ok(ready.iter().map(|(seq, _)| *seq).zip(drafts).collect())
+        Ok(Some((proposals.collect(), fixed.map_or(measured, |fixed| 2.0 * fixed.draft))))
     }
 }

@@ -19,22 +19,40 @@ impl Drafter for SlowDrafter {
 }
 
 fn speculation(fixed_costs: Option<FixedCosts>, catch_up: Option<Duration>) -> Speculation {
-    let drafter = catch_up.map(|time| Box::new(SlowDrafter(time)) as Box<dyn Drafter>);
-    Speculation::new(SpeculationConfig { tokens: 3, always: false, fixed_costs }, drafter, 8, 8)
+    let drafter = catch_up.map(|time| Source::Model(Box::new(SlowDrafter(time))));
+    Speculation::new(SpeculationConfig { tokens: 3, drafts: None, always: false, fixed_costs }, drafter, 8, 8)
 }
 
 /// The drafts in 1,000 steps of `step_ns` whose rows are too expensive for any to pay.
 fn probes(step_ns: f64) -> usize {
     let mut speculation = speculation(None, Some(Duration::from_millis(2)));
-    speculation.draft_ns = Some(0.0);
     let outlook = Outlook { tokens: 1.0, ns: step_ns, row_ns: step_ns };
-    (0..1000).map(|_| speculation.draft(&[(1, &[0])], &[0.7], &outlook, None).unwrap().len()).sum()
+    (0..1000).map(|_| speculation.draft(&[(1, &[0])], &[0.7], &outlook, Some(0.0), None).unwrap().len()).sum()
 }
 
 #[test]
 fn a_draft_model_that_does_not_pay_is_tried_less_often_the_longer_that_takes() {
     assert_eq!(probes(1e15), 1000 / PROBE_INTERVAL as usize);
     assert!((1..=3).contains(&probes(1e6)));
+}
+
+/// Without steps of two rows, the engine could not learn that a second row is cheap.
+#[test]
+fn a_slow_devices_head_drafts_until_steps_have_been_timed_unless_it_is_wrong() {
+    for (accepted, expected) in [(1, 32..33), (0, 1..8)] {
+        let config = SpeculationConfig { tokens: 1, ..SpeculationConfig::default() };
+        let (mut speculation, text) = (Speculation::new(config, Some(Source::Head), 8, 8), Vec::from_iter(0..100));
+        let drafts = |length: &usize| {
+            let is_drafted = !speculation.proposals(&[(1, &text[..2 * length])], 1, None).unwrap().is_empty();
+            if is_drafted {
+                speculation.observe_draft_time(Duration::from_secs(1));
+                speculation.observe(1, 1, accepted);
+            }
+            is_drafted
+        };
+        let count = (1..=32).filter(drafts).count();
+        assert!(expected.contains(&count), "{count}");
+    }
 }
 
 const COSTS: FixedCosts = FixedCosts { row: 0.1, draft: 0.2 };
@@ -61,7 +79,12 @@ fn decode(
         if overlaps && steps.last().is_none_or(Vec::is_empty) {
             tokens[length - 1] = CHOSEN;
         }
-        let proposal = speculation.proposals(&[(seq, &tokens)], admitted, model).unwrap().pop().unwrap_or_default().1;
+        let proposal = match speculation.proposals(&[(seq, &tokens)], admitted, Some(model)).unwrap().pop() {
+            Some((_, Proposal::Tokens(tokens))) => tokens,
+            // This head is always wrong.
+            Some((_, Proposal::Drafts(count))) => vec![u32::MAX; count],
+            None => Vec::new(),
+        };
         let accepted = proposal.iter().zip(&text[length..]).take_while(|(a, b)| a == b).count();
         if !proposal.is_empty() {
             speculation.observe(seq, proposal.len(), accepted);

@@ -9,10 +9,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use distkv_cluster::step_loop::StepLoop;
+use distkv_cluster::step_loop::{Ended, StepLoop};
 use distkv_cluster::updates::Serving;
 use distkv_cluster::updates::state::INITIAL_VERSION;
-use distkv_compute::device::Device;
 use distkv_kv::name::Variant;
 use distkv_model::adapter::Adapter;
 use distkv_model::error::ModelError;
@@ -77,7 +76,7 @@ impl Intake {
     }
 }
 
-impl<D: Device + 'static> Engine<D> {
+impl<B: Backend> Engine<B> {
     pub(super) fn receive(&mut self, Submission { request, outputs, cancelled }: Submission) {
         let seq = self.new_id();
         self.received += 1;
@@ -110,8 +109,11 @@ impl<D: Device + 'static> Engine<D> {
     fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, RequestError> {
         let prompt_logprobs = request.prompt_logprobs.then(|| request.sampling.logprobs.unwrap_or(0));
         let recorded_from = self.worker.clients.begin_routing(id, &request, variant.weights)?;
+        if !request.inputs.is_empty() {
+            return Err(RequestError::Internal("only an encoder takes several inputs in one request".into()));
+        }
         let Request { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
-        let vocab = self.worker.backend.model.config().vocab;
+        let vocab = self.worker.backend.own().model.config().vocab;
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
             return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));
         }
@@ -187,7 +189,7 @@ impl<D: Device + 'static> Engine<D> {
 
     pub(super) fn on_ring_message(&mut self, mut message: Message) {
         // The scheduler declines an invitation whose prompt is incomplete.
-        let vocab = self.worker.backend.model.config().vocab;
+        let vocab = self.worker.backend.own().model.config().vocab;
         let is_unknown = |token: &u32| *token as usize >= vocab;
         let is_draining = self.worker.shared.draining.load(Ordering::Acquire);
         match &mut message.body {
@@ -276,13 +278,10 @@ impl<D: Device + 'static> Engine<D> {
             self.suspend(intake);
         }
         self.drive(StepLoop::drain);
-        let (Backend { device, model, leader, .. }, false) = (&mut self.worker.backend, self.stopped) else {
+        if self.stopped {
             return None;
-        };
-        let leader = leader.as_ref();
-        leader.into_iter().for_each(|leader| leader.reload(&task));
+        }
         let reloader = intake.reloader.as_mut().expect("the engine takes weights");
-        let outcome = reloader.execute(task, (device, model), leader.map(|leader| &leader.rank.group));
-        outcome.inspect_err(|ending| self.lose_device(&ending.to_string())).ok()
+        self.worker.backend.reload(reloader, task).map_err(|Ended(reason)| self.lose_device(&reason)).ok()
     }
 }

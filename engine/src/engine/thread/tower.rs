@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use distkv_cluster::step_loop::StepLoop;
-use distkv_compute::device::{Device, DeviceError};
+use distkv_compute::device::DeviceError;
 use distkv_schedule::interface::Event;
 
 use super::Engine;
 use crate::engine::RequestError;
+use crate::engine::backend::Backend;
 use crate::engine::images::Failure;
 use crate::engine::worker::Worker;
 
@@ -16,7 +17,7 @@ const DEFAULT_TURN: Duration = Duration::from_millis(25);
 /// The part of the latency target that a turn and a decode step may take together. The rest is for variation.
 const TARGET_SHARE: f64 = 0.75;
 
-impl<D: Device + 'static> Engine<D> {
+impl<B: Backend> Engine<B> {
     /// Returns false if the engine may wait. The iteration has had a step if `has_advanced`.
     pub(super) fn advance_images(&mut self, has_advanced: bool) -> bool {
         let Worker { images: Some(images), clients, .. } = &mut self.worker else { return false };
@@ -50,7 +51,7 @@ impl<D: Device + 'static> Engine<D> {
         // The tower must not delay tokens that are already computed.
         self.drive(StepLoop::drain);
         // With several stages, a sequence takes part in only one step out of `stages`.
-        let stages = self.worker.backend.stages() as f64;
+        let stages = self.worker.properties.stages as f64;
         let turn = self.config.schedule.longest_step.map_or(DEFAULT_TURN, |target| {
             let share = target.mul_f64(TARGET_SHARE / stages);
             share.saturating_sub(self.worker.timing.last_decode).max(share / 4)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use distkv_compute::device::cpu::CpuDevice;
 use distkv_compute::device::cuda::CudaDevice;
 use distkv_fabric::nccl::instance::exit_now;
-use distkv_model::share::{Collectives, Nccl, NcclHandle};
+use distkv_model::share::{Collectives, Nccl, NcclHandle, Share};
 
 use crate::node::NodeError;
 use crate::node::device::EngineDevice;
@@ -18,24 +18,27 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
 type Own<D> = Option<Box<dyn Collectives<D> + Send>>;
 
 pub(super) trait RankDevice: EngineDevice {
-    /// The device's own collectives, for a residual stream of size `hidden`. All ranks call this together.
+    /// The device's own collectives, for the steps of `share`. All ranks call this together.
     /// Connecting for longer than `limit` ends the instance.
-    fn collectives(&mut self, group: &Group, hidden: usize, limit: Option<Duration>) -> Result<Own<Self>, NodeError>;
+    fn collectives(&mut self, group: &Group, share: &Share, limit: Option<Duration>) -> Result<Own<Self>, NodeError>;
 }
 
 impl RankDevice for CpuDevice {
-    fn collectives(&mut self, _: &Group, _: usize, _: Option<Duration>) -> Result<Own<Self>, NodeError> {
+    fn collectives(&mut self, _: &Group, _: &Share, _: Option<Duration>) -> Result<Own<Self>, NodeError> {
         Ok(None)
     }
 }
 
 impl RankDevice for CudaDevice {
-    fn collectives(&mut self, group: &Group, hidden: usize, limit: Option<Duration>) -> Result<Own<Self>, NodeError> {
-        let (layout, handle) = (group.layout, NcclHandle::default());
+    fn collectives(&mut self, group: &Group, share: &Share, limit: Option<Duration>) -> Result<Own<Self>, NodeError> {
+        let (layout, handle) = ((group.layout, share.token_part().count as usize), NcclHandle::default());
+        if group.members.iter().any(|member| member.host_id != group.members[0].host_id) {
+            group.watch().allow_for_unseen_interruptions();
+        }
         let watched = (group.watch().clone(), handle.clone());
         std::thread::Builder::new().name("nccl".into()).spawn(move || watchdog(&watched.0, &watched.1))?;
         let id: Vec<u8> = group.agree((), |_| Ok(Nccl::unique_id(self, layout)?))?;
-        let connect = || Nccl::connect(self, &id, layout, group.index, hidden, handle);
+        let connect = || Nccl::connect(self, &id, layout, group.index, share.config.hidden, handle);
         Ok(Some(Box::new(group.watch().within(limit, "connecting NCCL", connect)?)))
     }
 }

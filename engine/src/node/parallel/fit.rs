@@ -1,9 +1,12 @@
-//! Tells the user with which parallel sizes a model that is too large would fit.
+//! Tells the user with which parallel sizes a model that is too large would fit, or more tokens would.
 
 use distkv_compute::device::DeviceError;
 use distkv_compute::device::cuda::driver;
-use distkv_model::share::{Layout, layouts_that_fit};
+use distkv_kv::pool::KvPool;
+use distkv_kv::rblock::KvShape;
+use distkv_model::share::{Division, Layout, Partition, layouts_that_fit};
 use distkv_model::transformer::LoadError;
+use distkv_support::log::status_line;
 
 use crate::node::device::DeviceName;
 use crate::node::{ModelParts, NodeError, host};
@@ -45,6 +48,29 @@ pub(super) fn too_large(cause: String, model: &ModelParts, memory: u64) -> NodeE
         None => format!("on ranks of {} each, it fits with no tensor- or pipeline-parallel size", gib(memory)),
     };
     NodeError::TooLarge { cause, advice }
+}
+
+/// Says how many tokens the memory of the leader's `pool` would hold if no rank stored a token that another one has.
+pub(super) fn suggest_dividing_tokens(partition: &Partition, model: &ModelParts, pool: &KvPool) {
+    let most = KvShape::MAX_BLOCK_TOKENS as usize / model.block_tokens;
+    let token_ranks = partition.token_sizes().into_iter().rfind(|size| *size <= most).unwrap_or(1);
+    let divided = partition.clone().divide(&*model.weights, Division { token_ranks, ..model.division() });
+    let Some(divided) = divided.ok().filter(|_| model.token_ranks == 1) else { return };
+    let [now, then] = [partition, &divided].map(|partition| partition.share(0));
+    let mut bytes = pool.blocks() as usize * pool.shape().block_bytes();
+    // A pool that takes the rest of a GPU makes room for the larger query projections.
+    if model.memory.kv_bytes.is_none() {
+        bytes = bytes.saturating_sub((then.weight_bytes(&*model.weights) - now.weight_bytes(&*model.weights)) as usize);
+    }
+    let blocks = bytes / then.config.kv_shape(model.block_tokens, model.kv_dtype).block_bytes();
+    let [held, possible] = [pool.blocks() as usize, blocks * token_ranks].map(|blocks| blocks * model.block_tokens);
+    if possible > held {
+        status_line(format_args!(
+            "{token_ranks} ranks store the same KV; with --decode-context-parallel-size {token_ranks}, the memory that holds \
+             {held} tokens would hold {} more, for two more collectives in each layer",
+            possible - held
+        ));
+    }
 }
 
 pub(super) fn gib(bytes: u64) -> String {

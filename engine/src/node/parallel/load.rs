@@ -13,7 +13,7 @@ use distkv_model::share::{Collectives, Lockstep, Partition, Share};
 use distkv_model::transformer::{LoadError, Transformer};
 
 use super::collectives::RankDevice;
-use super::fit::{gib, too_large};
+use super::fit::{gib, suggest_dividing_tokens, too_large};
 use crate::engine::ImageParts;
 use crate::engine::speculation::Drafter;
 use crate::node::device::{DeviceName, MIN_BLOCKS};
@@ -64,6 +64,7 @@ pub(super) fn load<D: RankDevice>(
     (kv_tokens, step_timeout): (Option<usize>, Option<Duration>),
 ) -> Result<LoadedShare<D>, NodeError> {
     let partition = Partition::new(&model.config, &*model.weights, group.layout, &stage_memory(group))?;
+    let partition = partition.divide(&*model.weights, model.division())?;
     let (share, local_groups) =
         (partition.share(group.index), partition.local_groups(model.block_tokens, model.kv_dtype));
     let (weight_bytes, memory) = (share.weight_bytes(&*model.weights), group.members[group.index].memory);
@@ -93,7 +94,7 @@ pub(super) fn load<D: RankDevice>(
     nvtx::open();
     let mut device = D::create(config.pin, model)?;
     let limit = step_timeout.map(|timeout| timeout * STARTUP_TIMEOUTS);
-    let collectives = device.collectives(group, model.config.hidden, limit)?;
+    let collectives = device.collectives(group, &share, limit)?;
     // The leader's share stands for the whole model.
     let scale = model.weights.total_bytes() as f64 / weight_bytes as f64;
     let (mut transformer, mut stream) = model.load(&mut device, &share, Some(local_groups), scale)?;
@@ -103,13 +104,16 @@ pub(super) fn load<D: RankDevice>(
     drop(stream);
     let drafter = if group.is_leader() { draft::load::<D>(config.pin, model)? } else { None };
     let images = if group.is_leader() { tower::load(config.pin, &mut device, model) } else { None };
-    let bytes = model.pool_bytes(&shape, local_groups);
+    let bytes = model.pool_bytes(&shape, local_groups, token_parts);
     let (pool, Lockstep { collectives, .. }) = transformer
         .run_in_lockstep(Lockstep { peers: crate::parallel::peers(group), collectives }, |share| {
             group.watch().within(limit, "a warm-up step", || device.warm_pool(share, model, shape, bytes))
         });
     group.set_hidden(model.config.hidden);
     let pool = Arc::new(pool?);
+    if group.is_leader() {
+        suggest_dividing_tokens(&partition, model, &pool);
+    }
     Ok(LoadedShare {
         device,
         collectives,
@@ -137,8 +141,7 @@ fn pool_layers(partition: &Partition, model: &ModelParts) -> Option<Vec<Range<u3
         let (first, stage) = (layout.tensor_rank(index) as u32 * before(layout.pipeline), layout.stage(index));
         first + before(stage)..first + before(stage + 1)
     };
-    let is_uniform = shapes.iter().all(|shape| KvShape { layers: shapes[0].layers, ..*shape } == shapes[0]);
-    is_uniform.then(|| (0..layout.ranks()).map(layers).collect())
+    partition.has_whole_blocks().then(|| (0..layout.ranks()).map(layers).collect())
 }
 
 /// For an instance without whole rBlocks.
@@ -160,11 +163,13 @@ fn compare_settings(model: &ModelParts, group: &Group) -> Result<(usize, usize),
         ("--device", matches!(model.device, DeviceName::Cpu).to_string()),
         ("--kv-dtype", format!("{:?}", model.kv_dtype)),
         ("--block-tokens", model.block_tokens.to_string()),
+        ("--decode-context-parallel-size", model.token_ranks.to_string()),
         ("--math", format!("{:?}", model.math)),
         ("--batch-invariant", model.batch_invariant.to_string()),
         ("--enable-lora or limit on adapters", format!("{:?}", model.adapter_limits())),
         ("--enable-training-api", model.updates.as_ref().is_some_and(|it| it.checkpoint.is_some()).to_string()),
         ("--enable-return-routed-experts", model.records_routing().to_string()),
+        ("--prediction-head, or --max-sequences with it,", model.saved_rows().to_string()),
         ("model", format!("{:?} {}", hash_config(&model.config), model.weights.total_bytes())),
     ];
     let (names, own): (Vec<_>, Vec<_>) = settings.into_iter().unzip();

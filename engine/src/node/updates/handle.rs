@@ -35,7 +35,8 @@ pub struct Snapshot {
     pub pending: BTreeMap<Key, Option<String>>,
     pub(super) serving: Option<Serving>,
     pub adapters: BTreeMap<AdapterId, Arc<Adapter>>,
-    pub(super) has_joined: bool,
+    /// The instance has got its group's state.
+    pub has_joined: bool,
     pub(in crate::node) row: UpdateRow,
 }
 

@@ -26,7 +26,7 @@ pub(super) use self::worker::Start;
 
 /// `hash` is the hash of the weights that have been loaded.
 pub(super) fn reloader(parts: &ModelParts, config: &NodeConfig, hash: Hash) -> Option<Reloader> {
-    let fit = Fit::new(parts.updates.as_ref()?, &*parts.weights, parts.vision.is_some())?;
+    let fit = Fit::new(parts.updates.as_ref()?, &parts.weights, parts.vision.is_some())?;
     let config = config.clone();
     Some(Reloader::new(Box::new(move || listen(&config)), Arc::new(fit), (parts.weights.clone(), hash)))
 }

@@ -30,13 +30,13 @@ impl Tasks {
     pub fn spawn<T>(
         &self,
         task: impl FnOnce(&Self) -> Result<T> + Send + 'static,
-        report: impl Fn(Result<T>) -> Command + Clone + Send + 'static,
+        report: impl Fn(Result<T>) -> Option<Command> + Clone + Send + 'static,
     ) {
         let (tasks, report_failure) = (self.clone(), report.clone());
-        let thread =
-            std::thread::Builder::new().name("update".into()).spawn(move || tasks.inbox.send(report(task(&tasks))));
-        if let Err(error) = thread {
-            self.inbox.send(report_failure(Err(UpdateError::Unavailable(format!("cannot start a thread: {error}")))));
+        let run = move || report(task(&tasks)).into_iter().for_each(|command| tasks.inbox.send(command));
+        if let Err(error) = std::thread::Builder::new().name("update".into()).spawn(run) {
+            let failure = report_failure(Err(UpdateError::Unavailable(format!("cannot start a thread: {error}"))));
+            failure.into_iter().for_each(|command| self.inbox.send(command));
         }
     }
 
@@ -45,12 +45,13 @@ impl Tasks {
         _ = self.engine.send(engine::Command::Update(update));
     }
 
-    /// Checks a checkpoint's headers, and prepares the instance's ranks to share its reading.
-    pub fn check(&self, path: String) -> Result<Vec<Reader>> {
+    /// Checks a checkpoint's headers, and prepares the instance's ranks to share its reading. An instance whose engine has ended
+    /// gives no verdict: it is about to leave its group, and the update goes on without it.
+    pub fn check(&self, path: String) -> Result<Option<Vec<Reader>>> {
         self.fit.as_ref().ok_or(UpdateError::Invalid("--enable-training-api is not set".into()))?.open(path)?;
         let (reply, outcome) = channel();
         self.tell(Update::Reload(Task::Listen, Box::new(move |outcome| _ = reply.send(outcome))));
-        Ok(outcome.recv().map_err(|_| UpdateError::Unavailable("the engine has ended".into()))??.readers)
+        Ok(outcome.recv().ok().transpose()?.map(|outcome| outcome.readers))
     }
 
     pub fn fetch(&self, wanted: AdapterId, holders: Vec<InstanceId>) -> Result<Arc<Adapter>> {

@@ -21,7 +21,7 @@ use super::handle::{Snapshot, Updates};
 use super::tasks::Tasks;
 use super::wire::{CallId, Codec, Envelope, MAX_CALL_BYTES, Request};
 use crate::engine::{self, Update};
-use crate::node::{ClusterView, Node};
+use crate::node::{ClusterView, Instance};
 use crate::parallel::reload::{Outcome, Task};
 use crate::updates::{AdapterStore, Fit, InitialAdapter, Result, UpdateConfig};
 use crate::watchdog;
@@ -90,7 +90,7 @@ impl Start {
     }
 
     /// Starts the thread.
-    pub fn finish(self, node: &mut Node, engine: SyncSender<engine::Command>) -> std::io::Result<Updates> {
+    pub fn finish(self, node: &mut Instance, engine: SyncSender<engine::Command>) -> std::io::Result<Updates> {
         let Self { group, snapshots, mut config, transport, codec, weights: (fit, hash), store, trusts_peers } = self;
         let (messenger, (sender, commands)) = (Messenger::new(transport, MAX_CALL_BYTES), channel());
         let (inbox, initial) = (Inbox(sender, messenger.waker()), std::mem::take(&mut config.initial_adapters));
@@ -105,11 +105,11 @@ impl Start {
         };
         node.threads.wakers.push(messenger.waker());
         let mut worker = Worker {
-            replica: Replica::new(node.instance, path, hash),
+            replica: Replica::new(node.id, path, hash),
             start: Instant::now(),
-            own: node.instance,
+            own: node.id,
             group: group.id,
-            view: node.view.clone(),
+            view: node.view().clone(),
             messenger,
             tasks: Tasks { inbox, engine, codec, fit, targets },
             store,
@@ -280,7 +280,7 @@ impl Worker {
                 let adapter = self.store.get(adapter);
                 let reply =
                     move |_: &Tasks| Ok(codec.seal_reply(id, &adapter.map(|it| it.encode()).unwrap_or_default()));
-                self.tasks.spawn(reply, move |reply| Command::Reply(peer, reply.unwrap_or_default()));
+                self.tasks.spawn(reply, move |reply| Some(Command::Reply(peer, reply.unwrap_or_default())));
             }
             None => self.messenger.close(peer),
         }
@@ -304,11 +304,11 @@ impl Worker {
                     let checked = path.clone();
                     tasks.spawn(
                         |it| it.check(path),
-                        move |result| Command::Input(Input::Checked(checked.clone(), result)),
+                        move |result| Some(Command::Input(Input::Checked(checked.clone(), result.transpose()?))),
                     );
                 }
                 UpdateAction::Fetch(id, holders) => {
-                    tasks.spawn(move |it| it.fetch(id, holders), move |it| Command::Fetched(id, it))
+                    tasks.spawn(move |it| it.fetch(id, holders), move |it| Some(Command::Fetched(id, it)))
                 }
                 UpdateAction::Load(load) => {
                     let report = move |outcome: Result<Outcome>| {

@@ -10,7 +10,7 @@ use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
     AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentBuffers, LatentOf,
-    Norm, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
+    Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
 };
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::index::IndexLayer;
@@ -54,6 +54,10 @@ impl<D: Probed> Storage for Probe<D> {
         fn reserve_latent(rows: usize, layer: &LatentOf<D>) -> Result<()>;
         fn reserve_delta(rows: usize, shape: &distkv_compute::device::DeltaShape) -> Result<()>;
         fn upload(src: &[f32], rows: usize, x: &mut Self::Buffer [write]) -> Result<()>;
+    }
+
+    fn row_bytes(x: &Self::Buffer) -> usize {
+        D::row_bytes(&x.lock())
     }
 
     fn describe(&self) -> String {
@@ -178,6 +182,8 @@ impl<D: Probed> LayerKernels for Probe<D> {
             out: &mut Self::Buffer [write]) => Elementwise(out);
         fn copy_slice(x: &Self::Buffer [read], rows: usize, first: usize, out: &mut Self::Buffer [write])
             => Elementwise(out);
+        fn reorder_parts(x: &Self::Buffer [read], rows: usize, parts: usize, order: PartOrder,
+            out: &mut Self::Buffer [write]) => Elementwise(out);
         fn scale(x: &mut Self::Buffer [write], rows: usize, factor: f32) => Elementwise(x);
         fn softcap(x: &mut Self::Buffer [write], rows: usize, limit: f32) => Elementwise(x);
         fn add_normed(x: &Self::Buffer [read], rows: usize, norm: Norm<'_, D::Vector>, out: &mut Self::Buffer [write])
@@ -340,8 +346,8 @@ impl<D: Probed> MixerKernels for Probe<D> {
             out: &mut Self::Buffer [write]) => Elementwise(out);
         fn apply_sinks(rows: usize, sinks: &D::Vector, lse: &Self::Buffer [read], o: &mut Self::Buffer [write])
             => Elementwise(o);
-        fn weigh_partial(lse: &Self::Buffer [read], rows: usize, part: TokenPart, o: &mut Self::Buffer [write])
-            => Elementwise(o);
+        fn weigh_partial(lse: &Self::Buffer [read], rows: usize, part: TokenPart, sinks: Option<&D::Vector>,
+            o: &mut Self::Buffer [write]) => Elementwise(o);
         fn project_values(latent: &LatentOf<D>, o: &Self::Buffer [read], rows: usize,
             values: &mut Self::Buffer [write]);
     }
@@ -446,5 +452,7 @@ impl<D: Probed> Exchange for Probe<D> {
             lse: &mut Self::Buffer [write]);
     }
 }
+
+impl<D: Probed> HeadKernels for Probe<D> {}
 
 impl<D: Probed> Sampling for Probe<D> {}

@@ -303,7 +303,6 @@ impl Cluster {
             http: String::new(),
             peers: None,
             updates: None,
-            parent: None,
         };
         self.ledger.merge(Row::new(instance, profile));
         self.directories.iter().for_each(|directory| directory.set_ledger(self.ledger.clone()));
@@ -311,7 +310,7 @@ impl Cluster {
     }
 
     pub fn declare_dead(&mut self, instance: InstanceId) {
-        self.ledger.remove(instance);
+        self.ledger.remove(instance.node());
         self.directories.iter().for_each(|directory| directory.set_ledger(self.ledger.clone()));
     }
 

@@ -57,6 +57,8 @@ pub struct Gid {
     pub index: u8,
     pub raw: ibv_gid,
     pub kind: GidKind,
+    /// The index of the network interface that has this address; 0 if there is none.
+    pub interface: u32,
 }
 
 impl Gid {
@@ -69,6 +71,10 @@ impl Gid {
             None if address.is_unicast_link_local() || address.is_loopback() => 2,
             None => 1,
         }
+    }
+
+    pub fn is_link_local(&self) -> bool {
+        self.rank() == 2
     }
 
     /// A description such as `RoCE v2, IPv4`.
@@ -135,7 +141,7 @@ mod tests {
             std::net::IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
             std::net::IpAddr::V6(v6) => v6.octets(),
         };
-        Gid { index, raw: ibv_gid { raw }, kind }
+        Gid { index, raw: ibv_gid { raw }, kind, interface: 0 }
     }
 
     /// The GID table of an mlx5 port with IPv6 and IPv4 addresses.

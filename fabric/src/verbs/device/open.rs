@@ -181,7 +181,7 @@ impl Context {
             let status = unsafe { query(self.raw(), port.into(), index.into(), &raw mut entry, 0, size) };
             if status == 0 {
                 let kind = GidKind::from_raw(entry.gid_type)?;
-                return Some(Gid { index, raw: entry.gid, kind }).filter(in_use);
+                return Some(Gid { index, raw: entry.gid, kind, interface: entry.ndev_ifindex }).filter(in_use);
             }
             // `ENODATA` means an empty GID table entry. Any other error means that the kernel lacks the extended GID
             // query, so fall back to sysfs.
@@ -195,7 +195,11 @@ impl Context {
             return None;
         }
         let kind = std::fs::read_to_string(port_dir.join("gid_attrs/types").join(index.to_string()));
-        Some(Gid { index, raw, kind: GidKind::from_sysfs(&kind.ok()?, link)? }).filter(in_use)
+        let netdev = std::fs::read_to_string(port_dir.join("gid_attrs/ndevs").join(index.to_string()));
+        let ifindex =
+            |name: String| std::fs::read_to_string(format!("{}/class/net/{}/ifindex", super::SYSFS, name.trim()));
+        let interface = netdev.and_then(ifindex).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+        Some(Gid { index, raw, kind: GidKind::from_sysfs(&kind.ok()?, link)?, interface }).filter(in_use)
     }
 }
 

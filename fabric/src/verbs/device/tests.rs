@@ -17,7 +17,7 @@ fn port(number: u8, link: LinkLayer, address: &str) -> Port {
         lid: if link == LinkLayer::InfiniBand { 17 } else { 0 },
         grh_required: false,
         gigabits: Some(400),
-        gids: vec![Gid { index: 0, raw: sys::ibv_gid { raw }, kind }],
+        gids: vec![Gid { index: 0, raw: sys::ibv_gid { raw }, kind, interface: 0 }],
         pkeys: vec![Pkey(0xffff), Pkey(0), Pkey(0x8001)],
     }
 }
@@ -155,14 +155,14 @@ fn additional_rails_follow_the_rotated_order() {
 }
 
 #[test]
-fn rails_beyond_the_limit_are_reported_as_skipped() {
+fn rails_beyond_the_limit_are_spares() {
     let (tree, devices) = machine();
     let config = VerbsConfig { max_rails: 2, near: Near::Node(1), ..VerbsConfig::default() };
     let near = config.near.locate(tree.root()).expect("a NUMA node always resolves");
     let two = rails(&devices, &near, &config);
     assert_eq!(selected_names(&two), ["mlx5_0:1", "mlx5_9:1"]);
-    assert_eq!(two.skipped.len(), 4);
-    assert!(two.skipped.contains(&("roce_0:2".into(), "usable; not needed for 2 rail(s)".into())));
+    assert_eq!((two.spare.len(), two.skipped.len()), (4, 0));
+    assert!(two.spare.iter().any(|rail| rail.name() == "roce_0:2"));
 }
 
 #[test]

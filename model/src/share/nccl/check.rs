@@ -28,15 +28,17 @@ pub fn check_nccl(
     exchange: impl FnOnce(Vec<u8>) -> Result<Vec<u8>>,
 ) -> Result<()> {
     NcclHandle::version()?;
-    let gpu = BareGpu::open(ordinal, COUNTS[1] * size_of::<f32>())?;
-    let id = exchange(if index == 0 { Teams::unique_id(layout)? } else { Vec::new() })?;
-    let teams = Teams::open(&id, layout, index, NcclHandle::default())?;
+    let gpu = BareGpu::open(ordinal, 2 * COUNTS[1] * size_of::<f32>())?;
+    let id = exchange(if index == 0 { Teams::unique_id(layout, 1)? } else { Vec::new() })?;
+    let teams = Teams::open(&id, (layout, 1), index, NcclHandle::default())?;
     let mut check = Check { teams, gpu, round: 0, mismatch: None };
     for count in COUNTS {
         check.teams.receive().map_or(Ok(()), |receive| check.run(receive, DataType::F32, count))?;
         if layout.tensor > 1 {
             for data_type in [DataType::F32, DataType::Bf16, DataType::F16] {
                 check.run(Operation::Sum, data_type, count)?;
+                check.run(Operation::GatherFrom(0), data_type, count / layout.tensor * layout.tensor)?;
+                check.run(Operation::ScatterTo(0), data_type, count / layout.tensor * layout.tensor)?;
             }
             check.run(Operation::Gather, DataType::F32, count / layout.tensor * layout.tensor)?;
             check.run(Operation::Broadcast, DataType::U32, count)?;
@@ -58,19 +60,25 @@ struct Check {
 }
 
 impl Check {
-    /// Runs `operation` eagerly. If steps capture it, also replays it twice from a CUDA graph.
+    /// Runs `operation` eagerly. If steps capture it, also replays it twice from a CUDA graph. This rank's part of
+    /// an operation that is not in place follows the array, whatever address `operation` has.
     fn run(&mut self, operation: Operation, data_type: DataType, count: usize) -> Result<()> {
         let enqueue = |Self { teams, gpu, .. }: &Self| {
             assert!(count <= COUNTS[1], "the buffer holds the elements");
             // SAFETY: the buffer is large enough, and only this stream accesses it.
             gpu.communicate(|stream, address| unsafe {
+                let operation = match operation {
+                    Operation::GatherFrom(_) => Operation::GatherFrom(address + (count * data_type.size()) as u64),
+                    Operation::ScatterTo(_) => Operation::ScatterTo(address + (count * data_type.size()) as u64),
+                    in_place => in_place,
+                };
                 teams.enqueue(operation, Elements { address, count, data_type }, stream);
             });
             teams.check()
         };
         self.round = 0;
         self.compare((operation, data_type, count), enqueue)?;
-        if matches!(operation, Operation::Sum | Operation::Gather) {
+        if !matches!(operation, Operation::Broadcast | Operation::Send(_) | Operation::Receive(_)) {
             self.gpu.stream.begin_capture()?;
             let (captured, graph) = (enqueue(self), self.gpu.stream.end_capture());
             let graph = captured.and(graph)?;
@@ -95,20 +103,19 @@ impl Check {
             encode(data_type, count, |at| ranks.clone().map(|rank| term(rank, at)).sum())
         };
         let of = |rank: usize| sum(rank..rank + 1);
+        let len = count / layout.tensor * data_type.size();
+        let part = |array: Vec<u8>, rank: usize| array[(rank - first) * len..][..len].to_vec();
         let expected = match operation {
             Operation::Sum => sum(first..first + layout.tensor),
-            Operation::Gather => {
-                let len = count / layout.tensor * data_type.size();
-                (0..layout.tensor)
-                    .map(|part| of(first + part)[part * len..][..len].to_vec())
-                    .collect::<Vec<_>>()
-                    .concat()
+            Operation::Gather | Operation::GatherFrom(_) => {
+                (first..first + layout.tensor).flat_map(|rank| part(of(rank), rank)).collect()
             }
+            Operation::ScatterTo(_) => [of(index), part(sum(first..first + layout.tensor), index)].concat(),
             Operation::Broadcast => of(first),
             Operation::Send(_) => of(index),
             Operation::Receive(_) => of(index - layout.tensor),
         };
-        self.gpu.write(&of(index))?;
+        self.gpu.write(&[of(index), part(of(index), index)].concat())?;
         launch(self)?;
         if self.gpu.read(expected.len())? != expected {
             let mode = if round > 0 { " in a CUDA graph" } else { "" };

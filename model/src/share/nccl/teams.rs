@@ -1,4 +1,5 @@
-//! The NCCL communicators of a layout: one per stage for its collectives, and one per tensor rank for the hidden states.
+//! The NCCL communicators of a layout: one per stage for its collectives, one per tensor rank for the hidden states,
+//! and one per group of ranks that divide tokens, unless that is a whole stage.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -19,25 +20,29 @@ pub(super) struct Teams {
     stage: Option<Arc<Team>>,
     /// `None` with one stage.
     pipeline: Option<Arc<Team>>,
+    /// The ranks that divide the tokens. Without such ranks it is `stage`, which only checks use in this role.
+    tokens: Option<Arc<Team>>,
 }
 
-/// The numbers of communicators for collectives, and for hidden states.
-fn counts(Layout { tensor, pipeline }: Layout) -> [usize; 2] {
-    [if tensor > 1 { pipeline } else { 0 }, if pipeline > 1 { tensor } else { 0 }]
+/// The numbers of communicators for stages, for hidden states, and for groups of `token_ranks` ranks.
+fn counts(layout @ Layout { tensor, pipeline }: Layout, token_ranks: usize) -> [usize; 3] {
+    let groups = if (2..tensor).contains(&token_ranks) { layout.ranks() / token_ranks } else { 0 };
+    [if tensor > 1 { pipeline } else { 0 }, if pipeline > 1 { tensor } else { 0 }, groups]
 }
 
 impl Teams {
     /// NCCL's unique id of each communicator, and its version. A GPU's context must be current.
-    pub fn unique_id(layout: Layout) -> Result<Vec<u8>> {
-        let ids = (0..counts(layout).iter().sum()).map(|_| instance::unique_id().map_err(DeviceError::from));
+    pub fn unique_id(layout: Layout, token_ranks: usize) -> Result<Vec<u8>> {
+        let ids =
+            (0..counts(layout, token_ranks).iter().sum()).map(|_| instance::unique_id().map_err(DeviceError::from));
         Ok([ids.collect::<Result<Vec<_>>>()?.as_flattened(), NcclHandle::version()?.as_bytes()].concat())
     }
 
     /// Blocks until the other ranks have joined. The GPU's context must be current.
-    pub fn open(id: &[u8], layout: Layout, index: usize, handle: NcclHandle) -> Result<Self> {
+    pub fn open(id: &[u8], (layout, token_ranks): (Layout, usize), index: usize, handle: NcclHandle) -> Result<Self> {
         assert!(index < layout.ranks(), "the layout has this rank");
-        let ([stages, pipelines], (ids, version)) = (counts(layout), id.as_chunks::<ID_BYTES>());
-        if ids.len() != stages + pipelines {
+        let ([stages, pipelines, groups], (ids, version)) = (counts(layout, token_ranks), id.as_chunks::<ID_BYTES>());
+        if ids.len() != stages + pipelines + groups {
             return Err(DeviceError::System(format!("an NCCL id of {} bytes is not for layout {layout}", id.len())));
         }
         let (own, first) = (NcclHandle::version()?, String::from_utf8_lossy(version));
@@ -48,14 +53,11 @@ impl Teams {
         let open = |id: Option<&[u8; ID_BYTES]>, place| {
             id.map(|id| handle.0.open(*id, place)).transpose().map_err(DeviceError::from)
         };
-        let (stage, tensor_rank) = (layout.stage(index), layout.tensor_rank(index));
-        Ok(Self {
-            layout,
-            index,
-            stage: open(ids[..stages].get(stage), (tensor_rank, layout.tensor))?,
-            pipeline: open(ids[stages..].get(tensor_rank), (stage, layout.pipeline))?,
-            handle,
-        })
+        let (stage_index, tensor_rank) = (layout.stage(index), layout.tensor_rank(index));
+        let stage = open(ids[..stages].get(stage_index), (tensor_rank, layout.tensor))?;
+        let pipeline = open(ids[stages..][..pipelines].get(tensor_rank), (stage_index, layout.pipeline))?;
+        let tokens = open(ids[stages + pipelines..].get(index / token_ranks), (index % token_ranks, token_ranks))?;
+        Ok(Self { layout, index, tokens: tokens.or_else(|| stage.clone()), stage, pipeline, handle })
     }
 
     /// The receive from the previous stage, if there is one.
@@ -77,6 +79,7 @@ impl Teams {
     pub unsafe fn enqueue(&self, operation: Operation, elements: Elements, stream: *mut c_void) {
         let team = match operation {
             Operation::Sum | Operation::Gather | Operation::Broadcast => &self.stage,
+            Operation::GatherFrom(_) | Operation::ScatterTo(_) => &self.tokens,
             Operation::Send(_) | Operation::Receive(_) => &self.pipeline,
         };
         // A collective of one rank changes nothing.

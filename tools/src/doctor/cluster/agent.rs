@@ -21,7 +21,7 @@ use super::attention::TestModel;
 use super::protocol::{
     CheckFailed, MAX_MESSAGE_BYTES, Order, Outcome, Path, Port, RELEASE, RankInfo, Reply, Role, Signal, Skipped, encode,
 };
-use super::transfer;
+use super::{reach, transfer};
 
 pub struct Agent {
     config: NodeConfig,
@@ -75,6 +75,9 @@ impl Agent {
                 skip(kind, Error::Unavailable { transport: kind.name(), reason: "no RDMA port is up".into() });
                 continue;
             }
+            if kind == Kind::Verbs {
+                info.standby_ports = adapters::standby_ports(&config.rdma);
+            }
             let found = adapters::for_bulk(kind, &options, host);
             for adapter in 0..found.len().max(1) {
                 let path = Path { transport: kind.name().into(), adapter };
@@ -104,10 +107,18 @@ impl Agent {
     fn check(&self, role: Role, path: &Path, partner: &mut Partner<'_>) -> Result<Outcome> {
         let kind: Kind = path.transport.parse().map_err(|error: String| anyhow!(error))?;
         let mut options = self.config.fabric_options(self.config.security());
+        let (host, common) = (self.config.fabric_listen.ip(), options.clone());
+        let each_port = || -> Result<Vec<reach::Port>> {
+            let open = |adapter: Adapter| {
+                let transport = transports::bind(kind, host, self.config.ports, &adapter.only(kind, &common))?;
+                Ok((adapter.name, transport))
+            };
+            adapters::all(kind, &common, host).into_iter().map(open).collect()
+        };
         if let Some((_, adapter)) = self.adapters.iter().find(|(own, _)| own == path) {
-            options = adapter.only(kind, &options);
+            options = adapter.preferred(kind, &options);
         }
-        let open = || transports::bind(kind, self.config.fabric_listen.ip(), self.config.ports, &options);
+        let open = || transports::bind(kind, host, self.config.ports, &options);
         let mut node = NodeConfig {
             fabric: FabricChoice::only(kind),
             require_rdma: false,
@@ -122,6 +133,8 @@ impl Agent {
         match role {
             Role::Sender => transfer::send(&mut *open()?, partner).map(Outcome::Transfer),
             Role::Echo => transfer::echo(&mut *open()?, partner).map(|()| Outcome::Served),
+            Role::Dialer => reach::dial(each_port()?, partner).map(Outcome::Reach),
+            Role::Listener => reach::listen(each_port()?, partner).map(|()| Outcome::Served),
             Role::Debtor { on_gpu } => model()?.borrow(node, on_gpu, partner).map(Outcome::Attention),
             Role::Creditor { on_gpu } => model()?.lend(&node, on_gpu, partner).map(|()| Outcome::Served),
         }

@@ -12,7 +12,7 @@ use distkv_engine::attention::paths::LaneEntry;
 use distkv_engine::engine::{LogitTap, Output, Request};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;
-use distkv_engine::node::{GpuSettings, MemorySettings, ModelParts, Node, NodeConfig};
+use distkv_engine::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig};
 use distkv_engine::qualify;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
@@ -48,19 +48,19 @@ pub struct TestModel {
 }
 
 /// Stops its node when dropped.
-struct Running(Option<Node>);
+struct Running(Option<Instance>);
 
 impl std::ops::Deref for Running {
-    type Target = Node;
+    type Target = Instance;
 
-    fn deref(&self) -> &Node {
+    fn deref(&self) -> &Instance {
         self.0.as_ref().expect("the node is taken only to end it")
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Node::stop);
+        self.0.take().into_iter().for_each(Instance::stop);
     }
 }
 
@@ -103,13 +103,13 @@ impl TestModel {
             tap,
             ..ModelParts::small(model.clone(), weights.clone(), self.device, self.kv_dtype(), CHUNK_TOKENS)
         };
-        Ok(Running(Some(Node::engine(config, parts)?)))
+        Ok(Running(Some(Instance::engine(config, parts)?)))
     }
 
     /// Starts a node that lends host memory, enough for a debtor on any device.
     fn lender(&self, config: &NodeConfig) -> Result<Running> {
         let bytes = self.files.config.kv_bytes(AMPLE_TOKENS, BLOCK_TOKENS, KvDtype::F32);
-        Ok(Running(Some(Node::lender(config, bytes)?)))
+        Ok(Running(Some(Instance::lender(config, bytes)?)))
     }
 
     /// Runs the request on a new node with memory for `tokens`. Calls `prepare` first, and `interrupt` halfway through
@@ -119,8 +119,8 @@ impl TestModel {
         config: &NodeConfig,
         tokens: usize,
         timeout: Duration,
-        prepare: impl FnOnce(&Node) -> Result<()>,
-        interrupt: impl FnOnce(&Node) -> Result<T>,
+        prepare: impl FnOnce(&Instance) -> Result<()>,
+        interrupt: impl FnOnce(&Instance) -> Result<T>,
     ) -> Result<(Logits, T, Running)> {
         let ((rows, arrived), (resume, resumed)) = (mpsc::channel(), mpsc::channel::<()>());
         let tap = move |_, position: usize, row: &[f32]| {
@@ -159,7 +159,7 @@ impl TestModel {
         let mut node = if on_gpu { self.engine(config, AMPLE_TOKENS, None)? } else { self.lender(config)? };
         partner.send(Signal::Listening(node.control_address().into()))?;
         if partner.wait()? == Signal::Stop {
-            node.0.take().into_iter().for_each(Node::vanish);
+            node.0.take().into_iter().for_each(Instance::vanish);
             partner.send(Signal::Stopped)?;
         }
         Ok(())
@@ -169,11 +169,11 @@ impl TestModel {
     pub fn borrow(&self, mut config: NodeConfig, on_gpu: bool, partner: &mut Partner<'_>) -> Result<Attention> {
         (config.join, config.lend) = (vec![partner.address()?], 0.0);
         let deadline = partner.deadline;
-        let prepare = |node: &Node| {
+        let prepare = |node: &Instance| {
             let unseen = "the nodes did not find each other; is UDP blocked between them?";
             wait_until(deadline, unseen, || node.stats().reach_tokens > AMPLE_TOKENS / 2)
         };
-        let interrupt = |node: &Node| {
+        let interrupt = |node: &Instance| {
             let lane = node.exchange().paths.lanes().pop().context("the request did not use remote KV")?;
             ensure!(node.stats().counters.recoveries == 0, "the connection to the creditor broke during the request");
             let fallback = on_gpu.then(|| why_through_host(node, lane)).flatten();
@@ -203,7 +203,7 @@ impl TestModel {
 }
 
 /// Why the lane between two GPUs passes through host memory, if its transport need not.
-fn why_through_host(node: &Node, lane: LaneEntry) -> Option<String> {
+fn why_through_host(node: &Instance, lane: LaneEntry) -> Option<String> {
     if lane.device_memory || !["shm", "verbs", "nccl"].contains(&lane.transport) {
         return None;
     }
@@ -219,6 +219,7 @@ fn why_through_host(node: &Node, lane: LaneEntry) -> Option<String> {
 fn request() -> Request {
     Request {
         adapter: None,
+        inputs: Vec::new(),
         images: Vec::new(),
         prompt: (0..PROMPT_TOKENS).map(|at| (at * 97 % VOCABULARY) as u32).collect(),
         sampling: SamplingParams { temperature: 0.0, logit_bias: vec![(7, 100.0)], ..SamplingParams::default() },

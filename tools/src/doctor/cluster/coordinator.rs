@@ -1,17 +1,19 @@
 //! Rank 0's part: admits the ranks, gives each pair of idle ranks a check, and collects the results. A rank that exits
 //! or hangs is recorded and left out of further checks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use distkv_fabric::call::{Incoming, Messenger};
+use distkv_fabric::select::Kind;
 use distkv_fabric::{PeerId, Transport};
 use distkv_support::log::status_line;
 use hdrhistogram::Histogram;
 
 use super::protocol::{
-    Attention, CheckFailed, MAX_MESSAGE_BYTES, Order, Outcome, Path, RELEASE, RankInfo, Reply, Role, Signal, encode,
+    Attention, CheckFailed, MAX_MESSAGE_BYTES, Order, Outcome, Path, PortPair, RELEASE, RankInfo, Reply, Role, Signal,
+    encode,
 };
 use super::{findings, plan};
 use crate::bench::report::histogram;
@@ -28,6 +30,8 @@ pub struct PathResult {
     /// Round trip times in nanoseconds, for each of [`SERIES`](super::transfer::SERIES).
     pub transfer: Option<Result<[Histogram<u64>; 3], CheckFailed>>,
     pub attention: Option<Result<Attention, CheckFailed>>,
+    /// Checked over verbs, for one pair of ranks of each two hosts.
+    pub reach: Option<Result<Vec<PortPair>, CheckFailed>>,
 }
 
 #[derive(Default)]
@@ -45,6 +49,7 @@ pub struct Results {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Transfer,
+    Reach,
     Attention,
 }
 
@@ -88,7 +93,8 @@ impl Coordinator {
         let present: Vec<_> = ranks.values().collect();
         for (a, b) in plan::pairs(present.len()).into_iter().map(|(a, b)| (present[a], present[b])) {
             pairs.push([a.rank, b.rank]);
-            let unchecked = |path| PathResult { ranks: [a.rank, b.rank], path, transfer: None, attention: None };
+            let unchecked =
+                |path| PathResult { ranks: [a.rank, b.rank], path, transfer: None, attention: None, reach: None };
             paths.extend(plan::common_paths(a, b).into_iter().map(unchecked));
         }
         status_line(format_args!("checking {} paths between {} ranks", paths.len(), ranks.len()));
@@ -97,6 +103,14 @@ impl Coordinator {
         for (path, _) in findings::outliers(&self.results, outlier_factor).into_iter().take(MAX_REPEATS) {
             self.run_all(Stage::Transfer, path..=path)?;
         }
+        let (Results { ranks, paths, .. }, mut hosts) = (&self.results, BTreeSet::new());
+        let stands_for_its_hosts = |&at: &usize| {
+            let ([a, b], path) = (paths[at].ranks.map(|rank| &ranks[&rank]), &paths[at].path);
+            let [x, y] = [a, b].map(|info| (&info.host, &info.host_token));
+            path.is(Kind::Verbs) && path.adapter == 0 && !a.shares_memory(b) && hosts.insert((x.min(y), x.max(y)))
+        };
+        let between_hosts: Vec<_> = (0..paths.len()).filter(stands_for_its_hosts).collect();
+        self.run_all(Stage::Reach, between_hosts.into_iter())?;
         let Results { ranks, paths, .. } = &self.results;
         let carries_lanes = |&at: &usize| {
             let PathResult { ranks: pair, path, transfer, .. } = &paths[at];
@@ -145,6 +159,7 @@ impl Coordinator {
             let on_gpu = ranks.iter().all(|rank| self.results.ranks[rank].has_gpu);
             let roles = match stage {
                 Stage::Transfer => [Role::Sender, Role::Echo],
+                Stage::Reach => [Role::Dialer, Role::Listener],
                 Stage::Attention => [Role::Debtor { on_gpu }, Role::Creditor { on_gpu }],
             };
             // The agents give up after one timeout, and may need a while to stop their nodes.
@@ -177,6 +192,8 @@ impl Coordinator {
         match (check.stage, first) {
             (Stage::Transfer, Ok(Outcome::Transfer(series))) => result.transfer = Some(Ok(series.map(times))),
             (Stage::Attention, Ok(Outcome::Attention(attention))) => result.attention = Some(Ok(attention)),
+            (Stage::Reach, Ok(Outcome::Reach(pairs))) => result.reach = Some(Ok(pairs)),
+            (Stage::Reach, other) => result.reach = Some(Err(other.err().unwrap_or_else(invalid))),
             (Stage::Transfer, other) => result.transfer = Some(Err(other.err().unwrap_or_else(invalid))),
             (Stage::Attention, other) => result.attention = Some(Err(other.err().unwrap_or_else(invalid))),
         }

@@ -88,14 +88,41 @@ fn of_pair([a, b]: [&RankInfo; 2], paths: &[&PathResult], found: &mut Findings) 
     }
     let used = paths.iter().find(|result| result.path.adapter == 0 && result.works());
     for result in paths {
-        let Some(error) = result.error() else { continue };
+        let Some(error) = result.error() else {
+            of_ports([a, b], result, found);
+            continue;
+        };
         let instead = used.map_or(String::new(), |used| format!(" ({} works)", used.path));
-        found.add(Severity::Failure, &pair, Some(result.path.to_string()), format!("{error}{instead}"));
+        let has_timed_out = !result.path.is(Kind::Shm) && error.contains("handshake timed out");
+        let advice = if has_timed_out { "; allow --fabric-ports through firewalls" } else { "" };
+        found.add(Severity::Failure, &pair, Some(result.path.to_string()), format!("{error}{instead}{advice}"));
     }
     if let Some(PathResult { path, attention: Some(Ok(attention)), .. }) = used
         && let Some(cause) = &attention.fallback
     {
         found.add(Severity::Fallback, &pair, Some(path.to_string()), cause);
+    }
+}
+
+/// A path that works may avoid a port that one of its ranks prefers.
+fn of_ports(ranks: [&RankInfo; 2], result: &PathResult, found: &mut Findings) {
+    let mut add = |cause: String| found.add(Severity::Fallback, &result.ranks, Some(result.path.to_string()), cause);
+    let pairs = match &result.reach {
+        Some(Ok(pairs)) => pairs,
+        Some(Err(error)) => return add(format!("the ports could not be checked one by one: {error}")),
+        None => return,
+    };
+    for (side, info) in ranks.into_iter().enumerate() {
+        let preferred = info.ports.iter().filter(|port| port.path.is(Kind::Verbs));
+        for name in preferred.filter_map(|port| port.description.as_ref()?.split(',').next()) {
+            if !pairs.iter().any(|pair| pair.ports[side] == name && pair.error.is_none()) {
+                add(format!(
+                    "{name} of rank {} reaches no port of the other host, so a farther port takes its place; check its \
+                     cable, address and routes, or leave it out with --verbs-devices",
+                    info.rank
+                ));
+            }
+        }
     }
 }
 
@@ -172,7 +199,7 @@ pub fn outliers(results: &Results, factor: f64) -> Vec<(usize, String)> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::super::plan;
-    use super::super::protocol::{Path, Port, Skipped};
+    use super::super::protocol::{Path, Port, PortPair, Skipped};
     use super::*;
     use crate::bench::report::histogram;
 
@@ -192,7 +219,13 @@ pub(super) mod tests {
                 times
             });
             results.pairs.push(ranks);
-            results.paths.push(PathResult { ranks, path: path.clone(), transfer: Some(Ok(times)), attention: None });
+            results.paths.push(PathResult {
+                ranks,
+                path: path.clone(),
+                transfer: Some(Ok(times)),
+                attention: None,
+                reach: None,
+            });
         }
         results
     }
@@ -211,6 +244,22 @@ pub(super) mod tests {
             }
             assert_eq!(find(&results, 4.5), []);
         }
+    }
+
+    #[test]
+    fn isolated_rails_are_no_finding_but_a_preferred_port_that_reaches_nothing_is() {
+        let causes = |working: &[[u32; 2]]| {
+            let pair = |ports: [u32; 2]| PortPair {
+                ports: ports.map(|port| format!("mlx5_{port}:1")),
+                error: (!working.contains(&ports)).then(|| "no".into()),
+            };
+            let mut results = job(2, |_, _| 10);
+            results.paths[0].reach = Some(Ok([[0, 0], [0, 1], [1, 0], [1, 1]].map(pair).into()));
+            Vec::from_iter(find(&results, 2.0).into_iter().map(|found| found.cause))
+        };
+        assert_eq!(causes(&[[0, 0], [1, 1]]), [""; 0]);
+        let found = causes(&[[0, 1], [1, 1]]);
+        assert!(found.len() == 1 && found[0].starts_with("mlx5_0:1 of rank 1 reaches no port"), "{found:?}");
     }
 
     #[test]

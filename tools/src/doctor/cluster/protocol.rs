@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct CheckFailed(pub String);
 
 /// Ranks of different releases refuse each other.
-pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (protocol 2)");
+pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (protocol 3)");
 pub const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// A transport, on one of a rank's adapters.
@@ -67,6 +67,8 @@ pub struct RankInfo {
     pub has_gpu: bool,
     /// In order of preference.
     pub ports: Vec<Port>,
+    /// The verbs ports that are down or otherwise unusable, each with the reason.
+    pub standby_ports: Vec<(String, String)>,
     pub skipped: Vec<Skipped>,
     /// Why the rank cannot run a model.
     pub device_error: Option<String>,
@@ -93,6 +95,9 @@ pub enum Role {
     /// Sends known bytes and compares their echo.
     Sender,
     Echo,
+    /// Connects from each of its verbs ports to each of the listener's.
+    Dialer,
+    Listener,
     /// Runs a request whose KV is with the other rank, in host memory or on its GPU.
     Debtor {
         on_gpu: bool,
@@ -107,6 +112,8 @@ pub enum Role {
 pub enum Signal {
     /// The address of the echo or the creditor.
     Listening(String),
+    /// The name and the address of each of the listener's ports.
+    Ports(Vec<(String, String)>),
     /// Asks the creditor to stop as if it had crashed.
     Stop,
     Stopped,
@@ -135,8 +142,17 @@ pub enum Outcome {
     /// The round trip times of each of [`SERIES`](super::transfer::SERIES), in nanoseconds.
     Transfer([Vec<u64>; 3]),
     Attention(Attention),
-    /// The result of an echo or a creditor.
+    Reach(Vec<PortPair>),
+    /// The result of an echo, a listener or a creditor.
     Served,
+}
+
+/// Whether a port of one rank reaches a port of another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortPair {
+    /// The dialer's, then the listener's.
+    pub ports: [String; 2],
+    pub error: Option<String>,
 }
 
 /// The result of a request with remote KV that survived its creditor.

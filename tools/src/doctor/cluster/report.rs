@@ -1,6 +1,6 @@
 //! The results as text and as JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use hdrhistogram::Histogram;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::coordinator::{PathResult, Results};
 use super::findings::{self, Finding, Severity};
 use super::plan::ALL_PAIRS;
-use super::protocol::{RELEASE, RankInfo};
+use super::protocol::{PortPair, RELEASE, RankInfo};
 use super::transfer::{BULK, EXCHANGE, SERIES};
 use crate::bench::report::{self as table, histogram};
 
@@ -57,15 +57,12 @@ impl<'a> Report<'a> {
             self.render_ranks(&mut out);
             self.render_matrices(&mut out);
         }
+        self.render_reach(&mut out);
         self.render_percentiles(&mut out);
         self.render_attention(&mut out);
         out += if self.findings.is_empty() { "" } else { "\nFINDINGS\n" };
         for Finding { kind, ranks, path, cause } in &self.findings {
-            let name = |ranks: &Vec<u32>| ranks.iter().map(u32::to_string).collect::<Vec<_>>().join("-");
-            let mut names = ranks.iter().take(MAX_NAMED).map(name).collect::<Vec<_>>().join(", ");
-            if ranks.len() > MAX_NAMED {
-                let _ = write!(names, " and {} more", ranks.len() - MAX_NAMED);
-            }
+            let names = names(ranks);
             let noun = if ranks.concat().len() == 1 { "rank" } else { "ranks" };
             let path = path.as_ref().map_or(String::new(), |path| format!(", {path}"));
             let _ = writeln!(out, "  {:<10}{noun} {names}{path}: {cause}", format!("{kind:?}").to_lowercase());
@@ -121,6 +118,37 @@ impl<'a> Report<'a> {
         }
     }
 
+    /// Pairs of hosts with the same result share a table.
+    fn render_reach(&self, out: &mut String) {
+        let mut tables: BTreeMap<BTreeMap<&str, BTreeSet<&str>>, Vec<Vec<u32>>> = BTreeMap::new();
+        for result in &self.results.paths {
+            let Some(Ok(pairs)) = &result.reach else { continue };
+            let mut table: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+            for PortPair { ports: [from, to], error } in pairs {
+                table.entry(&**from).or_default().extend(error.is_none().then_some(&**to));
+            }
+            tables.entry(table).or_default().push(result.ranks.into());
+        }
+        for (table, ranks) in tables {
+            let _ = writeln!(out, "\nPORTS of the hosts of ranks {}", names(&ranks));
+            for (from, to) in table {
+                let to = if to.is_empty() { "none".into() } else { Vec::from_iter(to).join(", ") };
+                let _ = writeln!(out, "  {from} reaches {to}");
+            }
+        }
+        // These are no finding, because many hosts have ports without a cable.
+        let mut standby: BTreeMap<_, Vec<Vec<u32>>> = BTreeMap::new();
+        for info in self.results.ranks.values() {
+            info.standby_ports.iter().for_each(|port| standby.entry(port).or_default().push(vec![info.rank]));
+        }
+        if !standby.is_empty() {
+            let _ = writeln!(out, "\nUNUSABLE PORTS");
+        }
+        for ((port, reason), ranks) in standby {
+            let _ = writeln!(out, "  {port} of ranks {}: {reason}", names(&ranks));
+        }
+    }
+
     fn render_percentiles(&self, out: &mut String) {
         let mut classes: BTreeMap<_, [Histogram<u64>; 3]> = BTreeMap::new();
         for result in &self.results.paths {
@@ -167,6 +195,16 @@ impl<'a> Report<'a> {
     }
 }
 
+/// Lists ranks or pairs of ranks.
+fn names(ranks: &[Vec<u32>]) -> String {
+    let name = |ranks: &Vec<u32>| ranks.iter().map(u32::to_string).collect::<Vec<_>>().join("-");
+    let mut names = ranks.iter().take(MAX_NAMED).map(name).collect::<Vec<_>>().join(", ");
+    if ranks.len() > MAX_NAMED {
+        let _ = write!(names, " and {} more", ranks.len() - MAX_NAMED);
+    }
+    names
+}
+
 fn path_json(result: &PathResult) -> Value {
     let percentiles = |times: &Histogram<u64>| {
         let at = |quantile| times.value_at_quantile(quantile) as f64 / 1e3;
@@ -179,6 +217,7 @@ fn path_json(result: &PathResult) -> Value {
         "transport": result.path.transport,
         "adapter": result.path.adapter,
         "error": result.error(),
+        "ports": result.reach.as_ref().and_then(|pairs| pairs.as_ref().ok()),
         "transfers": series.collect::<Vec<_>>(),
         "bytes_per_s": result.bandwidth(),
         "attention": result.attention.as_ref().and_then(|attention| attention.as_ref().ok()),

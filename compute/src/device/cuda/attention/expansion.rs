@@ -80,7 +80,8 @@ impl Expansion {
         let (padded, seqs) = (AttentionShape { head_dim, ..shape.expanded() }, options.max_seqs.max(1));
         let mut attention = Attention::new(context, kernels, options.element, (rows, seqs), false)?;
         attention.prepare(kernels, stream, &padded, &pool)?;
-        let step = || StepMemory::new(context, Capacity { rows, seqs, logits: 1, groups: 1, pages }, 0);
+        let step =
+            || StepMemory::new(context, Capacity { rows, seqs, logits: 1, groups: 1, pages, saved_rows: None }, 0);
         let [gather, scatter, pad, accumulate] =
             ["gather", "scatter", "pad", "accumulate"].map(|name| kernels.typed(&format!("latent_{name}"), 0));
         let sums = rows * heads * value_dim * size_of::<f32>();

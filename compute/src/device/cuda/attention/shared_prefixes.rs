@@ -63,7 +63,11 @@ impl Sharing {
         min_saved_bytes: usize,
     ) -> Result<Self> {
         let step = |(rows, seqs)| {
-            StepMemory::new(context, Capacity { rows, seqs, logits: 0, groups: 1, pages: INITIAL_PAGES }, 0)
+            StepMemory::new(
+                context,
+                Capacity { rows, seqs, logits: 0, groups: 1, pages: INITIAL_PAGES, saved_rows: None },
+                0,
+            )
         };
         let gathered = (GATHERED_ROWS, GATHERED_ROWS / MIN_ROWS);
         Ok(Self {

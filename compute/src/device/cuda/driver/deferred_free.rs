@@ -61,6 +61,8 @@ pub struct DeferredFree(Arc<Shared>);
 /// How long [`DeferredFree::exclusive`] waits for all streams to be unblocked; other engines' steps may follow each
 /// other without a gap. If proceeding then stalls a peer, the peer's own timeout breaks the deadlock.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Several times as long as a debtor's step may keep a stream waiting.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl DeferredFree {
     pub fn for_device(device: c_int) -> Self {
@@ -132,6 +134,14 @@ impl DeferredFree {
 
     pub fn has_pending(&self) -> bool {
         !self.state().pending.is_empty()
+    }
+
+    /// Waits for a moment at which no step waits for a peer, and runs the deferred frees. The context must be current.
+    pub fn finish(&self) {
+        let started = Instant::now();
+        while self.has_pending() && started.elapsed() < FINISH_TIMEOUT {
+            self.exclusive(|| self.free_pending());
+        }
     }
 
     /// Runs the deferred frees, unless a stream may still be waiting.

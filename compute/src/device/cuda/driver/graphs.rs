@@ -7,7 +7,7 @@ use distkv_kv::rblock::InstanceId;
 use crate::device::cuda::adapters::Adapted;
 use crate::device::cuda::attention::short::KvSplit;
 use crate::device::cuda::driver::{Graph, Stream};
-use crate::device::{DeviceError, Result};
+use crate::device::{DeviceError, Result, StepKind};
 
 /// Largest batch size that is captured as a CUDA graph.
 pub const MAX_GRAPH_ROWS: usize = 512;
@@ -21,6 +21,9 @@ pub struct GraphKey {
     pub rows: usize,
     /// The most rows of a sequence: more than 1 if proposed tokens are verified.
     pub seq_rows: usize,
+    pub kind: StepKind,
+    /// The step stores KV of the prediction head.
+    pub has_next_tokens: bool,
     pub adapted: Adapted,
     pub shares_prefixes: bool,
     /// The KV split of the short-context kernel, if the step uses it.

@@ -4,7 +4,8 @@
 //! Queries are read from the pinned receive buffer, and partials are written to pinned memory too. A joined lane, whose
 //! debtor's GPU can access our inbox, bypasses the host: all layers of a step are enqueued at once. Each layer waits at
 //! a gate (ready flag) that the debtor opens when it has written the layer's queries, and opens the debtor's gate after
-//! writing the partials.
+//! writing the partials. A relayed lane, whose debtor is on another host, is joined to the creditor's own thread instead,
+//! which opens the gates and waits for the partials. Its layers are enqueued one at a time.
 //!
 //! Streams wait at the gates, not kernels, so no SM is ever held while waiting for a peer. A kernel that needs all SMs
 //! at once therefore always gets them eventually.
@@ -22,17 +23,19 @@ use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape};
 
 use super::batched_copy::BatchedCopy;
 use super::inbox::{CudaInboxAllocator, JoinedInboxes};
-use super::responder::Responder;
+use super::responder::{RESPONDER_BYTES, Responder};
 use super::sm_reserve::SmReserve;
 use super::transfers::TransferQueue;
 use crate::device::cuda::attention::paged::AttentionIo;
-use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{KvMemory, Pinned, copy_in};
 use crate::device::cuda::driver::registered::Registered;
+use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::cuda::{CudaDevice, Feature, api};
+use crate::device::gpudirect::GpuDirectBuffer;
 use crate::device::inbox::{InboxAllocator, InboxSize};
+use crate::device::mailbox::LaneWords;
 use crate::device::{
     AttentionShape, DeviceError, DirectEndpoints, HeldStep, HolderKernel, LayerAttention, Result, SlotBody,
 };
@@ -68,6 +71,8 @@ pub struct CudaHolder {
     sharing_threshold: Option<usize>,
     /// See [`Feature::DirectExchanges`].
     is_direct: bool,
+    /// See [`Feature::LaunchAhead`].
+    launches_ahead: bool,
     kernels: Arc<Kernels>,
     context: Arc<Context>,
 }
@@ -77,6 +82,30 @@ struct Joined {
     responder: Responder,
     layers: Arc<[LayerAttention]>,
     inboxes: JoinedInboxes,
+}
+
+impl Joined {
+    /// Enqueues a prepared layer of the uploaded step: a wait at its gate, its attention, and the opening of the peer's
+    /// gate. With `closes_first`, this side's gate is closed again before the peer's is opened.
+    fn enqueue(&mut self, open_gate: Kernel, layer: usize, pool: &KvPool, closes_first: bool) -> Result<()> {
+        let Self { responder, layers, inboxes } = self;
+        let (attention, (q, o), gate) = (&layers[layer], inboxes.addresses(layer), inboxes.inbox.gate(layer));
+        let exchange = inboxes.geometry.row_layout(attention.heads.head_dim);
+        let lse = o + exchange.bytes(responder.rows()) as u64;
+        let arguments = api::OpenGate {
+            gate: inboxes.peer.at.gate(layer),
+            passed: gate,
+            closes_first: closes_first.into(),
+            reserved: 0,
+        };
+        // SAFETY: the lane keeps both sides' gates and mailboxes alive, and they hold these rows. The gate is opened by
+        // the debtor or on its behalf, or when the lane closes.
+        unsafe {
+            responder.stream.wait_for_word(gate, 1)?;
+            responder.attend(attention, pool, AttentionIo { q, q_stride: exchange.width, o, lse })?;
+            open_gate.launch_pdl(&responder.stream, Grid::new(1, 1), &arguments)
+        }
+    }
 }
 
 impl CudaHolder {
@@ -91,6 +120,7 @@ impl CudaHolder {
                 .with_sharing(element, device.options.sharing_threshold())?,
             sharing_threshold: device.options.sharing_threshold(),
             is_direct: device.options.features.has(Feature::DirectExchanges),
+            launches_ahead: device.options.features.has(Feature::LaunchAhead),
             registered: Vec::new(),
             joined: BTreeMap::new(),
             converted: None,
@@ -121,24 +151,11 @@ impl CudaHolder {
         Ok(&mut self.guests[index].1)
     }
 
-    /// Waits for the last launch by polling, because a thread that sleeps on the GPU wakes tens of microseconds late.
+    /// Waits for the last launch on the common stream.
     fn wait_for_completion(&self) -> Result<()> {
         // SAFETY: the completion counter is pinned and aligned, and the GPU also writes it atomically.
         let word = unsafe { AtomicU32::from_ptr(self.completed.address() as *mut u32) };
-        loop {
-            for _ in 0..POLLS {
-                if word.load(Ordering::Acquire) == self.count {
-                    return Ok(());
-                }
-                std::hint::spin_loop();
-            }
-            if self.responder.stream.is_done()? && word.load(Ordering::Acquire) != self.count {
-                return Err(DeviceError::System(
-                    "CUDA: the creditor's stream finished without signaling its partials".into(),
-                ));
-            }
-            std::thread::yield_now();
-        }
+        await_signal(&self.responder.stream, || word.load(Ordering::Acquire) == self.count)
     }
 
     /// Converts the queries to the compute dtype. Returns the staging addresses of the queries and the partials.
@@ -292,35 +309,44 @@ impl HolderKernel for CudaHolder {
 
     fn enqueue_step(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
         self.context.bind()?;
-        let Some(Joined { responder, layers, inboxes: met }) = self.joined.get_mut(&lane) else {
-            return Err(lane_not_joined(lane));
-        };
-        responder.upload_step(pool, step)?;
+        let joined = self.joined.get_mut(&lane).ok_or_else(|| lane_not_joined(lane))?;
+        joined.responder.upload_step(pool, step)?;
         // Preparing synchronizes the stream, so do it before the stream starts waiting for the debtor.
-        layers.iter().try_for_each(|layer| responder.prepare(layer, pool))?;
-        let (geometry, rows) = (met.geometry, responder.rows());
-        for (layer, attention) in layers.iter().enumerate() {
-            let (q, o) = met.addresses(layer);
-            let gate = met.inbox.gate(layer);
-            let exchange = geometry.row_layout(attention.heads.head_dim);
-            let lse = o + exchange.bytes(rows) as u64;
-            // After the last layer, the debtor's next step may set our ready flag (gate) again immediately.
-            let is_last = layer + 1 == layers.len();
-            let arguments = api::OpenGate {
-                gate: met.peer.at.gate(layer),
-                passed: gate,
-                closes_first: is_last.into(),
-                reserved: 0,
-            };
-            // SAFETY: the lane keeps both sides' gates and mailboxes alive, and they hold these rows. The gate is
-            // opened by the debtor, or when the lane closes.
-            unsafe {
-                responder.stream.wait_for_word(gate, 1)?;
-                responder.attend(attention, pool, AttentionIo { q, q_stride: exchange.width, o, lse })?;
-                self.open_gate.launch_pdl(&responder.stream, Grid::new(1, 1), &arguments)?;
-            }
-        }
+        joined.layers.iter().try_for_each(|layer| joined.responder.prepare(layer, pool))?;
+        let layers = joined.layers.len();
+        // After the last layer, the debtor's next step may set our ready flag (gate) again immediately.
+        (0..layers).try_for_each(|layer| joined.enqueue(self.open_gate, layer, pool, layer + 1 == layers))
+    }
+
+    fn launches_ahead(&self, pool: &KvPool, dtype: QueryDtype) -> bool {
+        // The host would have to convert other queries after their arrival.
+        self.launches_ahead && Element::for_kv(pool.shape().dtype).is_ok_and(|it| it.query_dtype() == dtype)
+    }
+
+    fn join_relayed(
+        &mut self,
+        lane: u64,
+        endpoints: DirectEndpoints,
+        gpudirect: Option<Arc<GpuDirectBuffer>>,
+    ) -> Result<()> {
+        self.inboxes.check_free_memory(RESPONDER_BYTES, "the attention of a lane")?;
+        self.join(lane, endpoints)?;
+        self.joined.get_mut(&lane).expect("the lane has just been joined").inboxes.gpudirect = gpudirect;
         Ok(())
+    }
+
+    fn enqueue_layer(&mut self, lane: u64, layer: usize, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
+        self.context.bind()?;
+        let joined = self.joined.get_mut(&lane).ok_or_else(|| lane_not_joined(lane))?;
+        joined.responder.upload_step(pool, step)?;
+        joined.responder.prepare(&joined.layers[layer], pool)?;
+        // Any layer may be the last, because the caller can abandon the step.
+        joined.enqueue(self.open_gate, layer, pool, true)
+    }
+
+    fn await_layer(&mut self, lane: u64, layer: usize, done: &LaneWords) -> Result<()> {
+        let joined = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?;
+        await_signal(&joined.responder.stream, || done.pass(layer))
     }
 
     fn leave(&mut self, lane: u64) {
@@ -376,6 +402,24 @@ impl HolderKernel for CudaHolder {
 
     fn wait_for_imports(&mut self) -> Result<()> {
         self.imports.as_mut().map_or(Ok(()), TransferQueue::wait)
+    }
+}
+
+/// Polls a flag that the last launch on `stream` sets. A thread that sleeps on the GPU wakes tens of microseconds late.
+fn await_signal(stream: &Stream, is_set: impl Fn() -> bool) -> Result<()> {
+    loop {
+        for _ in 0..POLLS {
+            if is_set() {
+                return Ok(());
+            }
+            std::hint::spin_loop();
+        }
+        stream.context().bind()?;
+        if stream.is_done()? {
+            let missing = "CUDA: the creditor's stream finished without signaling its partials";
+            return if is_set() { Ok(()) } else { Err(DeviceError::System(missing.into())) };
+        }
+        std::thread::yield_now();
     }
 }
 

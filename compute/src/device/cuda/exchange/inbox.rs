@@ -15,6 +15,7 @@ use distkv_kv::exchange::SLOTS;
 use crate::device::cuda::driver::memory::ExportableMemory;
 use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::driver::{Context, NicWrites, Stream, failed};
+use crate::device::gpudirect::GpuDirectBuffer;
 use crate::device::inbox::{DeviceInbox, InboxAllocator, InboxSize, PeerInbox};
 use crate::device::mailbox::{Geometry, HEADER, LaneWords};
 use crate::device::{DeviceError, DirectEndpoints, Result};
@@ -170,7 +171,7 @@ impl InboxAllocator for CudaInboxAllocator {
 
 impl CudaInboxAllocator {
     /// Fails unless `bytes` can be allocated while leaving `keep_free`. `what` labels the allocation in the error.
-    fn check_free_memory(&self, bytes: usize, what: &str) -> Result<()> {
+    pub(super) fn check_free_memory(&self, bytes: usize, what: &str) -> Result<()> {
         if self.context.free_memory()? < self.keep_free + bytes {
             return Err(DeviceError::OutOfMemory(format!(
                 "cannot allocate {:.1} MiB for {what} on the GPU",
@@ -393,6 +394,8 @@ pub struct JoinedInboxes {
     pub geometry: Geometry,
     /// The creditor's synchronization flags, which also keep its inbox in GPU memory alive.
     pub words: Arc<LaneWords>,
+    /// If set, the rows are in this buffer's inbox and outbox, and `inbox` and `peer` provide only the gates.
+    pub gpudirect: Option<Arc<GpuDirectBuffer>>,
     /// Keeps the host inbox alive and the synchronization flags registered with CUDA.
     _host: (Arc<distkv_fabric::Memory>, Registered),
 }
@@ -411,12 +414,19 @@ impl JoinedInboxes {
             peer: MappedInbox::new(context, peer, size)?,
             geometry,
             words,
+            gpudirect: None,
             _host: (inbox, registered),
         })
     }
 
     /// The device addresses of a layer's queries and partials.
     pub fn addresses(&self, layer: usize) -> (u64, u64) {
-        (self.inbox.slot(&self.geometry, layer), self.peer.at.slot(&self.geometry, layer))
+        let slot = (layer % SLOTS) as u8;
+        match &self.gpudirect {
+            Some(buffer) => {
+                (buffer.address(buffer.size().inbox_at(slot)), buffer.address(buffer.size().outbox_at(slot)))
+            }
+            None => (self.inbox.slot(&self.geometry, layer), self.peer.at.slot(&self.geometry, layer)),
+        }
     }
 }

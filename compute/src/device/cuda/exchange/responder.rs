@@ -16,6 +16,8 @@ use crate::device::cuda::element::Element;
 use crate::device::cuda::step::{Addresses, Capacity, StepInfo, StepMemory};
 use crate::device::{HeldStep, LayerAttention, Result};
 
+/// An estimate of the GPU memory that a creditor needs for the attention of a lane with its own stream.
+pub const RESPONDER_BYTES: usize = 64 << 20;
 /// Initial capacity in rows and sequences.
 const INITIAL_ROWS: usize = 64;
 /// Upper limit on the initial capacity in sequences.
@@ -162,5 +164,9 @@ fn sorted_runs<'a>(step: &HeldStep<'a>) -> Cow<'a, [KvRun]> {
 }
 
 fn step_memory(context: &Arc<Context>, (rows, seqs): (usize, usize)) -> Result<StepMemory> {
-    StepMemory::new(context, Capacity { rows, seqs, logits: 0, groups: 1, pages: INITIAL_PAGES }, INITIAL_ROWS)
+    StepMemory::new(
+        context,
+        Capacity { rows, seqs, logits: 0, groups: 1, pages: INITIAL_PAGES, saved_rows: None },
+        INITIAL_ROWS,
+    )
 }

@@ -73,6 +73,16 @@ pub fn expert_bytes(outs: usize, parts: &[RawTensor<'_>]) -> usize {
     4 * outs * words
 }
 
+/// About the size of a matrix on a GPU that has all features. Only the type, the shape and the scales' blocks are read.
+pub fn matrix_bytes(tensor: RawTensor<'_>, is_expert: bool) -> usize {
+    let tensor = RawTensor { dtype: if tensor.dtype == DType::Int4 { DType::Q4_1 } else { tensor.dtype }, ..tensor };
+    match tensor.dtype {
+        DType::F8E4m3 if !is_expert => tensor.rows * tensor.cols,
+        dtype if dtype == DType::F8E4m3 || affine::code_format(dtype).is_some() => expert_bytes(tensor.rows, &[tensor]),
+        _ => 2 * tensor.rows * tensor.cols,
+    }
+}
+
 /// Packs an expert's stacked tensors as one matrix; `None` if a scale or offset is not finite in the compute dtype.
 pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, ExpertFormat)> {
     if parts.iter().all(is_fp8_expert) {

@@ -10,7 +10,7 @@ use crate::device::cuda::buffer::Buffer;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
 use crate::device::cuda::driver::{Context, Event, Stream};
-use crate::device::{DeviceError, Logprobs, Result, SampleRequest, SampledToken};
+use crate::device::{DeviceError, Logprobs, MAX_DRAFTS, Result, SampleRequest, SampledToken};
 
 /// Maximum top logprobs per row.
 const TOP: usize = 20;
@@ -22,6 +22,9 @@ const CLUSTER: u32 = 8;
 /// 32-bit results per row: token, error flag, the token's logprob, `TOP` tokens and `TOP` logprobs. Each of these five
 /// is stored as an array over all rows.
 const WORDS: usize = 3 + 2 * TOP;
+/// Drafts take the place of the logprobs.
+const FIRST_DRAFT: usize = 2;
+const _: () = assert!(FIRST_DRAFT + MAX_DRAFTS <= WORDS);
 
 /// The sampling kernels and their buffers.
 pub struct GpuSampler {
@@ -129,36 +132,15 @@ impl GpuSampler {
     ) -> Result<()> {
         let Staged { rows, greedy, logprobs, parameter_bytes, mask_bytes } = staged;
         let vocab = self.vocab;
-        assert!(
-            logits.is_f32() && logits.cols() == vocab && rows <= logits.rows() && rows <= self.max_rows,
-            "logits do not match the sampler's shape"
-        );
-        assert!(rows * size_of::<u32>() <= next.len(), "buffer for sampled tokens is too small");
+        self.check(logits, rows, next);
         for (memory, bytes) in [(self.masks.as_mut(), mask_bytes), (Some(&mut self.parameters), parameter_bytes)] {
             if let Some((device, host)) = memory.filter(|_| bytes > 0) {
                 device.upload(stream, 0, host, 0..bytes)?;
             }
         }
-        let at = |word: usize| self.results.address() + (word * self.max_rows * 4) as u64;
+        let at = |word: usize| self.result_address(word);
         if greedy {
-            let (cluster, threads) = match rows {
-                _ if !self.clusters => (1, 1024),
-                0..=16 => (8, 1024),
-                17..=64 => (8, 512),
-                _ => (1, 1024),
-            };
-            let arguments = api::Argmax {
-                logits: logits.address(),
-                tokens: at(0),
-                chosen: next.address(),
-                flags: at(1),
-                rows: counts,
-                vocab: vocab as u32,
-                stride: vocab as u32,
-            };
-            let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
-            // SAFETY: the logits and the results hold `rows` rows, as checked.
-            unsafe { self.argmax.launch_pdl(stream, grid, &arguments)? };
+            self.argmax(stream, counts, (logits, rows), at(0), next)?;
         } else {
             let arguments = api::Sample {
                 logits: logits.address(),
@@ -199,6 +181,69 @@ impl GpuSampler {
             unsafe { self.logprobs.launch_pdl(stream, grid, &arguments)? };
         }
         self.done.record(stream)
+    }
+
+    /// See [`HeadKernels::choose_drafts`](crate::device::HeadKernels::choose_drafts). Each depth has an array of the results.
+    pub fn draft(
+        &mut self,
+        stream: &Stream,
+        counts: u64,
+        (logits, rows): (&Buffer, usize),
+        depth: usize,
+        next: &GpuMemory,
+    ) -> Result<()> {
+        assert!(depth < MAX_DRAFTS, "too many draft steps");
+        self.check(logits, rows, next);
+        self.argmax(stream, counts, (logits, rows), self.result_address(FIRST_DRAFT + depth), next)?;
+        self.done.record(stream)
+    }
+
+    /// See [`HeadKernels::read_drafts`](crate::device::HeadKernels::read_drafts).
+    pub fn read_drafts(&mut self, rows: &[usize]) -> Result<Vec<u32>> {
+        self.done.synchronize()?;
+        let arrays = bytemuck::cast_slice::<u8, u32>(self.results.bytes()).chunks(self.max_rows).skip(FIRST_DRAFT);
+        Ok(arrays.zip(rows).flat_map(|(array, rows)| &array[..*rows]).copied().collect())
+    }
+
+    fn check(&self, logits: &Buffer, rows: usize, next: &GpuMemory) {
+        assert!(
+            logits.is_f32() && logits.cols() == self.vocab && rows <= logits.rows() && rows <= self.max_rows,
+            "logits do not match the sampler's shape"
+        );
+        assert!(rows * size_of::<u32>() <= next.len(), "buffer for sampled tokens is too small");
+    }
+
+    fn result_address(&self, word: usize) -> u64 {
+        self.results.address() + (word * self.max_rows * 4) as u64
+    }
+
+    /// Writes the likeliest token of each row to the array of the results at `tokens`, and to `next`.
+    fn argmax(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        (logits, rows): (&Buffer, usize),
+        tokens: u64,
+        next: &GpuMemory,
+    ) -> Result<()> {
+        let (cluster, threads) = match rows {
+            _ if !self.clusters => (1, 1024),
+            0..=16 => (8, 1024),
+            17..=64 => (8, 512),
+            _ => (1, 1024),
+        };
+        let arguments = api::Argmax {
+            logits: logits.address(),
+            tokens,
+            chosen: next.address(),
+            flags: self.result_address(1),
+            rows: counts,
+            vocab: self.vocab as u32,
+            stride: self.vocab as u32,
+        };
+        let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
+        // SAFETY: the logits and the results hold `rows` rows, as the caller has checked.
+        unsafe { self.argmax.launch_pdl(stream, grid, &arguments) }
     }
 
     fn stage_parameters(&mut self, rows: usize, requests: &[SampleRequest<'_>]) -> Result<usize> {

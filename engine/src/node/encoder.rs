@@ -1,0 +1,107 @@
+//! Starts the instance of an encoder. It has no KV pool, so it neither lends nor borrows, and has no cache.
+
+use std::sync::Arc;
+
+use distkv_cluster::control::cost::Sizes;
+use distkv_cluster::control::message::Role;
+use distkv_cluster::control::rmanager::PoolSource;
+use distkv_cluster::control::row::Tier;
+use distkv_compute::device::EncoderKernels;
+use distkv_compute::device::cpu::CpuDevice;
+use distkv_compute::device::cuda::{CudaDevice, Feature, Features};
+use distkv_model::encoder::{Encoder, EncoderModel, Input, Limits, check_gpu};
+use distkv_schedule::encoding::EncoderLimits;
+
+use super::assembly::Assembly;
+use super::cache::Cache;
+use super::device::{DeviceName, EngineDevice};
+use super::running::{ModelIdentity, ModelInfo};
+use super::sockets::Sockets;
+use super::{Instance, ModelParts, Node, NodeConfig, NodeError, clear, identity};
+use crate::engine::encoder::{Encode, Encoded, EncoderConfig, EncoderEngine};
+use crate::qualify::Mode;
+
+/// The router needs sizes of blocks, although an encoder has none.
+const SIZES: Sizes = Sizes { block_tokens: 16, layers: 1, token_bytes: 1, query_bytes: 1, top_k: None };
+
+/// What [`ModelParts`] has in addition for an encoder.
+#[derive(Clone)]
+pub struct EncoderParts {
+    pub model: EncoderModel,
+    pub limits: EncoderLimits,
+}
+
+impl EncoderParts {
+    /// The largest batch, if an input has at most `max_len` tokens.
+    pub fn batch(&self, max_len: usize) -> Limits {
+        Limits { rows: self.limits.rows.max(max_len), inputs: self.limits.inputs }
+    }
+}
+
+impl Instance {
+    /// Loads an encoder, and starts its thread. Of `model`, only the device, its settings and the limits are used.
+    pub fn encoder(config: &NodeConfig, mut model: ModelParts, encoder: EncoderParts) -> Result<Self, NodeError> {
+        let node = config.node.clone().map_or_else(|| Node::bind(config), Ok)?;
+        let (encode, describe, hash) = {
+            let _watched = crate::watchdog::watching("loading the weights");
+            let (encode, describe) = load(config, &mut model, &encoder)?;
+            (encode, describe, encoder.model.fingerprint())
+        };
+        (model.progress)(model.weights.total_bytes());
+        let fingerprint = identity::fingerprint(&model, hash);
+        let [weights, source] = identity::source(&model, hash, None);
+
+        let (instance, (creditors, host_creditors, cache)) = (node.next_instance(), Default::default());
+        let cleared_at = node.view().cleared_at();
+        let sockets = Sockets { node, instance, creditors, host_creditors, cache };
+        let mut assembly = Assembly::new(config, sockets, PoolSource::Nothing, Role::Engine)?;
+        (assembly.config.profile.model, assembly.config.is_isolated) = (Some(fingerprint), true);
+        // The disk has the KV of the node's other models, which must not outlast a clearing of the cache.
+        (assembly.config.cleared_at, assembly.clear_disk) = (cleared_at, config.disk.clone().map(clear::unused_disk));
+        if model.device != DeviceName::Cpu {
+            assembly.config.tier = Tier::Device;
+        }
+        let config = &NodeConfig { disk: None, retained: None, ..config.clone() };
+        let cache = Cache::start(config, &mut assembly, None, Vec::new())?;
+
+        let (max_len, max_waiting) = (model.max_model_len, model.max_waiting);
+        let engine = EncoderConfig { limits: encoder.limits, max_len, max_waiting };
+        let running = EncoderEngine::start(engine, encoder.model, encode)?;
+        let instance = assembly.finish(config, Some(running), cache, Vec::new(), Arc::default(), describe)?;
+        let identity =
+            Some(ModelIdentity { weights, source, fingerprint, blocks: fingerprint, has_head: false, sizes: SIZES });
+        let model = ModelInfo { fingerprint: Some(fingerprint), identity, ..ModelInfo::default() };
+        Ok(Self { model, ..instance })
+    }
+}
+
+/// Also returns the description of the device.
+fn load(config: &NodeConfig, model: &mut ModelParts, encoder: &EncoderParts) -> Result<(Encode, String), NodeError> {
+    let batch = encoder.batch(model.max_model_len);
+    let layers = model.config.layers;
+    model.schedule = model.schedule.sized(batch.rows, 1);
+    model.gpu.qualified.on = Features::of(&[Feature::Kernels]);
+    match model.device {
+        DeviceName::Cpu => {
+            Ok(boxed(Encoder::load(CpuDevice::create(config.pin, model)?, &encoder.model, batch)?, layers))
+        }
+        DeviceName::Cuda(_) => {
+            let load = if model.gpu.request.mode == Mode::Off { Encoder::load } else { check_gpu };
+            Ok(boxed(load(CudaDevice::create(config.pin, model)?, &encoder.model, batch)?, layers))
+        }
+    }
+}
+
+fn boxed<D: EngineDevice + EncoderKernels>(mut encoder: Encoder<D>, layers: usize) -> (Encode, String) {
+    let describe = encoder.device().describe();
+    let encode = move |inputs: &[Input], slices: usize| {
+        encoder.start(inputs)?;
+        loop {
+            if let Some(vectors) = encoder.advance(layers / slices)? {
+                let has_busy_neighbor = encoder.device().has_busy_neighbor();
+                return Ok(Encoded { vectors, waited: encoder.waited(), has_busy_neighbor });
+            }
+        }
+    };
+    (Box::new(encode), describe)
+}

@@ -1,0 +1,259 @@
+//! A node as a member of the cluster. Its id, its port and its ledger outlast its instances.
+
+use std::fmt;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::Duration;
+
+use distkv_cluster::control::controller::{Config, Input};
+use distkv_cluster::control::directory::Directory;
+use distkv_cluster::control::message::Role;
+use distkv_cluster::control::residency_row::{ResidencyRow, SeatRow};
+use distkv_cluster::control::rmanager::{PoolSource, RManager};
+use distkv_cluster::control::row::{ListingRow, Profile};
+use distkv_fabric::Transport;
+use distkv_fabric::tcp::TcpTransport;
+use distkv_kv::rblock::InstanceId;
+
+use super::assembly::Threads;
+use super::clear::{self, ClearReport, start_disk_clearer};
+use super::control_loop::{ControlLoop, Hooks, NodeCommand, NodeLink, Occupant};
+use super::datagrams::Datagrams;
+use super::identity::{host_id, new_node};
+use super::listen::{listen, parse};
+use super::transports::Ports;
+use super::{ClusterView, NodeConfig, NodeError};
+
+/// Clones are handles to the same node.
+#[derive(Clone)]
+pub struct Node(Arc<Shared>);
+
+struct Shared {
+    config: NodeConfig,
+    control_address: String,
+    gossip_address: SocketAddr,
+    host: u64,
+    directory: Directory,
+    view: ClusterView,
+    link: NodeLink,
+    next_instance: Mutex<InstanceId>,
+    phase: Mutex<Phase>,
+}
+
+enum Phase {
+    /// Its sockets are bound, but it answers nobody.
+    Bound(Box<(TcpTransport, UdpSocket, mpsc::Receiver<NodeCommand>)>),
+    Member {
+        threads: Threads,
+        is_vacant: bool,
+    },
+    Left,
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the node at {}", self.control_address())
+    }
+}
+
+impl Node {
+    /// Takes the node's port. It appears in the cluster with its first instance, or when it is [vacated](Self::vacate).
+    pub fn bind(config: &NodeConfig) -> Result<Self, NodeError> {
+        let security = config.security();
+        let (control, gossip) = match config.ports {
+            Some(Ports(first, last)) if config.fabric_listen.port() == 0 => {
+                listen(SocketAddr::new(config.fabric_listen.ip(), first), last - first + 1, &security)?
+            }
+            _ => listen(config.fabric_listen, config.job.map_or(1, |job| job.ports), &security)?,
+        };
+        let (first, (link, inbox)) = (new_node().first_instance(), NodeLink::new(control.waker()));
+        Ok(Self(Arc::new(Shared {
+            config: config.clone(),
+            control_address: control.address().0,
+            gossip_address: gossip.local_addr()?,
+            host: host_id(),
+            directory: Directory::new(first),
+            view: ClusterView::new(first),
+            link,
+            next_instance: Mutex::new(first),
+            phase: Mutex::new(Phase::Bound(Box::new((control, gossip, inbox)))),
+        })))
+    }
+
+    /// Starts the member for a further [seat](SeatRow) of this node. It has no instance yet.
+    pub fn add_seat(&self) -> Result<Self, NodeError> {
+        let seat = Self::bind(&NodeConfig {
+            join: vec![self.control_address().into()],
+            job: None,
+            fabric_listen: SocketAddr::new(self.0.config.fabric_listen.ip(), 0),
+            peers: None,
+            // The node reports the members that are lost.
+            is_transient: true,
+            ..self.0.config.clone()
+        })?;
+        seat.publish_seat(SeatRow { of: Some(self.view().read(|own, _| own.node())), ..SeatRow::default() });
+        seat.vacate()?;
+        Ok(seat)
+    }
+
+    /// Address that other nodes join.
+    pub fn control_address(&self) -> &str {
+        &self.0.control_address
+    }
+
+    pub fn view(&self) -> &ClusterView {
+        &self.0.view
+    }
+
+    /// The ledger, and who has cached which prefix.
+    pub fn directory(&self) -> &Directory {
+        &self.0.directory
+    }
+
+    /// Contacts a further seed address.
+    pub fn join(&self, address: SocketAddr) {
+        self.feed(Input::Join(address));
+    }
+
+    /// Names the node's listing in its ledger row.
+    pub fn publish_listing(&self, row: ListingRow) {
+        self.feed(Input::Listing(row));
+    }
+
+    /// Puts the state of the node's models into its ledger row.
+    pub fn publish_residency(&self, row: ResidencyRow) {
+        self.feed(Input::Residency(row.into()));
+    }
+
+    pub fn publish_seat(&self, row: SeatRow) {
+        self.feed(Input::Seat(row));
+    }
+
+    /// Clears the cache of all nodes. Blocks until all have confirmed, or for at most `timeout`.
+    pub fn clear_cache(&self, timeout: Duration) -> ClearReport {
+        clear::clear(&self.0.link, &self.0.directory, timeout)
+    }
+
+    /// Tells the cluster that the node is about to leave. It grants no further loans.
+    pub fn drain(&self) {
+        self.feed(Input::Drain);
+    }
+
+    /// Tells the cluster that the node has no instance. The engine of the latest one must have stopped.
+    pub fn vacate(&self) -> Result<(), NodeError> {
+        if matches!(*self.phase(), Phase::Member { is_vacant: true, .. }) {
+            return Ok(());
+        }
+        let (link, inbox) = self.new_link();
+        // The disk has the KV of all the node's models, and no instance is there to clear it.
+        let clear_disk = self.0.config.disk.clone().map(|it| start_disk_clearer(clear::unused_disk(it), link.clone()));
+        let config = self.control_config(self.next_instance(), Role::Lender)?;
+        let occupant = Occupant {
+            config: Config { cleared_at: self.view().cleared_at(), ..config },
+            rmanager: RManager::new(PoolSource::Nothing, 0.0, self.0.config.tuning.lease),
+            host_tier: None,
+            hooks: Hooks {
+                inbox,
+                leases: link.leases,
+                engine: None,
+                clear_disk: clear_disk.transpose()?,
+                local_stats: Box::new(Default::default),
+            },
+        };
+        self.replace_occupant(occupant, true)
+    }
+
+    /// Leaves the cluster, unless it has done so.
+    pub fn leave(&self) {
+        self.end(NodeCommand::Leave);
+    }
+
+    pub(super) fn end(&self, last: NodeCommand) {
+        let phase = std::mem::replace(&mut *self.phase(), Phase::Left);
+        if let Phase::Member { threads, .. } = phase {
+            self.0.link.send(last);
+            threads.stop();
+        }
+    }
+
+    pub(super) fn next_instance(&self) -> InstanceId {
+        let mut next = self.0.next_instance.lock().unwrap_or_else(PoisonError::into_inner);
+        // Failed loads take serial numbers too, so these can wrap around to the current instance's number.
+        let is_taken = self.view().read(|own, ledger| own == *next && ledger.get(own).is_some());
+        let instance = if is_taken { next.next() } else { *next };
+        *next = instance.next();
+        instance
+    }
+
+    /// A queue for the commands of one instance. The control loop reads it only while that is the node's.
+    pub(super) fn new_link(&self) -> (NodeLink, mpsc::Receiver<NodeCommand>) {
+        NodeLink::new(self.0.link.waker.clone())
+    }
+
+    /// The configuration of the control plane for an `instance` that has no pool yet.
+    pub(super) fn control_config(&self, instance: InstanceId, role: Role) -> Result<Config, NodeError> {
+        let Shared { config, control_address, gossip_address, host, directory, .. } = &*self.0;
+        let (cluster, key) = config.credentials();
+        let profile = Profile {
+            role,
+            model: None,
+            host: *host,
+            rank: config.rank,
+            layout: Default::default(),
+            control: vec![control_address.clone()],
+            creditor: Vec::new(),
+            cache: Vec::new(),
+            http: config.http.clone(),
+            peers: config.peers.map(|address| address.to_string()),
+            updates: None,
+        };
+        Ok(Config {
+            job: config.job.map(|job| job.id),
+            key,
+            authority: config.authority(),
+            join: config.join.iter().map(|address| parse(address)).collect::<Result<_, _>>()?,
+            heartbeat: config.tuning.heartbeat,
+            lost_after: config.tuning.lost_after,
+            suspicion: config.tuning.suspicion,
+            // A peer that may be silent for this long may also be that slow to reply.
+            ask_timeout: config.tuning.suspicion,
+            hello_timeout: 2 * config.tuning.suspicion,
+            directory: directory.clone(),
+            ..Config::new(instance, cluster, profile, *gossip_address)
+        })
+    }
+
+    /// The [view](Self::view) has the instance's row when this returns.
+    pub(super) fn attach(&self, instance: Occupant) -> Result<(), NodeError> {
+        self.replace_occupant(instance, false)
+    }
+
+    fn replace_occupant(&self, occupant: Occupant, is_vacant: bool) -> Result<(), NodeError> {
+        let mut phase = self.phase();
+        if let Phase::Member { is_vacant: present, .. } = &mut *phase {
+            let (reply, replaced) = mpsc::channel();
+            self.0.link.send(NodeCommand::Replace { occupant: occupant.into(), reply });
+            replaced.recv().or(Err(NodeError::Left))??;
+            *present = is_vacant;
+            return Ok(());
+        }
+        let Phase::Bound(bound) = std::mem::replace(&mut *phase, Phase::Left) else { return Err(NodeError::Left) };
+        let ((control, gossip, inbox), mut threads) = (*bound, Threads::default());
+        let (datagrams, receiving) = Datagrams::start(gossip, control.waker(), threads.stop.clone())?;
+        let (controller, hooks) = occupant.into_controller()?;
+        let (view, host, is_transient) = (self.view().clone(), self.0.host, self.0.config.is_transient);
+        let transport = Box::new(control);
+        let control = ControlLoop { transport, datagrams, controller, inbox, hooks, host, view, is_transient };
+        threads.handles.extend([receiving, control.start()?]);
+        *phase = Phase::Member { threads, is_vacant };
+        Ok(())
+    }
+
+    fn feed(&self, input: Input<'static>) {
+        self.0.link.send(NodeCommand::Input(input));
+    }
+
+    fn phase(&self) -> MutexGuard<'_, Phase> {
+        self.0.phase.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,61 @@
+//! Lets the ranks of a job on several hosts find each other before they load, so that they can
+//! [divide the reading](distkv_engine::node::weights). Ranks with tensor or pipeline parallelism do that while their
+//! instances form.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow};
+use distkv_command::join::Bootstrap;
+use distkv_command::rendezvous;
+use distkv_engine::node::parallel;
+use distkv_engine::node::rank::Rank;
+use distkv_engine::node::weights::{self, Loaders};
+use distkv_engine::parallel::formation::{Coordinator, Member, introduce};
+use distkv_model::share::Layout;
+
+use crate::Settings;
+use crate::formation::meeting_config;
+
+/// How long the ranks wait for each other. One that comes later, or is restarted alone, reads the weights itself.
+const MEETING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Afterwards `bootstrap` serves to join the cluster, whether the ranks have met or not.
+pub fn meet(settings: &Settings, rank: &Rank, bootstrap: &mut Bootstrap) -> Option<Loaders> {
+    if rank.size == 1 || rank.is_single_host() || !settings.join.join.is_empty() {
+        return None;
+    }
+    try_to_meet(settings, rank, bootstrap).unwrap_or_else(|error| {
+        tracing::warn!(reason = format!("{error:#}"), "this rank has not met the others, and reads the weights itself");
+        None
+    })
+}
+
+fn try_to_meet(settings: &Settings, rank: &Rank, bootstrap: &mut Bootstrap) -> Result<Option<Loaders>> {
+    let config = meeting_config(settings, rank, bootstrap.listen)?;
+    let listeners =
+        if !settings.has_model || settings.has_several_models { Vec::new() } else { weights::listen(&config)? };
+    let loader = listeners.iter().map(|transport| transport.address().0).collect();
+    let member = Member { loader, ..parallel::member(rank, Layout::SINGLE) };
+    let transport = rendezvous::bind(&config)?;
+    let assignment = if rank.rank > 0 {
+        let address = rendezvous::find_coordinator(&config, bootstrap, MEETING_TIMEOUT / 2)?;
+        let assignment =
+            introduce(transport, &address, &member, 2 * MEETING_TIMEOUT).map_err(|error| anyhow!(error))?;
+        assignment.seed.into_iter().for_each(|seed| bootstrap.follow_seed(rank, seed));
+        assignment
+    } else {
+        let (mut coordinator, deadline) =
+            (Coordinator::new(transport, member, rank.size as usize), Instant::now() + MEETING_TIMEOUT);
+        let address = coordinator.address();
+        let is_over = || Ok(coordinator.admit() || Instant::now() > deadline);
+        let seed: SocketAddr =
+            rendezvous::announce(&config, bootstrap, &address, 2 * MEETING_TIMEOUT, is_over)?.context("timed out")?;
+        bootstrap.follow_seed(rank, seed);
+        coordinator.assign(Some(seed)).map_err(|error| anyhow!(error))?
+    };
+    if rank.rank == 0 && assignment.instances < rank.size as usize {
+        tracing::warn!(ranks = assignment.instances, "only some ranks have started in time to divide the weights");
+    }
+    Ok(Loaders::new(listeners, assignment.loaders, rank.rank))
+}

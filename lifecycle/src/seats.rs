@@ -1,0 +1,46 @@
+//! The places for instances on a node's device. Loans, lanes and cached prefixes all refer to a ledger row, so each instance
+//! needs a member of the cluster. The first seat is the node itself, and the others join it when they are first needed.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use distkv_engine::node::Node;
+use distkv_server::{Residence, Seat};
+
+/// The longest wait of a new seat for the rows that its node has. It can do without those of nodes that do not answer.
+const ROW_PATIENCE: Duration = Duration::from_secs(2);
+/// The same for its node's own row, without which it is of no use.
+const JOIN_PATIENCE: Duration = Duration::from_secs(30);
+
+pub struct Seats(Vec<Node>);
+
+/// How the residence sees a member.
+pub fn of(member: &Node) -> Seat {
+    let publishing = member.clone();
+    Seat { directory: member.directory().clone(), publish: Box::new(move |row| publishing.publish_seat(row)) }
+}
+
+impl Seats {
+    pub fn new(node: Node) -> Self {
+        Self(vec![node])
+    }
+
+    /// The node comes last, so that it outlasts the others.
+    pub fn all(&self) -> impl Iterator<Item = &Node> {
+        self.0.iter().rev()
+    }
+
+    pub async fn get(&mut self, number: usize, residence: &Residence) -> Result<Node> {
+        while self.0.len() <= number {
+            let seat = self.0[0].add_seat().context("cannot make room for a further resident model")?;
+            residence.add_seat(of(&seat));
+            self.0.push(seat);
+        }
+        let (node, seat, started) = (self.0[0].view(), self.0[number].view(), Instant::now());
+        while number > 0 && !(seat.knows(node) && (seat.knows_all_of(node) || started.elapsed() > ROW_PATIENCE)) {
+            ensure!(started.elapsed() < JOIN_PATIENCE, "the node does not reach its own control port over UDP");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(self.0[number].clone())
+    }
+}

@@ -1,0 +1,133 @@
+//! A multi-token prediction (MTP) head, which predicts the token after the next one.
+//!
+//! Its input at a position is the model's hidden state there, after the final norm, and the embedding of the next token.
+//! It normalizes both, projects them to one row, and runs one more layer. Its own norm and the model's LM head then give
+//! the logits. To draft a further token, it takes its own normalized output in place of the model's hidden state.
+//!
+//! The layer's KV depends only on its input, so rows that draft nothing skip its attention and its feed-forward block.
+
+use distkv_compute::device::nvtx::range;
+use distkv_compute::device::{self, Device, StepKind};
+
+use super::{Forward, RowState, Scratch};
+use crate::hook::LayerHook;
+use crate::layer::{Layer, Stream, all_reduce};
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::mixer::MixerPass;
+use crate::weights::{LayerParam as P, Param};
+
+pub(crate) struct Head<D: Device> {
+    embedding_norm: NormWeights<D>,
+    hidden_norm: NormWeights<D>,
+    projection: D::Matrix,
+    layer: Layer<D>,
+    norm: NormWeights<D>,
+}
+
+impl<D: Device> Head<D> {
+    pub fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
+        let at = |param| Param::Layer(index, param);
+        Ok(Self {
+            embedding_norm: loader.norm(at(P::HeadEmbeddingNorm), 1.0)?,
+            hidden_norm: loader.norm(at(P::HeadHiddenNorm), 1.0)?,
+            projection: loader.matrix(&[at(P::HeadProjection)])?,
+            layer: Layer::load(loader, index, rope)?,
+            norm: loader.norm(at(P::HeadNorm), 1.0)?,
+        })
+    }
+}
+
+pub(crate) struct HeadBuffers<D: Device> {
+    hidden: usize,
+    /// f32. It holds each of the two inputs in turn, and then the head's residual stream.
+    residual: D::Buffer,
+    /// Both inputs after their norms.
+    joined: D::Buffer,
+    /// f32; see [`HeadRows::saved`](device::HeadRows::saved).
+    saved: D::Buffer,
+}
+
+impl<D: Device> HeadBuffers<D> {
+    pub fn new(device: &mut D, hidden: usize, rows: usize, saved_rows: usize) -> device::Result<Self> {
+        device.reserve_head(saved_rows)?;
+        let (residual, saved) = (device.buffer_f32(rows, hidden)?, device.buffer_f32(saved_rows, hidden)?);
+        Ok(Self { hidden, residual, joined: device.buffer(rows, 2 * hidden)?, saved })
+    }
+}
+
+const RESERVED: &str = "the head's buffers are reserved";
+
+impl<D: Device> Forward<'_, D> {
+    /// Follows the model's last layer, if there is a head: saves hidden states, and stores the head's KV if the step
+    /// `has_next_tokens`.
+    pub fn feed_head(
+        &mut self,
+        rows: usize,
+        has_next_tokens: bool,
+        state: &mut RowState<D>,
+        hook: &mut impl LayerHook<D>,
+    ) {
+        let Some((head, norm)) = self.weights.head.as_ref().zip(self.weights.final_norm.as_ref()) else { return };
+        let (_head, buffers) = (range(c"head"), self.scratch.head.as_mut().expect(RESERVED));
+        normalize(self.device, &state.residual, rows, norm, &mut buffers.residual);
+        self.device.save_rows(&buffers.residual, &mut buffers.saved);
+        if has_next_tokens {
+            self.project(head, rows, StepKind::Model);
+            self.store(head, rows, state, hook);
+        }
+        let (mut pass, scratch, _) = self.mixer_pass(rows, hook);
+        head.layer.mixer.skip(&mut pass, [&mut scratch.layers, &mut state.layers]);
+    }
+
+    /// Runs a step of the head alone.
+    pub fn run_head(&mut self, rows: usize, kind: StepKind, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
+        let (_head, head) = (range(c"head"), self.weights.head.as_ref().expect("the model has a head"));
+        let buffers = self.scratch.head.as_mut().expect(RESERVED);
+        self.device.load_rows(&buffers.saved, &mut buffers.residual);
+        self.project(head, rows, kind);
+        if kind == StepKind::HeadKv {
+            return self.store(head, rows, state, hook);
+        }
+        let (mut pass, Scratch { normed, layers, head: buffers, .. }, mut ranks) = self.mixer_pass(rows, hook);
+        let (HeadBuffers { residual, saved, .. }, layer) = (buffers.as_mut().expect(RESERVED), &head.layer);
+        layer.mixer.start(&mut pass, ranks.as_mut(), normed, layers, &mut state.layers);
+        let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
+        let (MixerPass { device, .. }, stream) = (pass, &mut Stream { rows, residual, normed, ranks });
+        layer.output.add(device, mixed, stream, layer.feed_forward_input());
+        layer.feed_forward.run(device, stream, layers, &mut state.layers, None);
+        normalize(device, stream.residual, rows, &head.norm, &mut state.residual);
+        device.save_rows(&state.residual, saved);
+        device.copy(&state.residual, rows, stream.normed);
+        self.compute_logits(rows);
+    }
+
+    /// Turns the hidden states in the head's residual stream into the input of its mixer.
+    fn project(&mut self, head: &Head<D>, rows: usize, kind: StepKind) {
+        let Self { weights, device, scratch: Scratch { normed, head: buffers, .. }, collectives, .. } = self;
+        let HeadBuffers { hidden, residual, joined, .. } = buffers.as_mut().expect(RESERVED);
+        device.rms_norm(residual, rows, head.hidden_norm.view(), normed);
+        device.place_columns(normed, rows, *hidden, joined);
+        let table = weights.embedding.as_ref().expect("the head's stage has the embedding");
+        match (kind, weights.tensor_rank.map(|_| weights.first_token)) {
+            (StepKind::Model, first) => device.embed_next(table, first, residual),
+            (_, Some(first)) => device.embed_part(table, first, residual),
+            (_, None) => device.embed(table, residual),
+        }
+        all_reduce(&mut weights.stage_ranks(collectives), device, residual, rows);
+        device.rms_norm(residual, rows, head.embedding_norm.view(), normed);
+        device.place_columns(normed, rows, 0, joined);
+        device.linear(joined, rows, &head.projection, None, residual);
+        head.layer.mixer_input().read(*device, &mut Stream { rows, residual, normed, ranks: None });
+    }
+
+    fn store(&mut self, head: &Head<D>, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
+        let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
+        head.layer.mixer.store(&mut pass, ranks.as_mut(), &scratch.normed, [&mut scratch.layers, &mut state.layers]);
+    }
+}
+
+/// RMSNorm from one f32 buffer to another.
+fn normalize<D: Device>(device: &mut D, x: &D::Buffer, rows: usize, norm: &NormWeights<D>, out: &mut D::Buffer) {
+    device.scale(out, rows, 0.0);
+    device.add_normed(x, rows, norm.view(), out);
+}

@@ -1,0 +1,201 @@
+#!/usr/bin/env python3
+"""Makes tests/golden/heads: the draft logits of a seeded multi-token prediction head for some models of tests/golden/models.
+
+  scripts/goldens_heads.py [NAME...]
+
+Uses the weights of goldens.py, and an environment of its own, because `MtpModel` needs a newer transformers.
+
+The reference is transformers' `MtpModel`. It cannot build Nemotron's head, which has two blocks, so this script
+connects transformers' blocks as SGLang and vLLM do.
+
+Row i of a head takes the embedding of token i + 1 and the hidden state of token i after the model's final norm, and has
+position i. Row 0 is like any other, as in SGLang; vLLM zeroes its embedding for DeepSeek and GLM. A further draft step
+appends a row with the previous step's greedy token and its hidden state after the head's final norm. In a sparse model,
+the head's own indexer selects the keys at every step.
+"""
+
+import copy
+import json
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+goldens: Any = import_module("goldens")
+goldens.CACHE = goldens.CACHE.with_name("goldens-heads")
+goldens.REQUIREMENTS = Path(__file__).with_suffix(".requirements.txt")
+goldens.enter_environment()
+torch: Any = import_module("torch")
+modeling_layers: Any = import_module("transformers.modeling_layers")
+
+# The draft steps of length 12 cross the sparse models' `index_topk`, and those of length 32 cross a power of two.
+LENGTHS: Final = (2, 12, 32, 40)
+STEPS: Final = 3
+DECIMALS: Final = 5
+# The least lead of the top logit at each step, as a fraction of the logits' spread.
+MARGIN: Final = 5e-3
+# The largest difference between the main model's logits and those that goldens.py recorded.
+TOLERANCE: Final = 1e-4
+TOKEN_SEEDS: Final = range(1, 100)
+
+NEXTN: Final = {"num_nextn_predict_layers": 1}
+QWEN3_5: Final = {"mtp_num_hidden_layers": 1, "mtp_use_dedicated_embeddings": False}
+# The fields that announce the head in each model's config.json.
+MODELS: Final[dict[str, dict[str, Any]]] = {
+    "deepseek-v3": NEXTN,
+    "deepseek-v3.2": NEXTN,
+    "glm4-moe": NEXTN,
+    "glm4-moe-lite": NEXTN,
+    "glm5": NEXTN,
+    # Only its tensors show that Qwen3-Next has a head.
+    "qwen3-next": {},
+    "qwen3.5": QWEN3_5,
+    "qwen3.5-moe": QWEN3_5,
+    "nemotron3": {**NEXTN, "mtp_hybrid_override_pattern": "*E"},
+}
+
+
+class Head(NamedTuple):
+    # The modules that hold the head's weights, by their published names.
+    modules: dict[str, Any]
+    # Maps the tokens and the hidden states of all rows to the hidden states after the head's final norm.
+    run: Callable[[Any, Any], Any]
+
+
+def one_block_head(model: Any) -> Head:
+    """The head of DeepSeek, GLM or Qwen."""
+    main_config, config = model.config, copy.deepcopy(model.config)
+    is_qwen = config.model_type.startswith("qwen")
+    config.num_mtp_layers = 1
+    config.mtp_layer_types = ["indexed_attention" if hasattr(config, "index_topk") else "full_attention"]
+    config.mtp_mlp_layer_types = ["sparse"]
+    config.indexer_types = ["full"]
+    model.config = config
+    mtp = modeling_layers.MtpModel(model, 1).eval()
+    model.config = main_config
+    layer = mtp.layers[0]
+    # GLM-5's block also returns the keys that it selected, which `MtpModel` does not expect.
+    layer.mtp_block.register_forward_hook(lambda _module, _inputs, out: out[0] if isinstance(out, tuple) else out)
+
+    def run(tokens: Any, hidden: Any) -> Any:
+        return mtp.forward_layer(0, hidden, positions(tokens, config), None, input_ids=tokens)
+
+    if is_qwen:
+        names = ["mtp.pre_fc_norm_embedding", "mtp.pre_fc_norm_hidden", "mtp.fc", "mtp.layers.0", "mtp.norm"]
+    else:
+        block = f"model.layers.{config.num_hidden_layers}"
+        names = [f"{block}.enorm", f"{block}.hnorm", f"{block}.eh_proj", block, f"{block}.shared_head.norm"]
+    return Head(dict(zip(names, [layer.enorm, layer.hnorm, layer.eh_proj, layer.mtp_block, layer.post_norm])), run)
+
+
+def positions(tokens: Any, config: Any) -> Any:
+    """With M-RoPE, a text token has the same position on every axis."""
+    row = torch.arange(tokens.shape[1])[None]
+    return row[None] if "mrope_section" in config.rope_parameters else row
+
+
+def nemotron_head(model: Any) -> Head:
+    config = model.config
+    width = config.hidden_size
+    attention, experts = (
+        copy.deepcopy(next(block for block in model.model.layers if block.block_type == kind))
+        for kind in ("full_attention", "moe")
+    )
+    enorm, hnorm, final_norm = (copy.deepcopy(attention.norm) for _ in range(3))
+    projection = torch.nn.Linear(2 * width, width, bias=False)
+
+    def run(tokens: Any, hidden: Any) -> Any:
+        rows = tokens.shape[1]
+        causal = torch.full((1, 1, rows, rows), -torch.inf).triu(1)
+        joined = torch.cat([enorm(model.get_input_embeddings()(tokens)), hnorm(hidden)], dim=-1)
+        return final_norm(experts(attention(projection(joined), attention_mask=causal)))
+
+    modules = {
+        "mtp.layers.0.enorm": enorm,
+        "mtp.layers.0.hnorm": hnorm,
+        "mtp.layers.0.eh_proj": projection,
+        "mtp.layers.0": attention,
+        "mtp.layers.1": experts,
+        "mtp.layers.1.final_layernorm": final_norm,
+    }
+    return Head(modules, run)
+
+
+def fill(head: Head, kind: str, seed: int) -> list[str]:
+    """Sets the head's weights, and returns the names of the tensors that a checkpoint has for them."""
+    names = []
+    for prefix, module in head.modules.items():
+        for name, tensor in module.state_dict(prefix=prefix + ".").items():
+            tensor.copy_(torch.as_tensor(goldens.stored(kind, name, tuple(tensor.shape), seed)))
+            parent, last = name.rsplit(".", 1)
+            if parent.endswith(".experts"):
+                parts = ["gate_proj", "up_proj"] if last == "gate_up_proj" else [last]
+                names += [f"{parent}.{expert}.{part}.weight" for expert in range(len(tensor)) for part in parts]
+            else:
+                names.append(name)
+    return sorted(names)
+
+
+def draft(model: Any, head: Head, prompt: list[int]) -> Any:
+    """The logits of each draft step after `prompt`. Every step computes all rows, so that no cache is involved."""
+    hidden = model.model(torch.tensor([prompt[:-1]]), use_cache=False).last_hidden_state
+    tokens, steps = prompt[1:], []
+    for _ in range(STEPS):
+        last = head.run(torch.tensor([tokens]), hidden)[:, -1:]
+        steps.append(model.lm_head(last)[0, 0])
+        tokens, hidden = [*tokens, int(steps[-1].argmax())], torch.cat([hidden, last], dim=1)
+    return torch.stack(steps)
+
+
+def smallest_margin(logits: Any) -> float:
+    top = logits.topk(2).values
+    return float(((top[..., 0] - top[..., 1]) / (top[..., 0] - logits.amin(-1))).min())
+
+
+def check_model(name: str, model: Any, golden: dict[str, Any]) -> None:
+    """Exits unless this version of transformers computes the same main model as that of goldens.py."""
+    logits = model(torch.tensor([golden["prompt"] + golden["greedy"]]), use_cache=False).logits[0, golden["positions"]]
+    error = float((logits - torch.tensor(golden["logits"])).abs().max())
+    if not error <= TOLERANCE:
+        sys.exit(f"{name}: the main model's logits differ from its golden by {error}")
+
+
+def make(name: str) -> None:
+    golden = json.loads((goldens.GOLDEN / "models" / f"{name}.json").read_text())
+    config, seed = golden["config"], golden["seed"]
+    model = goldens.build_model(config, seed)
+    head = nemotron_head(model) if config["model_type"] == "nemotron_h" else one_block_head(model)
+    tensors = fill(head, config["model_type"], seed)
+    check_model(name, model, golden)
+    for token_seed in TOKEN_SEEDS:
+        tokens = [int(goldens.splitmix64(token_seed * 1000033 + i)) % config["vocab_size"] for i in range(max(LENGTHS))]
+        logits = torch.stack([draft(model, head, tokens[:length]) for length in LENGTHS])
+        if smallest_margin(logits) >= MARGIN:
+            break
+    else:
+        sys.exit(f"{name}: no tokens give margins above {MARGIN}")
+    rounded = [[[round(value, DECIMALS) for value in step] for step in steps] for steps in logits.tolist()]
+    result = {
+        "model": name,
+        "config": MODELS[name],
+        "tensors": tensors,
+        "tokens": tokens,
+        "smallest_margin": round(smallest_margin(logits), DECIMALS),
+        "logits": [{"length": length, "steps": steps} for length, steps in zip(LENGTHS, rounded)],
+    }
+    goldens.write(goldens.GOLDEN / "heads" / f"{name}.json", result)
+
+
+def main() -> None:
+    names = sys.argv[1:] or list(MODELS)
+    if unknown := [name for name in names if name not in MODELS]:
+        sys.exit(f"no head for {', '.join(unknown)}; choose from {', '.join(MODELS)}")
+    torch.set_num_threads(1)
+    with torch.no_grad():
+        for name in names:
+            make(name)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,316 @@
+//! Turns texts and pairs of texts into a model's inputs, and truncates them as vLLM does.
+
+use std::sync::{Arc, OnceLock};
+
+use distkv_kv::name::Salt;
+use distkv_model::chat::Chat;
+use distkv_model::encoder::Input;
+use distkv_model::load::{EmbeddingConfig, PairFormat};
+use distkv_model::tokenizer::{Joined, Purpose, Tokenizer};
+use futures_util::future::try_join_all;
+use serde_json::{Map, Value, json};
+
+use crate::budget::Reservation;
+use crate::completions;
+use crate::dispatch::work::Work;
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::job::blocking;
+use crate::model::Model;
+use crate::text::{TextModel, tokenize_error};
+
+/// Less text than this takes less time to tokenize than a handoff to the blocking pool.
+const MAX_INLINE_BYTES: usize = 256;
+/// Each thread that tokenizes for a request gets at least this much text.
+const MIN_BYTES_PER_THREAD: usize = 4 << 10;
+const MAX_THREADS: usize = 16;
+/// To find the first tokens of a long text, this many bytes are tokenized for each at first.
+const BYTES_PER_TOKEN: usize = 8;
+/// Cutting a text changes fewer tokens than this next to the cut.
+const MARGIN_TOKENS: usize = 128;
+
+/// What becomes one input. The numbers are limits on the tokens of each text.
+pub(crate) enum Source {
+    Tokens(Vec<u32>),
+    Text(String, Option<usize>),
+    Pair([(Arc<str>, Option<usize>); 2]),
+}
+
+impl From<completions::Input> for Source {
+    fn from(input: completions::Input) -> Self {
+        match input {
+            completions::Input::Text(text) => Self::Text(text, None),
+            completions::Input::Tokens(tokens) => Self::Tokens(tokens),
+        }
+    }
+}
+
+impl Source {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Tokens(_) => 0,
+            Self::Text(text, _) => text.len(),
+            Self::Pair([(query, _), (document, _)]) => query.len() + document.len(),
+        }
+    }
+}
+
+/// The end of an input that truncation removes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Left,
+    Right,
+}
+
+impl Side {
+    /// Returns the number of tokens that it has removed from the beginning.
+    fn cut(self, tokens: &mut Vec<u32>, keep: usize) -> usize {
+        let removed = if self == Self::Left { tokens.drain(..tokens.len().saturating_sub(keep)).len() } else { 0 };
+        tokens.truncate(keep);
+        tokens.shrink_to_fit();
+        removed
+    }
+}
+
+/// How the inputs of one request are tokenized.
+pub(crate) struct Tokenizing {
+    model: Arc<Model>,
+    config: EmbeddingConfig,
+    /// The field that errors name.
+    field: &'static str,
+    /// The most tokens of an input.
+    pub limit: usize,
+    /// Inputs are truncated to this length.
+    keep: Option<usize>,
+    side: Option<Side>,
+    add_special: bool,
+    salt: Salt,
+    /// For the template of pairs.
+    pub variables: Map<String, Value>,
+    /// It lasts until the texts are tokenized, even if the client disconnects.
+    _reservation: Option<Arc<Reservation>>,
+}
+
+impl Tokenizing {
+    /// `field` has the texts.
+    pub fn read(fields: &Fields, field: &'static str, model: &Arc<Model>, work: &Work) -> Result<Self, ApiError> {
+        let mut config = model.embedding.clone().unwrap_or_default();
+        // A decoder's engine keeps one position for an output token.
+        let context = model.max_len.saturating_sub((!model.pooler.is_encoder).into());
+        let limit = context.min(config.max_tokens.unwrap_or(usize::MAX));
+        let keep = match fields.i64("truncate_prompt_tokens")? {
+            None => None,
+            Some(-1) => Some(limit),
+            Some(tokens) if tokens >= 1 && tokens as u64 <= limit as u64 => Some(tokens as usize),
+            Some(tokens) => {
+                let message = format!("`truncate_prompt_tokens` must be -1 or from 1 to {limit}, not {tokens}");
+                return Err(ApiError::field("truncate_prompt_tokens", message));
+            }
+        };
+        let side = match fields.string("truncation_side")? {
+            None => None,
+            Some("left") => Some(Side::Left),
+            Some("right") => Some(Side::Right),
+            Some(_) => {
+                return Err(ApiError::field("truncation_side", "`truncation_side` must be \"left\" or \"right\""));
+            }
+        };
+        if fields.string("padding")?.is_some_and(|padding| padding != "do_not_pad") {
+            return Err(ApiError::unsupported("padding", "inputs are never padded"));
+        }
+        if let Some(name) = fields.string("prompt_name")? {
+            let unknown = || {
+                let names = Vec::from_iter(config.prompts.keys());
+                ApiError::field("prompt_name", format!("`prompt_name` must be one of the model's prompts, {names:?}"))
+            };
+            config.prompt = config.prompts.get(name).ok_or_else(unknown)?.clone();
+        }
+        Ok(Self {
+            model: model.clone(),
+            config,
+            field,
+            limit,
+            keep,
+            side: side.filter(|_| keep.is_some()),
+            add_special: fields.bool("add_special_tokens")?.unwrap_or(true),
+            salt: work.salts.of(model.isolates_keys),
+            variables: Map::new(),
+            _reservation: fields.reservation(),
+        })
+    }
+
+    /// Uses several threads for much text.
+    pub async fn inputs(self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
+        static CORES: OnceLock<usize> = OnceLock::new();
+        let bytes: usize = sources.iter().map(Source::bytes).sum();
+        let has_template = self.config.chat.is_some() || matches!(self.model.pooler.pairs, PairFormat::Template(_));
+        if bytes + sources.len() * (self.config.prompt.len() + 1) <= MAX_INLINE_BYTES && !has_template {
+            return self.each(sources);
+        }
+        let cores = CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS));
+        let share = sources.len().div_ceil((bytes / MIN_BYTES_PER_THREAD).clamp(1, *cores));
+        let (tokenizing, mut sources, mut parts) = (Arc::new(self), sources.into_iter(), Vec::new());
+        while sources.len() > 0 {
+            let (tokenizing, part) = (tokenizing.clone(), sources.by_ref().take(share).collect());
+            parts.push(blocking(move || tokenizing.each(part)));
+        }
+        Ok(try_join_all(parts).await?.into_iter().flatten().collect())
+    }
+
+    pub fn purpose(&self) -> Purpose {
+        let context = self.model.max_len.min(self.config.max_tokens.unwrap_or(usize::MAX));
+        // A text that will be truncated may have any length.
+        if self.keep.is_some() { self.model.counting() } else { Purpose::Prompt { context, salt: self.salt } }
+    }
+
+    fn each(&self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
+        let (field, failed) = (self.field, |error| tokenize_error(self.field, &error));
+        let prompt_tokens = self.unpooled_tokens().map_err(failed)?;
+        let input = |source| {
+            let input = match source {
+                Source::Tokens(tokens) => Ok(self.sliced(Joined { tokens, second_segment: None })),
+                Source::Text(text, limit) => self.single(&text, limit).map(|input| Input { prompt_tokens, ..input }),
+                Source::Pair(texts) => self.pair(texts.each_ref().map(|(text, limit)| (&**text, *limit))),
+            };
+            match input.map_err(failed)? {
+                Input { tokens, .. } if tokens.is_empty() => {
+                    Err(ApiError::field(field, format!("an entry of `{field}` is empty")))
+                }
+                Input { tokens, .. } if tokens.len() > self.limit => {
+                    let (long, limit) = (tokens.len(), self.limit);
+                    let advice = "set `truncate_prompt_tokens` to -1 to truncate it";
+                    Err(ApiError::too_long(
+                        format!("an input has {long} tokens; the model's limit is {limit}; {advice}"),
+                        field,
+                    ))
+                }
+                input => Ok(Input { prompt_tokens: input.prompt_tokens.min(input.tokens.len() - 1), ..input }),
+            }
+        };
+        sources.into_iter().map(input).collect()
+    }
+
+    /// The tokens at the beginning of each text that pooling leaves out.
+    fn unpooled_tokens(&self) -> anyhow::Result<usize> {
+        match self.config.pooling.include_prompt || self.config.prompt.is_empty() {
+            true => Ok(0),
+            false => Ok(self.tokenizer()?.prompt_tokens(&self.config.prompt)?),
+        }
+    }
+
+    fn single(&self, text: &str, limit: Option<usize>) -> anyhow::Result<Input> {
+        if self.config.chat.is_some()
+            && let Some(chat) = self.config.conversation(&self.shortened(text, limit)?)
+        {
+            let tokens = self.text().prompt(&chat, None, false, self.purpose())?.tokens;
+            return Ok(self.sliced(Joined { tokens, second_segment: None }));
+        }
+        let prompt = &self.config.prompt;
+        let text = if prompt.is_empty() { text } else { &(prompt.clone() + text) };
+        if limit.is_none() && self.keep.is_none() {
+            let tokens = self.text().encode_for(self.purpose(), text, self.add_special)?;
+            return Ok(Input { tokens, ..Input::default() });
+        }
+        let limit = limit.map(|limit| self.text().encode(prompt, false).map(|prompt| prompt.len() + limit));
+        self.enclosed(self.bare(text, limit.transpose()?)?)
+    }
+
+    fn pair(&self, texts: [(&str, Option<usize>); 2]) -> anyhow::Result<Input> {
+        let [(query, query_limit), (document, document_limit)] = texts;
+        if self.model.pooler.pairs != PairFormat::Segments {
+            let (query, document) = (self.shortened(query, query_limit)?, self.shortened(document, document_limit)?);
+            let PairFormat::Template(ending) = self.model.pooler.pairs else {
+                return self.enclosed(self.bare(&(query + &document), None)?);
+            };
+            let messages =
+                vec![json!({"role": "query", "content": query}), json!({"role": "document", "content": document})];
+            let chat = Chat { messages, variables: self.variables.clone(), ending, ..Chat::default() };
+            return self.enclosed(self.text().prompt(&chat, None, false, self.purpose())?.tokens);
+        }
+        let (query, mut document) = (self.bare(query, query_limit)?, self.bare(document, document_limit)?);
+        let added = if self.add_special { self.tokenizer()?.added_tokens(true) } else { 0 };
+        // With an explicit side, the pair is cut as a whole. Otherwise its longer text is.
+        let keep = self.keep.filter(|keep| self.side.is_none() && *keep > added);
+        let spare = keep.filter(|_| document_limit.is_some()).and_then(|keep| keep.checked_sub(query.len() + added));
+        spare.filter(|spare| *spare > 0).into_iter().for_each(|spare| document.truncate(spare));
+        if self.add_special {
+            return Ok(self.sliced(self.tokenizer()?.join(&query, Some(&document), keep)?));
+        }
+        let keep = keep.unwrap_or(usize::MAX);
+        let half = if query.len() > document.len() { keep.div_ceil(2) } else { keep / 2 };
+        let first = query.len().min(half.max(keep.saturating_sub(document.len())));
+        Ok(self.sliced(Joined { tokens: [&query[..first], &document].concat(), second_segment: Some(first) }))
+    }
+
+    /// Truncates the tokens of a text, and adds the special tokens, which truncation spares if it can.
+    fn enclosed(&self, mut tokens: Vec<u32>) -> anyhow::Result<Input> {
+        if !self.add_special {
+            return Ok(self.sliced(Joined { tokens, second_segment: None }));
+        }
+        let tokenizer = self.tokenizer()?;
+        if let Some(keep) = self.keep.and_then(|keep| keep.checked_sub(tokenizer.added_tokens(false))) {
+            self.side.unwrap_or(Side::Right).cut(&mut tokens, keep);
+        }
+        Ok(self.sliced(tokenizer.join(&tokens, None, None)?))
+    }
+
+    /// Truncates without regard to special tokens.
+    fn sliced(&self, Joined { mut tokens, second_segment }: Joined) -> Input {
+        let removed = self.side.unwrap_or(Side::Right).cut(&mut tokens, self.keep.unwrap_or(usize::MAX));
+        let second_segment = second_segment.map(|at| at.saturating_sub(removed)).filter(|at| *at < tokens.len());
+        Input { tokens, second_segment, prompt_tokens: 0 }
+    }
+
+    /// The first `limit` tokens of `text`, without special ones. It may lack some that truncation would remove.
+    fn bare(&self, text: &str, limit: Option<usize>) -> anyhow::Result<Vec<u32>> {
+        match (limit, self.keep) {
+            (Some(limit), _) => self.end(text, limit, Side::Right).map(|it| it.into_iter().take(limit).collect()),
+            (None, Some(keep)) => self.end(text, keep, self.side.unwrap_or(Side::Right)),
+            (None, None) => self.text().encode_for(self.purpose(), text, false),
+        }
+    }
+
+    /// The tokens of `text`, or of enough of it that `keep` correct ones remain after cutting on this `side`.
+    fn end(&self, text: &str, keep: usize, side: Side) -> anyhow::Result<Vec<u32>> {
+        Ok(self.end_with_text(text, keep, side)?.1)
+    }
+
+    fn end_with_text<'a>(&self, text: &'a str, keep: usize, side: Side) -> anyhow::Result<(&'a str, Vec<u32>)> {
+        let mut bytes = (keep + MARGIN_TOKENS) * BYTES_PER_TOKEN;
+        loop {
+            let cut = if side == Side::Right { bytes.min(text.len()) } else { text.len().saturating_sub(bytes) };
+            let cut = (0..=cut).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
+            let part = if side == Side::Right { &text[..cut] } else { &text[cut..] };
+            let tokens = self.text().encode_for(self.model.counting(), part, false)?;
+            if part.len() == text.len() || tokens.len() >= keep + MARGIN_TOKENS {
+                return Ok((part, tokens));
+            }
+            bytes *= 4;
+        }
+    }
+
+    /// The beginning of `text` that has `limit` tokens, for a template. Without a limit, it may lack what truncation would
+    /// remove.
+    fn shortened(&self, text: &str, limit: Option<usize>) -> anyhow::Result<String> {
+        let limit = match (limit, self.keep) {
+            (Some(limit), _) => limit,
+            (None, Some(keep)) if text.len() > (keep + MARGIN_TOKENS) * BYTES_PER_TOKEN => {
+                return Ok(self.end_with_text(text, keep, self.side.unwrap_or(Side::Right))?.0.into());
+            }
+            (None, _) => return Ok(text.into()),
+        };
+        match self.end(text, limit, Side::Right)? {
+            tokens if tokens.len() <= limit => Ok(text.into()),
+            // The last token may have only a part of a character.
+            tokens => Ok(self.text().decode(&tokens[..limit], false)?.trim_end_matches('\u{fffd}').into()),
+        }
+    }
+
+    fn text(&self) -> &dyn TextModel {
+        &*self.model.text
+    }
+
+    fn tokenizer(&self) -> anyhow::Result<&Tokenizer> {
+        self.text().tokenizer().ok_or_else(|| anyhow::anyhow!("the model's tokenizer cannot join or truncate texts"))
+    }
+}

@@ -1,0 +1,238 @@
+//! `/v1/score`, `/v1/rerank` and `/classify`, in vLLM's formats. That of reranking is also Cohere's and Jina's.
+
+use std::sync::Arc;
+
+use axum::extract::{Extension, State};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use distkv_model::load::Activation;
+use serde_json::{Value, json};
+
+use super::access_log::REQUEST_ID;
+use super::completions::read_inputs;
+use super::conversation::{Conversation, variables};
+use super::error::ApiError;
+use super::fields::{Fields, type_error};
+use super::job::blocking;
+use super::keys::Caller;
+use super::model::Model;
+use super::pooling::tokens::{Source, Tokenizing};
+use super::pooling::{self, Pooled, Summary, Vectors};
+use super::request::common_work;
+use super::state::{ServerState, unix_time};
+use super::upload::Upload;
+
+/// The fields in which `/v1/score` takes its queries and its documents.
+const PAIR_FIELDS: [[&str; 2]; 4] =
+    [["queries", "documents"], ["queries", "items"], ["data_1", "data_2"], ["text_1", "text_2"]];
+
+pub(super) async fn score(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Upload,
+) -> Result<Response, ApiError> {
+    let fields = Fields::from_body(body).await?;
+    let model = &Model::of(&state, &fields).await?;
+    model.scorer()?;
+    let given = |names: &[&str; 2]| names.iter().filter(|name| fields.get(name).is_some()).count();
+    let names = PAIR_FIELDS.into_iter().rev().max_by_key(given).unwrap_or(PAIR_FIELDS[0]);
+    let (id, pairs) = (response_id("score", &headers, &fields)?, Pairs::read(&fields, names)?);
+    let (scores, summary) = pairs.score(&state, (caller, model), fields).await?;
+    let entry = |(index, score)| json!({"index": index, "object": "score", "score": score});
+    let data = Value::from_iter(scores.into_iter().enumerate().map(entry));
+    Ok(summary.respond(json!({"id": id, "object": "list", "created": unix_time(), "data": data})))
+}
+
+pub(super) async fn rerank(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Upload,
+) -> Result<Response, ApiError> {
+    let fields = Fields::from_body(body).await?;
+    let model = &Model::of(&state, &fields).await?;
+    model.scorer()?;
+    // Unlike the queries of /v1/score, it cannot be an array.
+    fields.string("query")?;
+    let (id, pairs) = (response_id("score", &headers, &fields)?, Pairs::read(&fields, ["query", "documents"])?);
+    let top_n = fields.count("top_n")?.filter(|count| *count > 0).unwrap_or(usize::MAX);
+    let documents = fields.bool("return_documents")?.unwrap_or(true).then(|| pairs.documents.clone());
+    let (scores, summary) = pairs.score(&state, (caller, model), fields).await?;
+    let mut ranked = Vec::from_iter(scores.into_iter().enumerate());
+    ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
+    let result = |(index, score): (usize, f32)| match &documents {
+        Some(texts) => json!({"index": index, "document": {"text": *texts[index]}, "relevance_score": score}),
+        None => json!({"index": index, "relevance_score": score}),
+    };
+    Ok(summary.respond(json!({"id": id, "results": Value::from_iter(ranked.into_iter().take(top_n).map(result))})))
+}
+
+pub(super) async fn classify(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Upload,
+) -> Result<Response, ApiError> {
+    let fields = Fields::from_body(body).await?;
+    let model = &Model::of(&state, &fields).await?;
+    let (labels, head) = (model.classifier()?.labels.clone(), Head::read(&fields, model)?);
+    let _admitted = state.admit()?;
+    let (id, work) = (response_id("classify", &headers, &fields)?, common_work(&fields, caller, model)?);
+    let field = if fields.get("input").is_none() && fields.get("messages").is_some() { "messages" } else { "input" };
+    let tokenizing = Tokenizing::read(&fields, field, model, &work)?;
+    let sources = if field == "messages" {
+        let conversation = Conversation::read(&without_generation_prompt(&fields), &*model.text, model.policy)?;
+        let (text, purpose) = (model.text.clone(), tokenizing.purpose());
+        vec![Source::Tokens(blocking(move || conversation.prompt(&*text, purpose)).await?.tokens)]
+    } else {
+        read_inputs(&fields, field, model)?.into_iter().map(Into::into).collect()
+    };
+    pooling::check_count(field, sources.len())?;
+    drop(fields);
+    let pooled = pooling::compute(&state, model, work, tokenizing.inputs(sources).await?).await?;
+    let write = move |Pooled { mut vectors, summary }| {
+        let entry = |(index, probs): (usize, &mut [f32])| {
+            head.apply(probs);
+            let best = (0..probs.len()).rev().max_by(|a, b| probs[*a].total_cmp(&probs[*b]));
+            let label = best.and_then(|best| labels.get(best));
+            json!({"index": index, "label": label, "probs": probs, "num_classes": probs.len()})
+        };
+        let data = Value::from_iter(vectors.iter_mut().enumerate().map(entry));
+        serde_json::to_vec(&summary.added_to(json!({"id": id, "object": "list", "created": unix_time(), "data": data})))
+    };
+    pooled.respond(write).await
+}
+
+/// The fields of a chat, with the default of `/classify`.
+fn without_generation_prompt(fields: &Fields) -> Fields {
+    let mut map = serde_json::Map::from_iter(fields.iter().map(|(name, value)| (name.clone(), value.clone())));
+    if fields.get("add_generation_prompt").is_none() {
+        map.insert("add_generation_prompt".into(), false.into());
+    }
+    fields.translated(map)
+}
+
+fn response_id(prefix: &str, headers: &HeaderMap, fields: &Fields) -> Result<String, ApiError> {
+    let header = headers.get(REQUEST_ID).and_then(|value| value.to_str().ok());
+    Ok(match fields.string("request_id")?.or(header) {
+        Some(given) => format!("{prefix}-{given}"),
+        None => format!("{prefix}-{:016x}", rand::random::<u64>()),
+    })
+}
+
+/// Turns a classifier's logits into its output.
+#[derive(Clone, Copy)]
+struct Head {
+    mean: f32,
+    sigma: f32,
+    activation: Activation,
+}
+
+impl Head {
+    fn read(fields: &Fields, model: &Model) -> Result<Self, ApiError> {
+        let pooler = &model.pooler;
+        let is_activated = fields.bool("use_activation")?.or(pooler.use_activation).unwrap_or(true);
+        let activation = if is_activated { pooler.activation } else { Activation::Identity };
+        Ok(Self { mean: pooler.logit_mean.unwrap_or(0.0), sigma: pooler.logit_sigma.unwrap_or(1.0), activation })
+    }
+
+    fn apply(self, logits: &mut [f32]) {
+        logits.iter_mut().for_each(|logit| *logit = (*logit - self.mean) / self.sigma);
+        self.activation.apply(logits);
+    }
+}
+
+/// One query for all documents, or one for each.
+struct Pairs {
+    queries: Vec<Arc<str>>,
+    documents: Vec<Arc<str>>,
+    /// The field of the documents.
+    field: &'static str,
+}
+
+impl Pairs {
+    fn read(fields: &Fields, [first, field]: [&'static str; 2]) -> Result<Self, ApiError> {
+        let (queries, documents) = (texts(fields, first)?, texts(fields, field)?);
+        if queries.len() > 1 && queries.len() != documents.len() {
+            let (queries, documents) = (queries.len(), documents.len());
+            let message = format!("`{first}` must have one text, or {documents} as `{field}` has, not {queries}");
+            return Err(ApiError::field(first, message));
+        }
+        Ok(Self { queries, documents, field })
+    }
+
+    /// Returns a score for each document.
+    async fn score(
+        self,
+        state: &Arc<ServerState>,
+        (caller, model): (Caller, &Arc<Model>),
+        mut fields: Fields,
+    ) -> Result<(Vec<f32>, Summary), ApiError> {
+        let (Self { queries, documents, field }, config) = (self, model.scorer()?);
+        let _admitted = state.admit()?;
+        // Each pair has a copy of the query.
+        if let ([query], Some(_)) = (&queries[..], &config.classifier) {
+            fields.include(query.len() * (documents.len() - 1)).await?;
+        }
+        let (work, head) = (common_work(&fields, caller, model)?, Head::read(&fields, model)?);
+        let mut tokenizing = Tokenizing::read(&fields, field, model, &work)?;
+        tokenizing.variables = variables(&fields)?;
+        if let Some(instruction) = fields.string("instruction")? {
+            tokenizing.variables.entry("instruction").or_insert_with(|| instruction.into());
+        }
+        let query_limit = token_limit(&fields, "max_tokens_per_query", tokenizing.limit)?;
+        let document_limit = token_limit(&fields, "max_tokens_per_doc", tokenizing.limit)?;
+        drop(fields);
+        let query_count = queries.len();
+        let queries = queries.into_iter().map(|text| (text, query_limit));
+        let documents = documents.into_iter().map(|text| (text, document_limit));
+        let sources = match config.classifier {
+            Some(_) => queries.cycle().zip(documents).map(|pair| Source::Pair(pair.into())).collect(),
+            None => queries.chain(documents).map(|(text, limit)| Source::Text(text.to_string(), limit)).collect(),
+        };
+        let inputs = tokenizing.inputs(sources).await?;
+        let Pooled { mut vectors, summary } = pooling::compute(state, model, work, inputs).await?;
+        if config.classifier.is_none() {
+            return Ok((cosines(vectors, query_count, config.dimensions), summary));
+        }
+        vectors.iter_mut().for_each(|logits| head.apply(logits));
+        Ok((vectors.iter_mut().map(|score| score[0]).collect(), summary))
+    }
+}
+
+/// The similarity of each document to its query. The first `queries` vectors are those of the queries.
+fn cosines(mut vectors: Vectors, queries: usize, dimensions: Option<usize>) -> Vec<f32> {
+    let vectors = Vec::from_iter(vectors.iter_mut().map(|it| &it[..dimensions.unwrap_or(usize::MAX).min(it.len())]));
+    let cosine = |(a, b): (&&[f32], &&[f32])| {
+        let dot: f64 = a.iter().zip(*b).map(|(a, b)| f64::from(*a) * f64::from(*b)).sum();
+        (dot / pooling::norm(a) / pooling::norm(b)) as f32
+    };
+    vectors[..queries].iter().cycle().zip(&vectors[queries..]).map(cosine).collect()
+}
+
+/// Reads a text, or an array of them. As in Cohere's and Jina's APIs, a text may be an object with `text`.
+fn texts(fields: &Fields, field: &str) -> Result<Vec<Arc<str>>, ApiError> {
+    let given = fields.get(field).ok_or_else(|| ApiError::field(field, format!("`{field}` is required")))?;
+    let values = given.as_array().map_or(std::slice::from_ref(given), Vec::as_slice);
+    if values.is_empty() {
+        return Err(ApiError::field(field, format!("`{field}` is an empty array")));
+    }
+    pooling::check_count(field, values.len())?;
+    let text = |value: &Value| match value.as_str().or_else(|| value.get("text")?.as_str()) {
+        Some(text) => Ok(text.into()),
+        None if value.get("content").is_some() => Err(ApiError::unsupported(field, "only texts can be scored")),
+        None => Err(type_error(field, "a string or an array of strings", value)),
+    };
+    values.iter().map(text).collect()
+}
+
+/// Reads a limit on the tokens of one text of a pair, where 0 means none.
+fn token_limit(fields: &Fields, field: &str, context: usize) -> Result<Option<usize>, ApiError> {
+    match fields.count(field)? {
+        Some(tokens) if tokens >= context => {
+            Err(ApiError::field(field, format!("`{field}` must be less than the model's limit of {context} tokens")))
+        }
+        tokens => Ok(tokens.filter(|tokens| *tokens > 0)),
+    }
+}

@@ -1,0 +1,45 @@
+//! Changes the tensors of a checkpoint that has one safetensors file, in f32.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use safetensors::tensor::TensorView;
+use safetensors::{Dtype, SafeTensors};
+
+/// Shapes and values by name.
+pub type Tensors = BTreeMap<String, (Vec<usize>, Vec<f32>)>;
+
+pub fn edit(dir: &Path, change: impl FnOnce(&mut Tensors)) {
+    let path = dir.join("model.safetensors");
+    let bytes = std::fs::read(&path).unwrap();
+    let values = |tensor: &TensorView<'_>| {
+        (tensor.shape().to_vec(), tensor.data().as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect())
+    };
+    let mut tensors: Tensors =
+        SafeTensors::deserialize(&bytes).unwrap().iter().map(|(name, tensor)| (name.into(), values(&tensor))).collect();
+    change(&mut tensors);
+    write(&path, &tensors);
+}
+
+pub fn write(file: &Path, tensors: &Tensors) {
+    let views = tensors.iter().map(|(name, (shape, values))| {
+        (name, TensorView::new(Dtype::F32, shape.clone(), bytemuck::cast_slice(values)).unwrap())
+    });
+    std::fs::write(file, safetensors::serialize(views, None).unwrap()).unwrap();
+}
+
+/// Stores the experts of each layer in two tensors, as transformers 5 does.
+pub fn stack_experts(tensors: &mut Tensors) {
+    let modules = tensors.keys().filter_map(|name| name.strip_suffix("0.down_proj.weight"));
+    let modules: Vec<String> = modules.filter(|name| name.ends_with(".experts.")).map(String::from).collect();
+    assert!(!modules.is_empty());
+    for module in modules {
+        for (stacked, parts) in [("gate_up_proj", &["gate", "up"][..]), ("down_proj", &["down"])] {
+            let names = (0..).flat_map(|expert| parts.iter().map(move |part| format!("{expert}.{part}_proj")));
+            let all: Vec<_> = names.map_while(|name| tensors.remove(&format!("{module}{name}.weight"))).collect();
+            let shape = vec![all.len() / parts.len(), parts.len() * all[0].0[0], all[0].0[1]];
+            let values = all.into_iter().flat_map(|(_, values)| values).collect();
+            tensors.insert(format!("{module}{stacked}"), (shape, values));
+        }
+    }
+}
