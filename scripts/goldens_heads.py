@@ -12,12 +12,17 @@ Row i of a head takes the embedding of token i + 1 and the hidden state of token
 position i. Row 0 is like any other, as in SGLang; vLLM zeroes its embedding for DeepSeek and GLM. A further draft step
 appends a row with the previous step's greedy token and its hidden state after the head's final norm. In a sparse model,
 the head's own indexer selects the keys at every step.
+
+Gemma 4's head is `Gemma4AssistantForCausalLM`, which is called as transformers' candidate generator calls it, but with
+the logits of all tokens instead of those of the likeliest clusters. In a sliding window, it gets the keys that the model
+gives a token at the same position; the generator passes one or two more, depending on the previous step.
 """
 
 import copy
 import json
 import sys
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -27,6 +32,7 @@ goldens.CACHE = goldens.CACHE.with_name("goldens-heads")
 goldens.REQUIREMENTS = Path(__file__).with_suffix(".requirements.txt")
 goldens.enter_environment()
 torch: Any = import_module("torch")
+transformers: Any = import_module("transformers")
 modeling_layers: Any = import_module("transformers.modeling_layers")
 
 # The draft steps of length 12 cross the sparse models' `index_topk`, and those of length 32 cross a power of two.
@@ -54,6 +60,8 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
     "qwen3.5-moe": QWEN3_5,
     "nemotron3": {**NEXTN, "mtp_hybrid_override_pattern": "*E"},
 }
+# The query heads of each model's assistant. Small assistants have fewer than their models.
+ASSISTANTS: Final = {"gemma4": 4, "gemma4-e": 2, "gemma4-moe": 4}
 
 
 class Head(NamedTuple):
@@ -148,6 +156,56 @@ def draft(model: Any, head: Head, prompt: list[int]) -> Any:
     return torch.stack(steps)
 
 
+def assistant_config(model: dict[str, Any], heads: int) -> dict[str, Any]:
+    """The config.json of an assistant for the model with this one."""
+    text = {name: value for name, value in model.items() if name != "architectures" and "expert" not in name}
+    text |= {
+        "hidden_size": 32,
+        "intermediate_size": 64,
+        "num_attention_heads": heads,
+        "num_hidden_layers": 3,
+        "num_kv_shared_layers": 3,
+        "layer_types": ["sliding_attention", "sliding_attention", "full_attention"],
+        "hidden_size_per_layer_input": 0,
+        "vocab_size_per_layer_input": 0,
+        "enable_moe_block": False,
+        "use_double_wide_mlp": False,
+        "final_logit_softcapping": None,
+        "tie_word_embeddings": True,
+    }
+    return {
+        "architectures": ["Gemma4AssistantForCausalLM"],
+        "model_type": "gemma4_assistant",
+        "backbone_hidden_size": model["hidden_size"],
+        "tie_word_embeddings": True,
+        "text_config": text,
+    }
+
+
+def build_assistant(config: dict[str, Any], seed: int) -> tuple[Any, list[str]]:
+    """Also returns the names of the tensors that its checkpoint has."""
+    parsed = transformers.Gemma4AssistantConfig.from_dict(copy.deepcopy(config))
+    assistant = transformers.Gemma4AssistantForCausalLM._from_config(parsed, attn_implementation="eager").float().eval()
+    tensors = {name: tensor for name, tensor in assistant.state_dict().items() if name != "lm_head.weight"}
+    for name, tensor in tensors.items():
+        tensor.copy_(torch.as_tensor(goldens.weights(name, tuple(tensor.shape), seed)))
+    return assistant, sorted(tensors)
+
+
+def draft_with_assistant(model: Any, assistant: Any, prompt: list[int]) -> Any:
+    """Like `draft`."""
+    output = model.model(torch.tensor([prompt[:-1]]), use_cache=False, return_shared_kv_states=True)
+    kv, keys = dict(output.shared_kv_states), model.config.sliding_window - 1
+    kv["sliding_attention"] = tuple(states[:, :, -keys:] for states in kv["sliding_attention"])
+    token, hidden, steps = prompt[-1], output.last_hidden_state[:, -1:], []
+    for _ in range(STEPS):
+        joined = torch.cat([model.get_input_embeddings()(torch.tensor([[token]])), hidden], dim=-1)
+        output = assistant(inputs_embeds=joined, position_ids=torch.tensor([[len(prompt) - 1]]), shared_kv_states=kv)
+        steps.append(output.logits[0, 0])
+        token, hidden = int(steps[-1].argmax()), output.last_hidden_state
+    return torch.stack(steps)
+
+
 def smallest_margin(logits: Any) -> float:
     top = logits.topk(2).values
     return float(((top[..., 0] - top[..., 1]) / (top[..., 0] - logits.amin(-1))).min())
@@ -165,12 +223,19 @@ def make(name: str) -> None:
     golden = json.loads((goldens.GOLDEN / "models" / f"{name}.json").read_text())
     config, seed = golden["config"], golden["seed"]
     model = goldens.build_model(config, seed)
-    head = nemotron_head(model) if config["model_type"] == "nemotron_h" else one_block_head(model)
-    tensors = fill(head, config["model_type"], seed)
+    if name in ASSISTANTS:
+        head_config = assistant_config(config, ASSISTANTS[name])
+        # With the model's seed, the tensors that both have would begin with the same values.
+        assistant, tensors = build_assistant(head_config, seed + 1)
+        drafts = partial(draft_with_assistant, model, assistant)
+    else:
+        head = nemotron_head(model) if config["model_type"] == "nemotron_h" else one_block_head(model)
+        head_config, tensors = MODELS[name], fill(head, config["model_type"], seed)
+        drafts = partial(draft, model, head)
     check_model(name, model, golden)
     for token_seed in TOKEN_SEEDS:
         tokens = [int(goldens.splitmix64(token_seed * 1000033 + i)) % config["vocab_size"] for i in range(max(LENGTHS))]
-        logits = torch.stack([draft(model, head, tokens[:length]) for length in LENGTHS])
+        logits = torch.stack([drafts(tokens[:length]) for length in LENGTHS])
         if smallest_margin(logits) >= MARGIN:
             break
     else:
@@ -178,7 +243,7 @@ def make(name: str) -> None:
     rounded = [[[round(value, DECIMALS) for value in step] for step in steps] for steps in logits.tolist()]
     result = {
         "model": name,
-        "config": MODELS[name],
+        "config": head_config,
         "tensors": tensors,
         "tokens": tokens,
         "smallest_margin": round(smallest_margin(logits), DECIMALS),
@@ -188,9 +253,10 @@ def make(name: str) -> None:
 
 
 def main() -> None:
-    names = sys.argv[1:] or list(MODELS)
-    if unknown := [name for name in names if name not in MODELS]:
-        sys.exit(f"no head for {', '.join(unknown)}; choose from {', '.join(MODELS)}")
+    known = [*MODELS, *ASSISTANTS]
+    names = sys.argv[1:] or known
+    if unknown := [name for name in names if name not in known]:
+        sys.exit(f"no head for {', '.join(unknown)}; choose from {', '.join(known)}")
     torch.set_num_threads(1)
     with torch.no_grad():
         for name in names:

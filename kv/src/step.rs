@@ -220,6 +220,15 @@ impl StepImages {
     }
 }
 
+/// The KV that a prediction head attends to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeadKind {
+    /// Its own, which is one more layer of each rBlock.
+    OwnKv,
+    /// The model's, so it stores nothing.
+    SharedKv,
+}
+
 /// What a step computes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StepKind {
@@ -227,7 +236,8 @@ pub enum StepKind {
     Model,
     /// Only the KV of the prediction head. A row has the token that follows its position, and needs no runs.
     HeadKv,
-    /// The whole prediction head, on the same kind of rows. Each row has logits, for the token after its own.
+    /// The whole prediction head, on the same kind of rows. Each row has logits, for the token after its own. With
+    /// [`HeadKind::SharedKv`], a row has the position of the sequence's newest token, and its runs end before that.
     Draft,
 }
 

@@ -9,6 +9,7 @@ use distkv_kv::groups::LayerGroups;
 use distkv_kv::groups::slices::Slice;
 use distkv_kv::index::IndexKeys;
 use distkv_kv::rblock::{KvDtype, KvShape};
+use distkv_kv::step::HeadKind;
 use serde::{Deserialize, Serialize};
 
 use crate::weights::LayerParam;
@@ -185,6 +186,25 @@ pub enum Bidirectional {
     AllLayers,
 }
 
+/// A multi-token prediction (MTP) head.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Head {
+    /// One more layer like the model's; see [`ModelConfig::with_head`].
+    Layer,
+    Assistant(Assistant),
+}
+
+/// Gemma 4's head: a few narrow layers with a dense MLP, which have the model's attention heads and share its KV.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assistant {
+    pub layers: usize,
+    /// Size of its residual stream.
+    pub hidden: usize,
+    pub ffn: usize,
+    /// Its checkpoint stores the LM head as an embedding.
+    pub tied_embeddings: bool,
+}
+
 /// Deviations from the Llama architecture that the loader turns into weights and layer settings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Extras {
@@ -228,8 +248,8 @@ pub struct Extras {
     /// See [`PositionEncoding::axes`]; empty without multimodal RoPE.
     pub rope_axes: Vec<u8>,
     pub bidirectional: Bidirectional,
-    /// The last layer is the block of a [prediction head](ModelConfig::with_head).
-    pub has_head: bool,
+    /// The prediction head, whose layers follow the model's own.
+    pub head: Option<Head>,
 }
 
 impl Default for Extras {
@@ -255,7 +275,7 @@ impl Default for Extras {
             keeps_all_kv: false,
             rope_axes: Vec::new(),
             bidirectional: Bidirectional::Never,
-            has_head: false,
+            head: None,
         }
     }
 }
@@ -300,20 +320,42 @@ impl ModelConfig {
         self.windows.get(layer).copied().flatten()
     }
 
-    /// The layer of the prediction head.
+    pub fn has_head(&self) -> bool {
+        self.extras.head.is_some()
+    }
+
+    pub fn head_kind(&self) -> Option<HeadKind> {
+        self.extras.head.map(|head| if head == Head::Layer { HeadKind::OwnKv } else { HeadKind::SharedKv })
+    }
+
+    pub fn assistant(&self) -> Option<Assistant> {
+        if let Some(Head::Assistant(assistant)) = self.extras.head { Some(assistant) } else { None }
+    }
+
+    /// The assistant, if `layer` is one of its layers.
+    pub fn assistant_at(&self, layer: usize) -> Option<Assistant> {
+        self.assistant().filter(|_| layer >= self.model_layers())
+    }
+
+    /// The first layer of the prediction head.
     pub fn head_layer(&self) -> Option<usize> {
-        self.extras.has_head.then(|| self.layers - 1)
+        self.has_head().then(|| self.model_layers())
     }
 
     /// The layers that the model's own logits depend on. These are the leading layers.
     pub fn model_layers(&self) -> usize {
-        self.layers - usize::from(self.extras.has_head)
+        self.layers - self.assistant().map_or(self.has_head().into(), |assistant| assistant.layers)
+    }
+
+    /// Size of the residual stream in `layer`.
+    pub fn layer_hidden(&self, layer: usize) -> usize {
+        self.assistant_at(layer).map_or(self.hidden, |assistant| assistant.hidden)
     }
 
     /// The same model with its multi-token prediction (MTP) head, which has one more layer with full attention. `None` if
     /// the family has no head, or if the model has it already.
     pub fn with_head(&self) -> Option<Self> {
-        crate::families::of(self.family).head.filter(|_| !self.extras.has_head && self.windows.is_empty())?;
+        crate::families::of(self.family).head.filter(|_| !self.has_head() && self.windows.is_empty())?;
         let mut mixer = *self.mixers.iter().rfind(|mixer| !matches!(mixer, Mixer::Recurrent(_)))?;
         if let Mixer::Latent { sparse: Some(sparse), .. } = &mut mixer {
             sparse.is_shared = false;
@@ -324,18 +366,31 @@ impl ModelConfig {
             self.mixture.as_ref()?;
             config.extras.feed_forwards.push(FeedForwardKind::Experts);
         }
-        config.extras.has_head = true;
+        config.extras.head = Some(Head::Layer);
         Some(config)
     }
 
-    /// The inverse of [`with_head`](Self::with_head).
+    /// The same model with an `assistant`, for whose layers `is_sliding` says whether they have the model's sliding window.
+    /// `None` if the model has a head already, or no KV for one of those layers.
+    pub fn with_assistant(&self, assistant: Assistant, is_sliding: impl Fn(usize) -> bool) -> Option<Self> {
+        let mut config = Self { layers: self.layers + assistant.layers, ..self.clone() };
+        config.mixers.resize(config.layers, Mixer::ATTENTION);
+        config.windows.resize(self.layers, None);
+        for layer in 0..assistant.layers {
+            let source = (0..self.kv_layers()).rfind(|&source| self.window(source).is_some() == is_sliding(layer))?;
+            config.windows.push(self.window(source));
+        }
+        config.extras.head.replace(Head::Assistant(assistant)).is_none().then_some(config)
+    }
+
+    /// The inverse of [`with_head`](Self::with_head) and [`with_assistant`](Self::with_assistant).
     pub fn without_head(&self) -> Self {
         crate::share::narrow(self, 0..self.model_layers())
     }
 
     /// Number of layers with their own KV. These are the leading layers.
     pub fn kv_layers(&self) -> usize {
-        self.layers - self.extras.shared_kv
+        self.layers - self.extras.shared_kv - self.assistant().map_or(0, |assistant| assistant.layers)
     }
 
     /// Returns true if `layer` has no V weights and uses its K weights instead.
@@ -421,7 +476,7 @@ impl ModelConfig {
     pub fn experts(&self, layer: usize) -> Option<&Mixture> {
         self.mixture.as_ref().filter(|mixture| match self.extras.feed_forwards.get(layer) {
             Some(kind) => *kind == FeedForwardKind::Experts,
-            None => layer >= mixture.dense_layers,
+            None => layer >= mixture.dense_layers && self.assistant_at(layer).is_none(),
         })
     }
 
@@ -443,6 +498,9 @@ impl ModelConfig {
     pub fn dense_ffn(&self, layer: usize) -> usize {
         if !self.has_feed_forward(layer) {
             return 0;
+        }
+        if let Some(assistant) = self.assistant_at(layer) {
+            return assistant.ffn;
         }
         let wide = self.extras.wide_ffn && layer >= self.kv_layers();
         self.experts(layer).map_or(if wide { 2 * self.ffn } else { self.ffn }, |mixture| mixture.shared)

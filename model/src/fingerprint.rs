@@ -41,8 +41,12 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
         "feed-forward blocks".feed(&mut hasher);
         config.extras.feed_forwards.feed(&mut hasher);
     }
-    if config.extras.has_head {
+    if config.has_head() {
         "prediction head".feed(&mut hasher);
+    }
+    if let Some(assistant) = config.assistant() {
+        "assistant".feed(&mut hasher);
+        assistant.layers.feed(&mut hasher);
     }
     *hasher.finalize().as_bytes()
 }
@@ -188,7 +192,7 @@ feed_structs! {
     Extras {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
         wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv;
-        rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, has_head
+        rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, head
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
     Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent }

@@ -1,5 +1,6 @@
 //! The operations of a forward pass. They know the loaded layers, and nothing of the model's family or configuration.
 
+mod assistant;
 mod head;
 
 use distkv_compute::device::nvtx::range;
@@ -32,7 +33,7 @@ pub(super) struct Weights<D: Device> {
     first_token: usize,
     embedding_scale: f32,
     inputs: Option<PerLayerInputs<D>>,
-    /// Without the layer of `head`.
+    /// Without the layers of `head`.
     pub layers: Vec<Layer<D>>,
     /// Only the last stage can have it.
     pub head: Option<Head<D>>,
@@ -53,7 +54,7 @@ impl<D: Device> Weights<D> {
         let (config, (positions, ropes)) = (loader.config, loader.config.position_encoding());
         let share = loader.share;
         let (is_first, is_last) = (share.is_first_stage(), share.is_last_stage());
-        let embeds = is_first || config.extras.has_head;
+        let embeds = is_first || config.has_head();
         let head = if config.tied_embeddings { (!embeds).then_some(Param::Embedding) } else { Some(Param::LmHead) };
         // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, as
         // it was read and in the device's layout.
@@ -68,7 +69,7 @@ impl<D: Device> Weights<D> {
             layers: (0..config.model_layers())
                 .map(|layer| Layer::load(loader, layer, ropes[layer]))
                 .collect::<Result<_, _>>()?,
-            head: config.head_layer().map(|layer| Head::load(loader, layer, ropes[layer])).transpose()?,
+            head: config.head_layer().map(|layer| Head::load(loader, layer, &ropes)).transpose()?,
             first_layer: share.layers.start,
             hidden: config.hidden,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
@@ -250,7 +251,7 @@ impl<D: Device> Forward<'_, D> {
 
     /// Applies the LM head to the first `count` normalized rows.
     fn compute_logits(&mut self, count: usize) {
-        let Self { weights, device, scratch, collectives, .. } = self;
+        let Self { weights, device, scratch, .. } = self;
         let head = weights.lm_head.as_ref().or(weights.embedding.as_ref()).expect("the last stage has an LM head");
         device.linear(&scratch.normed, count, head, None, &mut scratch.logits);
         if let Some(site) = weights.head_site.filter(|_| device.has_adapters()) {
@@ -259,6 +260,11 @@ impl<D: Device> Forward<'_, D> {
         if let Some(limit) = weights.logit_cap {
             device.softcap(&mut scratch.logits, count, limit);
         }
+        self.gather_logits(count);
+    }
+
+    fn gather_logits(&mut self, count: usize) {
+        let Self { device, scratch, collectives, .. } = self;
         if let Some(gathered) = &mut scratch.all_logits {
             expect_collectives(collectives).gather_logits(device, &scratch.logits, count, gathered);
         }

@@ -133,6 +133,14 @@ const LATER_PARAMS: &[LayerParam] = &[
 pub const HEAD_PARAMS: [LayerParam; 4] =
     [LayerParam::HeadEmbeddingNorm, LayerParam::HeadHiddenNorm, LayerParam::HeadProjection, LayerParam::HeadNorm];
 
+/// What an assistant has besides its layers. They count as parameters of its first layer.
+const ASSISTANT_PARAMS: [LayerParam; 4] =
+    [LayerParam::HeadProjection, LayerParam::HeadNorm, LayerParam::HeadOutput, LayerParam::HeadLogits];
+
+pub(crate) fn head_params(config: &ModelConfig) -> [LayerParam; 4] {
+    if config.assistant().is_some() { ASSISTANT_PARAMS } else { HEAD_PARAMS }
+}
+
 fn expert_params(expert: u32) -> [LayerParam; 6] {
     use LayerParam as P;
     [P::ExpertGate, P::ExpertUp, P::ExpertDown, P::ExpertGateBias, P::ExpertUpBias, P::ExpertDownBias]
@@ -151,7 +159,7 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
         .into_iter()
         .chain(layers)
         .chain(LATER_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
-        .chain(config.head_layer().into_iter().flat_map(|layer| HEAD_PARAMS.map(|p| Param::Layer(layer, p))))
+        .chain(config.head_layer().into_iter().flat_map(|layer| head_params(config).map(|p| Param::Layer(layer, p))))
 }
 
 impl OptionalParams {
@@ -163,21 +171,25 @@ impl OptionalParams {
             Param::Embedding => return Some((config.vocab, hidden)),
             Param::FinalNorm => return Some((1, hidden)),
             Param::LmHead => return (!config.tied_embeddings).then_some((config.vocab, hidden)),
-            Param::TokenInputs => return inputs.map(|inputs| (inputs.vocab, config.layers * inputs.width)),
-            Param::ContextInputs => return inputs.map(|inputs| (config.layers * inputs.width, hidden)),
+            Param::TokenInputs => return inputs.map(|inputs| (inputs.vocab, config.model_layers() * inputs.width)),
+            Param::ContextInputs => return inputs.map(|inputs| (config.model_layers() * inputs.width, hidden)),
             Param::InputsNorm => return inputs.map(|inputs| (1, inputs.width)),
             Param::Layer(layer, param) => (layer, param),
         };
         if layer >= config.layers {
             return None;
         }
-        let ffn = config.dense_ffn(layer);
+        let (hidden, ffn) = (config.layer_hidden(layer), config.dense_ffn(layer));
+        let inputs = inputs.filter(|_| layer < config.model_layers());
         let experts = config.experts(layer);
         let expert_input = experts.and_then(|mixture| mixture.latent).unwrap_or(hidden);
         match param {
-            _ if HEAD_PARAMS.contains(&param) && config.head_layer() != Some(layer) => None,
-            LayerParam::HeadProjection => Some((hidden, 2 * hidden)),
-            LayerParam::HeadEmbeddingNorm | LayerParam::HeadHiddenNorm | LayerParam::HeadNorm => Some((1, hidden)),
+            _ if config.head_layer() == Some(layer) && head_params(config).contains(&param) => Some(match param {
+                LayerParam::HeadProjection => (hidden, 2 * config.hidden),
+                LayerParam::HeadOutput => (config.hidden, hidden),
+                LayerParam::HeadLogits => (config.vocab, hidden),
+                _ => (1, hidden),
+            }),
             LayerParam::MlpNorm if !config.has_feed_forward(layer) => None,
             LayerParam::Gate | LayerParam::ExpertGate(_) if config.extras.ungated.is_some() => None,
             LayerParam::XieluPositive | LayerParam::XieluNegative | LayerParam::XieluBeta | LayerParam::XieluEps => {
@@ -218,7 +230,7 @@ impl OptionalParams {
 
     fn mixer_shape(&self, config: &ModelConfig, layer: usize, param: LayerParam) -> Option<(usize, usize)> {
         use LayerParam as P;
-        let hidden = config.hidden;
+        let hidden = config.layer_hidden(layer);
         match config.mixers[layer] {
             Mixer::Attention(AttentionKind { gated, norm_spans_heads, .. }) => {
                 let heads = config.layer_attention(layer).heads;
@@ -279,6 +291,12 @@ impl OptionalParams {
     /// loaded, because a tensor is in memory twice during loading: in the file mapping and in the device's layout.
     pub fn all<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
         possible_params(config).filter_map(|param| Some((param, self.shape(config, param)?)))
+    }
+
+    /// Like [`all`](Self::all), for one checkpoint. That of an assistant has nothing of its model.
+    pub(crate) fn stored<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
+        let is_assistant = |param| matches!(param, Param::Layer(layer, _) if layer >= config.model_layers());
+        self.all(config).filter(move |(param, _)| config.assistant().is_none() || is_assistant(*param))
     }
 }
 

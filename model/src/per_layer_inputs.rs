@@ -11,7 +11,7 @@ use super::weights::{LayerParam as P, Param};
 
 /// The buffer with the input embeddings of all layers, `[rows, layers · width]`.
 fn inputs_slot<D: Device>(loader: &mut Loader<'_, D>, width: usize) -> Slot {
-    loader.kept.buffer_f32("per-layer inputs", loader.config.layers * width)
+    loader.kept.buffer_f32("per-layer inputs", loader.config.model_layers() * width)
 }
 
 /// Model-wide weights that compute the per-layer input embeddings of all layers.
@@ -37,7 +37,7 @@ impl<D: Device> PerLayerInputs<D> {
             context: loader.matrix(&[Param::ContextInputs])?,
             norm: loader.norm(Param::InputsNorm, 1.0)?,
             inputs: inputs_slot(loader, width),
-            projected: loader.scratch.buffer("projected embedding", loader.config.layers * width),
+            projected: loader.scratch.buffer("projected embedding", loader.config.model_layers() * width),
         }))
     }
 
@@ -66,7 +66,8 @@ pub(super) struct PerLayerInputBlock<D: Device> {
 
 impl<D: Device> PerLayerInputBlock<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Option<Self>, LoadError> {
-        let Some(TokenInputs { width, .. }) = loader.config.extras.token_inputs else { return Ok(None) };
+        let inputs = loader.config.extras.token_inputs.filter(|_| layer < loader.config.model_layers());
+        let Some(TokenInputs { width, .. }) = inputs else { return Ok(None) };
         Ok(Some(Self {
             layer,
             gate: loader.matrix(&[Param::Layer(layer, P::InputGate)])?,

@@ -146,7 +146,7 @@ impl<D: Device> Transformer<D> {
     /// Call it before the first step.
     pub fn reserve_head(&mut self, device: &mut D, saved_rows: usize) -> device::Result<()> {
         if self.weights.head.is_some() {
-            self.scratch.head = Some(HeadBuffers::new(device, self.share.config.hidden, self.max_rows, saved_rows)?);
+            self.scratch.head = Some(HeadBuffers::new(device, &self.share.config, self.max_rows, saved_rows)?);
         }
         Ok(())
     }

@@ -129,10 +129,14 @@ pub enum LayerParam {
     /// A prediction head's RMSNorms of the next token's embedding and of the model's hidden state.
     HeadEmbeddingNorm,
     HeadHiddenNorm,
-    /// Its projection of both, in that order, to the input of its layer `[hidden, 2 · hidden]`.
+    /// Its projection of both, in that order, to the input of its first layer.
     HeadProjection,
     /// Its RMSNorm before the LM head.
     HeadNorm,
+    /// An [assistant](crate::config::Assistant)'s projection back to the model's hidden size.
+    HeadOutput,
+    /// Its own LM head.
+    HeadLogits,
     /// Multiplier of the layer's output `[1]`. This and all later variants are specific to Gemma 4.
     Scale,
     /// RMSNorm of the output of the dense MLP that runs in parallel with the experts.
@@ -197,7 +201,8 @@ impl Param {
                     || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
                     || matches!(param, P::MambaC | P::MambaB | P::MambaX | P::ExpertsIn | P::ExpertsOut)
                     || matches!(param, P::IndexQ | P::IndexK | P::IndexWeights)
-                    || matches!(param, P::InputGate | P::InputProjection | P::HeadProjection)
+                    || matches!(param, P::InputGate | P::InputProjection)
+                    || matches!(param, P::HeadProjection | P::HeadOutput)
                     || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
             }
         }

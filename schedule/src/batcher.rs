@@ -89,7 +89,7 @@ impl Batcher {
         locator: &dyn Locator,
     ) {
         batch.clear();
-        if memory.mode.has_head {
+        if memory.mode.head.is_some() {
             head::prepare(admitted);
         }
         self.add_all(batch, admitted, queue, memory, locator);
@@ -297,8 +297,8 @@ impl Batcher {
         let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.progress.has_lost_tokens());
         let received = start.saturating_sub(s.progress.scheduled()) as u32;
         batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received, proposal });
-        if memory.mode.has_head {
-            head::add_item(batch, s);
+        if let Some(kind) = memory.mode.head {
+            head::add_item(batch, s, kind);
         }
 
         // A decoding sequence's blocks stay until memory is short. With stages, blocks leave once they are committed.

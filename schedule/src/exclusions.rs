@@ -16,7 +16,7 @@ pub(super) const HELPERS_STAGES: Exclusion = no_helpers("the instance has pipeli
 pub(super) const HELPERS_BATCH_INVARIANT: Exclusion =
     no_helpers("--batch-invariant is set, and another device may round differently");
 pub(super) const HELPERS_HEAD: Exclusion =
-    no_helpers("--prediction-head is set, and a turn does not pass on the head's KV");
+    no_helpers("the model runs with a prediction head, whose state a turn does not pass on");
 pub(super) const HELPERS_PROMPT_LOGITS: Exclusion =
     no_helpers("the request needs the logits of its prompt, and a step has too few rows of logits for one block");
 pub(super) const HELPERS_ROUTING: Exclusion =

@@ -1,4 +1,4 @@
-//! A model's prediction head, whose KV is one more layer of each rBlock.
+//! A model's prediction head, whose KV is usually one more layer of each rBlock.
 //!
 //! The head's KV of a position depends on the token that follows. A step of the model stores it for the rows whose next
 //! token it knows. That leaves the sequence's last position *open*: the device saves its hidden state, and a step of the
@@ -7,10 +7,13 @@
 //!
 //! The same step of the head can also draft a token, and each further step drafts one more. They run after the batch has
 //! been filled with [`DRAFTED`] placeholders, so they write only to slots that the verification has, and overwrites.
+//!
+//! A head that [shares the model's KV](HeadKind::SharedKv) needs only the saved hidden state. Its steps store nothing, so
+//! they run only to draft, and an open position does not keep its block from being complete.
 
 use std::ops::Range;
 
-use distkv_kv::step::{AttnSeq, CHOSEN, NOT_SAVED, RowSlot, StepKind};
+use distkv_kv::step::{AttnSeq, CHOSEN, GroupInput, HeadKind, NOT_SAVED, RowSlot, StepKind};
 
 use super::batch::{Batch, BatchItem};
 use super::sequence::Sequence;
@@ -44,11 +47,13 @@ fn assign_saved_rows(admitted: &mut [Sequence]) {
 }
 
 /// Adds the head's part of the last item of `batch`, which belongs to `s`.
-pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence) {
+pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence, kind: HeadKind) {
     let (item, first_saved) = (batch.items.last().expect("there is an item"), s.progress.first_saved);
     let (start, first_saved) = (item.position as usize, first_saved.expect("an admitted sequence has saved rows"));
-    let known = s.tokens[start + 1..].iter().chain(&item.proposal).copied();
-    batch.head.next_tokens.extend(known.chain([0]).take(item.rows.len()));
+    if kind == HeadKind::OwnKv {
+        let known = s.tokens[start + 1..].iter().chain(&item.proposal).copied();
+        batch.head.next_tokens.extend(known.chain([0]).take(item.rows.len()));
+    }
     // The newest token or any proposed one may end up at the open position, so all their rows are saved.
     let saved = if item.ends { 1 + item.proposal.len() } else { 0 };
     assert!(saved <= SAVED_PER_SEQUENCE, "the proposal is too long");
@@ -59,11 +64,15 @@ pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence) {
     let drafts = item.proposal.iter().filter(|token| **token == DRAFTED).count();
     let (steps, saved, mut token) = (&mut batch.head_steps, first_saved + offset, s.tokens[start]);
     // The first step is for the sequences without drafts.
-    let indices = if drafts == 0 { 0..1 } else { 1..1 + drafts };
+    let indices = if drafts == 0 && kind == HeadKind::OwnKv { 0..1 } else { 1..1 + drafts };
     steps.resize_with(steps.len().max(indices.end), Batch::default);
-    for (index, position) in indices.zip(start - 1..) {
+    for (index, depth) in indices.zip(0..) {
         steps[index].head.kind = if index == 0 { StepKind::HeadKv } else { StepKind::Draft };
-        token = CHOSEN | add_row(&mut steps[index], s, position, token, saved);
+        let place = match kind {
+            HeadKind::OwnKv => (start - 1 + depth, start + depth),
+            HeadKind::SharedKv => (start, start),
+        };
+        token = CHOSEN | add_row(&mut steps[index], s, place, token, saved);
     }
 }
 
@@ -77,8 +86,8 @@ pub(super) fn finish(batch: &mut Batch) {
     }
 }
 
-/// Adds the row of `position` to a step of the head, and returns its index.
-fn add_row(step: &mut Batch, s: &Sequence, position: usize, next_token: u32, saved: u32) -> u32 {
+/// Adds the row of `position`, which attends to the first `keys` tokens, to a step of the head. Returns its index.
+fn add_row(step: &mut Batch, s: &Sequence, (position, keys): (usize, usize), next_token: u32, saved: u32) -> u32 {
     let (row, run, size) = (step.tokens.len() as u32, step.runs.len() as u32, s.block_tokens());
     let block = s.blocks.full.attended_locally(position / size).expect("an incomplete block is local").index;
     step.tokens.push(next_token);
@@ -86,12 +95,15 @@ fn add_row(step: &mut Batch, s: &Sequence, position: usize, next_token: u32, sav
     step.slots.push(RowSlot { position: position as u32, block, offset: (position % size) as u32 });
     let first_logit = step.logit_rows.len() as u32;
     if step.head.kind == StepKind::Draft {
-        step.runs.extend(s.blocks.full.local_runs(position + 1));
+        step.runs.extend(s.blocks.full.local_runs(keys));
         step.logit_rows.push(row);
     }
     let seq = AttnSeq { row, rows: 1, position: position as u32, run, runs: step.runs.len() as u32 - run };
     step.seqs.push(seq);
     s.blocks.local.add_rows(seq, false, false, &mut step.local_groups);
+    if keys == position {
+        step.local_groups.iter_mut().for_each(drop_last_key);
+    }
     step.decoding += 1;
     step.items.push(BatchItem {
         seq: s.id,
@@ -105,6 +117,16 @@ fn add_row(step: &mut Batch, s: &Sequence, position: usize, next_token: u32, sav
         proposal: Vec::new(),
     });
     row
+}
+
+/// Removes the last key from the last sequence of a window group.
+fn drop_last_key(GroupInput { seqs, runs, .. }: &mut GroupInput) {
+    let (seq, run) = seqs.last_mut().zip(runs.last_mut()).expect("a window includes the row's own position");
+    run.tokens -= 1;
+    if run.tokens == 0 {
+        runs.pop();
+        seq.runs -= 1;
+    }
 }
 
 impl Batch {

@@ -7,6 +7,7 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::migration::Migration;
 use distkv_kv::name::BlockHash;
 use distkv_kv::rblock::{InstanceId, LoanId};
+use distkv_kv::step::HeadKind;
 use distkv_kv::tiers::{CacheStats, Load, Loaded};
 
 use super::block_table::HeldLoan;
@@ -83,19 +84,13 @@ pub struct Mode {
     pub stages: usize,
     /// Nothing is borrowed, pinned, migrated or loaded, not even from this node's other tiers.
     pub local_only: bool,
-    /// The model has a [prediction head](super::head).
-    pub has_head: bool,
+    /// The model's [prediction head](super::head), if it has one.
+    pub head: Option<HeadKind>,
 }
 
 impl Default for Mode {
     fn default() -> Self {
-        Self {
-            local_groups: LocalGroups::default(),
-            batch_invariant: false,
-            stages: 1,
-            local_only: false,
-            has_head: false,
-        }
+        Self { local_groups: LocalGroups::default(), batch_invariant: false, stages: 1, local_only: false, head: None }
     }
 }
 

@@ -264,7 +264,8 @@ fn overlapping_steps_give_the_same_completions() {
 #[test]
 fn a_head_does_not_draft_while_another_sequence_awaits_its_token() {
     for (event, draft_steps) in [(Event::Token(1, 7), 2), (Event::Sampling(1, 1), 0)] {
-        let mut scheduler = World::new(0).scheduler.with_mode(Mode { has_head: true, ..Mode::default() });
+        let mut scheduler =
+            World::new(0).scheduler.with_mode(Mode { head: Some(distkv_kv::step::HeadKind::OwnKv), ..Mode::default() });
         (0..2)
             .for_each(|id| scheduler.add(NewSequence { id, prompt: vec![3; 5], limit: 30, ..NewSequence::default() }));
         let mut batch = Batch::default();

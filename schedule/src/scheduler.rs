@@ -20,6 +20,7 @@ use std::time::Duration;
 use distkv_kv::name::{BlockHash, Chain, Salt};
 use distkv_kv::rblock::{BlockIndex, InstanceId};
 use distkv_kv::step::CHOSEN;
+use distkv_kv::step::HeadKind;
 use distkv_kv::table::{BlockRef, BrokenInvariant};
 use distkv_kv::tiers::Tiers;
 
@@ -120,7 +121,8 @@ impl Scheduler {
         let size = self.memory.pool.shape().block_tokens as usize;
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(new.variant)), size);
-        let mut s = Sequence::new(new, chain.with_head(self.memory.mode.has_head), size, self.memory.mode.local_groups);
+        let chain = chain.with_head(self.memory.mode.head == Some(HeadKind::OwnKv));
+        let mut s = Sequence::new(new, chain, size, self.memory.mode.local_groups);
         if s.params.prompt_logprobs.is_some() {
             self.memory.exclusions.note(exclusions::CACHE_PROMPT_LOGITS);
         }
@@ -271,7 +273,7 @@ impl Scheduler {
         batch.items.retain(|item| {
             let mut sequences = self.admitted.iter_mut().chain(self.helper.sequence_mut());
             let Some(s) = sequences.find(|s| s.id == item.seq && s.progress.is_in_step()) else { return false };
-            let leaves_open = item.ends && self.memory.mode.has_head;
+            let leaves_open = item.ends && self.memory.mode.head.is_some();
             let repeated = s.progress.complete_step(self.batcher.serial, item.fills_gap, leaves_open);
             self.counters.recomputed_tokens += repeated as u64;
             if !item.fills_gap && item.proposal.is_empty() && !s.progress.flight.is_invalid() {

@@ -3,6 +3,7 @@
 
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::name::{AdapterId, BlockHash, Chain, ImageSpan, Salt, Variant};
+use distkv_kv::step::HeadKind;
 use distkv_schedule::images::Images;
 use distkv_workload::{Job, mix};
 use rand::Rng;
@@ -21,8 +22,8 @@ pub struct Features {
     pub runs_ahead: bool,
     /// The most tokens in a proposal.
     pub proposed_tokens: u64,
-    /// The model has a prediction head, which makes about half of the proposals.
-    pub has_head: bool,
+    /// The model's prediction head, which makes about half of the proposals.
+    pub head: Option<HeadKind>,
     pub images: Option<ImageAttention>,
     /// A job's tenant stands for an adapter instead of a cache salt.
     pub has_adapters: bool,
@@ -45,9 +46,9 @@ impl Features {
             images: rng.random_bool(0.3).then_some(attention),
             has_adapters: rng.random_bool(0.3),
             scores_prompts: rng.random_bool(0.3) && attention == ImageAttention::Causal,
-            has_head: rng.random_bool(0.25),
+            head: draw_head(rng),
         };
-        Self { proposed_tokens: features.proposed_tokens.max(2 * u64::from(features.has_head)), ..features }
+        Self { proposed_tokens: features.proposed_tokens.max(2 * u64::from(features.head.is_some())), ..features }
     }
 
     pub fn salt_and_variant(&self, job: &Job) -> (Salt, Variant) {
@@ -80,10 +81,11 @@ impl Features {
 
     /// The names of the prompt's blocks, if they depend on more than the job's salt and tokens.
     pub fn names(&self, job: &Job, prompt: &[u32], block_tokens: u32) -> Option<Chain> {
-        (self.has_adapters || self.has_head || self.images.is_some()).then(|| {
+        let head_has_kv = self.head == Some(HeadKind::OwnKv);
+        (self.has_adapters || head_has_kv || self.images.is_some()).then(|| {
             let (salt, variant) = self.salt_and_variant(job);
             let chain = Chain::new(BlockHash::root(FINGERPRINT, salt.for_variant(variant)), block_tokens as usize);
-            let mut chain = chain.with_head(self.has_head).with_images(self.images(prompt).spans().to_vec());
+            let mut chain = chain.with_head(head_has_kv).with_images(self.images(prompt).spans().to_vec());
             chain.extend(prompt);
             chain
         })
@@ -93,6 +95,12 @@ impl Features {
     pub fn proposal(&self, tenant: u64, tokens: &[u32]) -> Vec<u32> {
         draft(tenant, tokens, (mix(tokens.len() as u64, 0) % (self.proposed_tokens + 1)) as u32)
     }
+}
+
+/// A quarter of the models have a head, and a third of those heads share the model's KV.
+fn draw_head(rng: &mut impl Rng) -> Option<HeadKind> {
+    let word: u64 = rng.random();
+    (word <= u64::MAX / 4).then_some(if word.is_multiple_of(3) { HeadKind::SharedKv } else { HeadKind::OwnKv })
 }
 
 /// The `count` tokens that follow `tokens`, of which about every fourth is wrong.

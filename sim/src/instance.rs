@@ -192,7 +192,7 @@ impl Instance {
         let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).with_mode(Mode {
             local_groups: setup.local_groups,
             stages: cost.stages as usize,
-            has_head: setup.features.has_head,
+            head: setup.features.head,
             ..Mode::default()
         });
         let config = transfer::Config {

@@ -224,7 +224,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "weight_bytes": model.weights.total_bytes(),
         "weights": types,
         "layers": config.model_layers(),
-        "prediction_head": config.extras.has_head,
+        "prediction_head": config.has_head(),
         "unused_head_bytes": model.weights.unused_head_bytes(),
         "hidden": config.hidden,
         "heads": config.attention.heads,

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from plan import FAMILIES, ROOT, Divisors, Json, Plan, golden_config, has_stages
+from plan import FAMILIES, GEMMA4, ROOT, Divisors, Json, Plan, golden_config, has_stages
 from weights import rewrite_weights
 
 # The tiled attention kernels, which real models use, need heads of at least 64 elements.
@@ -29,6 +29,7 @@ SIZES: dict[str, Json] = {
     "qwen3-moe": {**TWO_HEADS, **EXPERTS},
     "mixtral": {**ONE_KV_HEAD, **LOCAL_EXPERTS},
     "gemma3": {**TWO_HEADS, "sliding_window_pattern": 2, "query_pre_attn_scalar": 64},
+    GEMMA4: {**TWO_HEADS, "num_hidden_layers": 4, "global_head_dim": 128},
     "gpt-oss": {**ONE_KV_HEAD, **LOCAL_EXPERTS, "layer_types": ["sliding_attention", "full_attention"]},
     "qwen3.5": {
         **ONE_KV_HEAD,
@@ -46,6 +47,7 @@ SIZES: dict[str, Json] = {
     "nemotron3": {**TWO_HEADS, "layers_block_type": ["mamba", "attention", "moe", "attention"], "n_routed_experts": 3},
 }
 QUERIES = re.compile(r"\.q_proj\.weight$")
+QUERY_NORMS = re.compile(r"\.q_norm\.weight$")
 FINAL_NORM = re.compile(r"^model\.(language_model\.)?norm\.weight$")
 # The norms to whose weights Gemma and the hybrid models add 1.
 OFFSET_NORMS = re.compile(r"(?<!linear_attn\.)norm\.weight$")
@@ -162,6 +164,9 @@ class GpuPlan(Plan):
             rewrite_weights(model, FINAL_NORM, lambda weight: weight / 2)
         if self.family in ["gemma3", *FAMILIES["hybrid"]]:
             rewrite_weights(model, OFFSET_NORMS, lambda weight: weight - 1)
+        if self.family == GEMMA4:
+            # Its scores are not divided by the square root of the head dimension.
+            rewrite_weights(model, QUERY_NORMS, lambda weight: weight / 16)
         return model, draft, vocab
 
 

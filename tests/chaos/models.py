@@ -32,7 +32,8 @@ class Model:
 
     def view_with_head(self) -> Json:
         """The head's KV makes a block larger than the oracle's."""
-        command = [self.oracle.binary, "serve", str(self.path), "--prediction-head", "--kv-tokens", str(MAX_CONTEXT)]
+        head = self.plan.head_options(self.draft)
+        command = [self.oracle.binary, "serve", str(self.path), *head, "--kv-tokens", str(MAX_CONTEXT)]
         node = Node("sizes", command + self.plan.block_options(), self.oracle.work)
         try:
             node.start([])

@@ -26,6 +26,8 @@ TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
 TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
 # The families that have a prediction head.
 HEADS = ["deepseek-v3", "nemotron3", *FAMILIES["hybrid"], *FAMILIES["sparse"]]
+# It replaces Gemma 3 in some seeds, and always has an assistant as its head.
+GEMMA4 = "gemma4"
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear", "silent", "lossy"]
 SWAP_FAULTS = ["sleep", "break", "hang", "relist"]
 # There are fewer slots than adapters.
@@ -139,13 +141,17 @@ class Plan:
         rng = random.Random(seed)
         family = rng.choice(list(FAMILIES.values())[seed % len(FAMILIES)])
         layouts = rng.choice([[""], [""], [""], ["", "-pp 2"], ["-pp 2"], ["-tp 2"], ["", "-tp 2", "-pp 2"]])
+        # Nemotron's tensor names have no place for a tower.
+        images = seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"]
+        if family == "gemma3" and not images and random.Random(f"assistant {seed}").random() < 0.7:
+            family = GEMMA4
         if not has_stages(golden_config(family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]
         is_latent = family in FAMILIES["MLA"] + FAMILIES["sparse"]
         divides_tokens = not is_latent and random.Random(f"tokens {seed}").random() < 0.25
         if divides_tokens:
             layouts = ["-tp 2", "-tp 2", *layouts[:1]]
-        head = family in HEADS and random.Random(f"head {seed}").random() < 0.6
+        head = family == GEMMA4 or family in HEADS and random.Random(f"head {seed}").random() < 0.6
         return Plan(
             family=family,
             layouts=[rng.choice(layouts) for _ in range(rng.choice([1, 2, 2, 2, 3]))],
@@ -167,8 +173,7 @@ class Plan:
             always_speculate=rng.random() < 0.6,
             clients=rng.choice([2, 4, 8]),
             faults=FAULTS if rng.random() < 0.55 else [],
-            # Nemotron's tensor names have no place for a tower.
-            images=seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"],
+            images=images,
             updates=rng.random() < 0.6,
             neighbor=rng.choice([it for names in FAMILIES.values() for it in names if it != family])
             * (rng.random() < 0.4),
@@ -257,7 +262,7 @@ class Plan:
         options += ["--decode-context-parallel-size", "2"] * (self.divides_tokens and "-tp" in layout)
         options += ["--always-speculate"] * self.always_speculate
         options += ["--draft-model", str(draft)] * self.draft_model
-        options += ["--prediction-head", "--draft-tokens", str(self.head_tokens)] * self.head
+        options += [*self.head_options(draft), "--draft-tokens", str(self.head_tokens)] * self.head
         options += ["--enable-training-api"] * self.trains + LORA_OPTIONS * self.updates
         options += ["--enable-sleep-mode"] * self.sleeps
         options += ["--enable-return-routed-experts"] * self.returns_routing
@@ -266,6 +271,9 @@ class Plan:
         options += ["--share-prompts", str(96 // self.divisors.prompts)] * shares_prompts
         options += ["--split-steps", "always"] * (self.split_steps and not layout and not self.head)
         return options + self.block_options()
+
+    def head_options(self, draft: Path) -> list[str]:
+        return ["--assistant-model", str(draft)] if self.family == GEMMA4 else ["--prediction-head"]
 
     @property
     def returns_routing(self) -> bool:
@@ -290,7 +298,7 @@ class Plan:
     def with_choices(self, config: Json) -> Json:
         if self.divides_tokens:
             text_config(config)["num_key_value_heads"] = 1
-        if self.head:
+        if self.head and self.family != GEMMA4:
             text_config(config)["num_nextn_predict_layers"] = 1
         return config
 
@@ -309,7 +317,7 @@ class Plan:
 def golden_config(family: str) -> Json:
     config: Json = json.loads((ROOT / f"tests/golden/models/{family}.json").read_text())["config"]
     text_config(config)["max_position_embeddings"] = MAX_CONTEXT
-    return config
+    return config | {"head_dim": 16, "global_head_dim": 32} if family == GEMMA4 else config
 
 
 def text_config(config: Json) -> Json:
@@ -323,7 +331,7 @@ def has_stages(config: Json) -> bool:
 
 
 def write_models(binary: str, family: str, work: Path, config: Json | None = None) -> tuple[Path, Path, int]:
-    """Writes random weights. Returns the model, its draft model and the size of the vocabulary."""
+    """Writes random weights. Returns the model, its draft model or assistant, and the size of the vocabulary."""
 
     def synth(name: str, config: Json, *options: str) -> Path:
         (work / f"{name}.json").write_text(json.dumps(config))
@@ -333,6 +341,10 @@ def write_models(binary: str, family: str, work: Path, config: Json | None = Non
 
     config = config or golden_config(family)
     model, vocab = synth("model", config), text_config(config)["vocab_size"]
+    if family == GEMMA4:
+        text = config | {"hidden_size": 32, "num_hidden_layers": 2, "layer_types": config["layer_types"][:2]}
+        assistant = {"model_type": "gemma4_assistant", "backbone_hidden_size": config["hidden_size"], "text_config": text}
+        return model, synth("draft", assistant), vocab
     if family not in FAMILIES["hybrid"] + FAMILIES["Mamba-2"] + FAMILIES["sparse"]:
         # A model that drafts for itself has most of its proposals accepted.
         return model, model, vocab

@@ -21,7 +21,7 @@ use distkv_model::weights::{LayerParam, Param, WeightSource};
 use distkv_schedule::sequence::SeqId;
 use serde::Deserialize;
 
-use super::{LIKELY, MODELS, narrow, open, with_head};
+use super::{ASSISTED, LIKELY, MODELS, assistant_config, assistant_of, golden_file, narrow_golden, open, with_head};
 use crate::common::cluster::{Cluster, Setup, greedy, prompt, tokens, until};
 use crate::common::golden::difference;
 use crate::common::tensors::{self, Tensors};
@@ -32,7 +32,7 @@ const DEPTH: usize = 3;
 /// The largest difference of a logit, as a fraction of their range.
 const LIMIT: f32 = 1e-3;
 /// One model for each kind of layer.
-const KINDS: [&str; 5] = ["glm4-moe", "qwen3.5", "deepseek-v3", "glm5", "nemotron3"];
+const KINDS: [&str; 6] = ["glm4-moe", "qwen3.5", "deepseek-v3", "glm5", "nemotron3", "gemma4-e"];
 
 #[derive(Deserialize)]
 struct Golden {
@@ -50,8 +50,7 @@ struct GoldenDrafts {
 }
 
 fn golden(name: &str) -> Golden {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/heads/{name}.json"));
-    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+    serde_json::from_slice(&golden_file(name)).unwrap()
 }
 
 /// The logits of a sequence's drafts, by its length.
@@ -175,6 +174,20 @@ fn heads_with_the_published_names_match_transformers() {
 }
 
 #[test]
+fn assistants_with_the_published_names_match_transformers() {
+    for name in ASSISTED {
+        assert_matches_transformers(name, |dir, _| {
+            synth_to(&assistant_of(dir), &assistant_config(name), with_head(name).seed + 1, DType::F32).unwrap();
+            tensors::edit(&assistant_of(dir), |tensors| {
+                assert_eq!(BTreeSet::from_iter(tensors.keys().cloned()), golden(name).tensors, "{name}");
+                // Small assistants also have clusters of tokens.
+                tensors.insert("masked_embedding.centroids.weight".into(), (vec![4, 32], vec![0.0; 4 * 32]));
+            });
+        });
+    }
+}
+
+#[test]
 fn stacked_experts_and_a_separate_file_match_transformers() {
     assert_matches_transformers("qwen3.5-moe", |_, tensors| tensors::stack_experts(tensors));
     assert_matches_transformers("qwen3.5", |dir, tensors| {
@@ -233,7 +246,7 @@ fn quantized_heads_have_the_original_weights_and_compute_with_them() {
 #[test]
 fn drafts_after_accepted_and_rejected_ones_equal_those_after_a_prompt() {
     for name in KINDS {
-        let dir = narrow(with_head(name).config, 1);
+        let dir = narrow_golden(name, 1);
         let (node, prompts) = (Drafting::plain(&open(dir.path())), [13, 30, 47].map(|len| prompt(len as u64, len)));
         let outputs = prompts.each_ref().map(|prompt| node.sample(prompt, 60)).map(tokens);
         let (all, mut follow_accepted) = (node.take(), 0);
@@ -253,7 +266,7 @@ fn drafts_after_accepted_and_rejected_ones_equal_those_after_a_prompt() {
 #[test]
 fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
     for name in KINDS {
-        let dir = narrow(with_head(name).config, 1);
+        let dir = narrow_golden(name, 1);
         let (files, first) = (open_short(dir.path()), prompt(1, 193));
         let plain = Drafting::plain(&files);
         for tier in Tier::ALL {
@@ -281,7 +294,7 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
 #[test]
 fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_plain_run() {
     for (name, loses_creditor) in KINDS.into_iter().flat_map(|name| [(name, false), (name, true)]) {
-        let dir = narrow(with_head(name).config, 1);
+        let dir = narrow_golden(name, 1);
         let (files, prompt) = (open_short(dir.path()), prompt(1, 160));
         let (plain, mut node) = (Drafting::plain(&files), Drafting::start(&setup(&[64, 512, 512]), &files));
         // The engine stops at its first logits while this lock is held.
@@ -308,8 +321,8 @@ fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_pla
 
 #[test]
 fn drafts_after_a_preemption_equal_those_of_a_plain_run() {
-    for name in ["glm4-moe", "qwen3.5"] {
-        let dir = narrow(with_head(name).config, 1);
+    for name in ["glm4-moe", "qwen3.5", "gemma4-moe"] {
+        let dir = narrow_golden(name, 1);
         let (files, prompts) = (open(dir.path()), Vec::from_iter((0..8).map(|seed| prompt(seed, 20 + seed as usize))));
         let (plain, node) = (Drafting::plain(&files), Drafting::start(&setup(&[512]), &files));
         // The engine waits for this lock, so all requests arrive before the first has ended.

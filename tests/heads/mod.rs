@@ -1,11 +1,12 @@
 //! Speculation with multi-token prediction heads. A wrong head gives correct output too, so these tests look at the
 //! drafts: at their logits, or at how many of them are accepted.
 
+mod assistants;
 mod logits;
 mod serving;
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use distkv_compute::device::tensor::DType;
 use distkv_model::hf::Overrides;
@@ -31,6 +32,8 @@ const MODELS: [&str; 9] = [
 /// The only tokens that a [narrow] model and its head are likely to choose.
 const LIKELY: Range<u32> = 100..106;
 
+const ASSISTED: [&str; 3] = ["gemma4", "gemma4-e", "gemma4-moe"];
+
 /// A golden model whose configuration announces a head.
 pub fn with_head(name: &str) -> GoldenModel {
     let mut model = GoldenModel::all().into_iter().find(|model| model.name == name).unwrap();
@@ -41,9 +44,42 @@ pub fn with_head(name: &str) -> GoldenModel {
 fn open(dir: &Path) -> ModelFiles {
     let mut overrides = Overrides::default();
     overrides.wants_head = true;
-    let files = load::open_with(dir, &overrides).unwrap();
-    assert!(files.config.extras.has_head);
+    let mut files = load::open_with(dir, &overrides).unwrap();
+    if assistant_of(dir).exists() {
+        overrides.is_assistant = true;
+        files = files.with_assistant(&load::open_with(&assistant_of(dir), &overrides).unwrap()).unwrap();
+    }
+    assert!(files.config.has_head());
     files
+}
+
+/// Where these tests keep the assistant of the model in `dir`.
+pub fn assistant_of(dir: &Path) -> PathBuf {
+    dir.join("assistant")
+}
+
+fn golden_file(name: &str) -> Vec<u8> {
+    std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/heads/{name}.json"))).unwrap()
+}
+
+/// The `config.json` of the assistant for a golden model.
+pub fn assistant_config(name: &str) -> Value {
+    serde_json::from_slice::<Value>(&golden_file(name)).unwrap()["config"].take()
+}
+
+/// Adds an assistant to a [narrow] model. It chooses among the same tokens.
+pub fn add_assistant(dir: &Path, config: &Value, seed: u64) {
+    synth_to(&assistant_of(dir), config, seed, DType::F32).unwrap();
+    keep_likely_rows(&assistant_of(dir), "model.embed_tokens.weight");
+}
+
+/// A [narrow] golden model with its head.
+fn narrow_golden(name: &str, seed: u64) -> TempDir {
+    let dir = narrow(with_head(name).config, seed);
+    if ASSISTED.contains(&name) {
+        add_assistant(dir.path(), &assistant_config(name), seed + 1);
+    }
+    dir
 }
 
 /// Writes a model whose random head is often right, because the LM head has rows only for the [`LIKELY`] tokens.
@@ -55,12 +91,16 @@ pub fn narrow(mut config: Value, seed: u64) -> TempDir {
     let vocab = text["vocab_size"].as_u64().unwrap() as usize;
     synth_to(dir.path(), &config, seed, DType::F32).unwrap();
     write_tokenizer(dir.path(), vocab).unwrap();
-    tensors::edit(dir.path(), |tensors| {
-        let (shape, values) = tensors.get_mut("lm_head.weight").unwrap();
+    keep_likely_rows(dir.path(), "lm_head.weight");
+    dir
+}
+
+fn keep_likely_rows(dir: &Path, lm_head: &str) {
+    tensors::edit(dir, |tensors| {
+        let (shape, values) = tensors.get_mut(lm_head).unwrap();
         let unlikely = values.chunks_mut(shape[1]).zip(0..).filter(|(_, token)| !LIKELY.contains(token));
         unlikely.for_each(|(row, _)| row.fill(0.0));
     });
-    dir
 }
 
 /// A request that samples among the [`LIKELY`] tokens, so that its context predicts little.

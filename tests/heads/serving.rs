@@ -12,15 +12,15 @@ use crate::ingress::cluster::{Node, name, until};
 use crate::parallel::{DIVIDED, TWO_BY_TWO, golden};
 use crate::speculation::{assert_some_accepted_and_rejected, choices, counts, tokens};
 
-const PLAIN: &[&str] = &["--speculative-tokens", "0"];
+pub(super) const PLAIN: &[&str] = &["--speculative-tokens", "0"];
 const HEAD: &[&str] = &["--prediction-head", "--always-speculate", "--speculative-tokens", "3"];
 
-fn node(model: &Path, args: &[&[&str]]) -> Node {
+pub(super) fn node(model: &Path, args: &[&[&str]]) -> Node {
     Node::start(model, &name(), 4096, None, &args.concat())
 }
 
 /// The tokens of a request that runs alone, and how many tokens were proposed and accepted for it.
-fn run(node: &Node, request: &Value) -> (Value, (u64, u64)) {
+pub(super) fn run(node: &Node, request: &Value) -> (Value, (u64, u64)) {
     let counted = || {
         until("the node to be idle", || node.busy() == 0);
         counts(&node.get("/metrics"))

@@ -293,6 +293,19 @@ fn a_prediction_head_is_checked_and_a_faulty_one_is_not_loaded() {
 }
 
 #[test]
+fn an_assistant_is_checked() {
+    let features = [Feature::Graphs, Feature::Speculation, Feature::PredictionHead];
+    let machine = Machine::new(AMPERE, |folder| golden(folder, "gemma4-e", json!({})));
+    let (mut serve, dir) = (machine.serve_with(&features), crate::heads::assistant_of(&machine.model));
+    crate::heads::add_assistant(&machine.model, &crate::heads::assistant_config("gemma4-e"), 1);
+    serve.args(["--always-speculate", "--assistant-model"]).arg(dir);
+    let server = Server::start(serve);
+    assert_on(&server, &features);
+    ask(&server, 0, 20);
+    assert!(counts_of(&server).0 > 0);
+}
+
+#[test]
 fn a_timeout_is_not_kept() {
     let (machine, features) = (Machine::new(AMPERE, model), [Feature::Graphs]);
     drop(Server::start(machine.serve_with(&[])));

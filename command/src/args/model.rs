@@ -46,17 +46,24 @@ impl ModelArg {
         Self { edition: Edition { conversion, ..self.edition.clone() }, ..self.clone() }
     }
 
-    pub fn wants_head(&self) -> bool {
-        self.edition.prediction_head
+    /// The option that asks for a prediction head, if there is one.
+    pub fn head_option(&self) -> Option<&'static str> {
+        let own = self.edition.prediction_head.then_some("--prediction-head");
+        self.edition.assistant_model.as_ref().map(|_| "--assistant-model").or(own)
     }
 
     pub fn without_head(self) -> Self {
-        Self { edition: Edition { prediction_head: false, ..self.edition }, ..self }
+        Self { edition: Edition { prediction_head: false, assistant_model: None, ..self.edition }, ..self }
     }
 
     /// `None` for a local path.
     pub fn hub_model(&self) -> anyhow::Result<Option<HubModel>> {
         self.path().map_or(Ok(None), |given| self.edition.hub_model(given))
+    }
+
+    /// The assistant, if it is given by its name on the Hub.
+    pub fn hub_assistant(&self) -> Option<HubModel> {
+        hub_model(self.edition.assistant_model.as_ref()?, None, &as_assistant()).ok()?
     }
 
     pub fn open(&self) -> anyhow::Result<ModelFiles> {
@@ -109,6 +116,15 @@ pub struct Edition {
     /// Load the checkpoint's multi-token prediction (MTP) head, which proposes tokens for speculative decoding.
     #[arg(long, env = "DISTKV_PREDICTION_HEAD", help_heading = "Computing")]
     prediction_head: bool,
+    /// The assistant of a Gemma 4 model: its prediction head, which is published as a checkpoint of its own.
+    #[arg(
+        long,
+        env = "DISTKV_ASSISTANT_MODEL",
+        value_name = "MODEL",
+        help_heading = "Computing",
+        hide_short_help = true
+    )]
+    assistant_model: Option<PathBuf>,
     #[arg(skip)]
     conversion: Conversion,
 }
@@ -116,9 +132,7 @@ pub struct Edition {
 impl Edition {
     /// Returns `None` if `given` is a local path.
     pub fn hub_model(&self, given: &Path) -> anyhow::Result<Option<HubModel>> {
-        let mut model = HubModel::parse(given, self.revision.as_deref())?;
-        model.iter_mut().for_each(|model| model.overrides = self.overrides());
-        Ok(model)
+        hub_model(given, self.revision.as_deref(), &self.overrides())
     }
 
     fn overrides(&self) -> Overrides {
@@ -126,28 +140,54 @@ impl Edition {
         (overrides.conversion, overrides.wants_head) = (self.conversion, self.prediction_head);
         overrides
     }
+
+    /// Opens the model and its assistant with `open`, which takes a path or a name, a revision and overrides.
+    fn open_by(
+        &self,
+        given: &Path,
+        open: fn(&Path, Option<&str>, &Overrides) -> anyhow::Result<ModelFiles>,
+    ) -> anyhow::Result<ModelFiles> {
+        let files = open(given, self.revision.as_deref(), &self.overrides());
+        let files = files.with_context(|| format!("--model {}", given.display()))?;
+        let Some(path) = self.assistant_model.as_ref().filter(|_| files.check_generates().is_ok()) else {
+            return Ok(files);
+        };
+        let joined = open(path, None, &as_assistant()).and_then(|assistant| Ok(files.with_assistant(&assistant)?));
+        joined.with_context(|| format!("--assistant-model {}", path.display()))
+    }
+}
+
+fn as_assistant() -> Overrides {
+    let mut overrides = Overrides::default();
+    overrides.is_assistant = true;
+    overrides
+}
+
+fn hub_model(given: &Path, revision: Option<&str>, overrides: &Overrides) -> anyhow::Result<Option<HubModel>> {
+    let mut model = HubModel::parse(given, revision)?;
+    model.iter_mut().for_each(|model| model.overrides = overrides.clone());
+    Ok(model)
 }
 
 /// Opens a model by path, or by `org/name`, which is downloaded unless it is cached. Errors include the argument.
 pub fn open(given: &Path, edition: &Edition) -> anyhow::Result<ModelFiles> {
-    let overrides = &edition.overrides();
-    let open = |path: &Path| load::open_with(path, overrides);
-    let opened = match edition.hub_model(given)? {
-        None => open(given).map_err(Into::into),
-        Some(model) => hub::locate(&model).and_then(|path| Ok(ModelFiles { name: model.to_string(), ..open(&path)? })),
-    };
-    opened.with_context(|| format!("--model {}", given.display()))
+    edition.open_by(given, |given, revision, overrides| {
+        let open = |path: &Path| load::open_with(path, overrides);
+        match hub_model(given, revision, overrides)? {
+            None => Ok(open(given)?),
+            Some(model) => Ok(ModelFiles { name: model.to_string(), ..open(&hub::locate(&model)?)? }),
+        }
+    })
 }
 
 /// Like [`ModelArg::open`], but downloads no weights, and also accepts a configuration without weights.
 pub fn preview(given: &Path, edition: &Edition) -> anyhow::Result<ModelFiles> {
-    let overrides = &edition.overrides();
-    let open = |path: &Path| load::open_with(path, overrides);
-    let opened = match edition.hub_model(given)? {
-        None => load::open_config(given, overrides).transpose().unwrap_or_else(|| open(given)).map_err(Into::into),
-        Some(model) => hub::preview(&model).map(|files| ModelFiles { name: model.to_string(), ..files }),
-    };
-    opened.with_context(|| format!("--model {}", given.display()))
+    edition.open_by(given, |given, revision, overrides| match hub_model(given, revision, overrides)? {
+        None => {
+            Ok(load::open_config(given, overrides).transpose().unwrap_or_else(|| load::open_with(given, overrides))?)
+        }
+        Some(model) => Ok(ModelFiles { name: model.to_string(), ..hub::preview(&model)? }),
+    })
 }
 
 /// Default sampling parameters from the model's generation config.

@@ -296,7 +296,7 @@ impl EngineOptions {
         let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
         let mut schedule = self.schedule(weights, files.config.mixture.is_some());
         // With a head, even a full batch has a row for a draft of each sequence.
-        let drafts = if files.config.extras.has_head { schedule.max_sequences } else { 0 };
+        let drafts = if files.config.has_head() { schedule.max_sequences } else { 0 };
         (schedule.max_rows, schedule.max_logits) = (schedule.max_rows + drafts, schedule.max_logits + drafts);
         let mut config = self.with_kv_layout(&files.config).with_max_len(max_model_len);
         if KvDtype::from(self.kv_dtype) == KvDtype::Fp8 && !self.no_kv_scales && files.encoder.is_none() {

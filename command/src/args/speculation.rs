@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use distkv_engine::engine::speculation::{MAX_PROPOSED, SpeculationConfig};
+use distkv_model::config::Family;
 use distkv_model::hub::HubModel;
 use distkv_model::load::ModelFiles;
 use distkv_support::Bytes;
@@ -63,8 +64,8 @@ impl SpeculationOptions {
 
     /// Fails if the options rule out the prediction head that `files` were opened with.
     pub fn check_head(&self, files: &ModelFiles) -> anyhow::Result<()> {
-        match self.head_excluded_by().filter(|_| files.config.extras.has_head) {
-            Some(option) => bail!("--prediction-head and {option} exclude each other; leave one out"),
+        match self.head_excluded_by().filter(|_| files.config.has_head()) {
+            Some(option) => bail!("{} and {option} exclude each other; leave one out", head_option(files)),
             None => Ok(()),
         }
     }
@@ -73,7 +74,7 @@ impl SpeculationOptions {
     pub fn report_head(&self, files: &ModelFiles) {
         let (name, bytes, config) = (&files.name, files.weights.unused_head_bytes(), &files.config);
         let could_help = bytes > 0 && self.head_excluded_by().is_none() && files.check_generates().is_ok();
-        if config.extras.has_head {
+        if config.has_head() {
             tracing::info!(model = name, "loading the prediction head");
         } else if let Some(with_head) = config.with_head().filter(|_| could_help) {
             let more_kv = 100.0 / (with_head.attention_layers().count() - 1) as f64;
@@ -125,11 +126,21 @@ impl SpeculationOptions {
     }
 }
 
+/// The option that has given `files` their prediction head.
+pub fn head_option(files: &ModelFiles) -> &'static str {
+    if files.config.assistant().is_some() { "--assistant-model" } else { "--prediction-head" }
+}
+
 /// Warns if `files` were opened for a prediction head, and have none.
 pub fn warn_of_missing_head(ModelFiles { name, config, overrides, .. }: &ModelFiles) {
     match config.with_head() {
-        _ if config.extras.has_head || !overrides.wants_head => {}
+        _ if config.has_head() || !overrides.wants_head => {}
         Some(_) => tracing::warn!("--prediction-head has no effect: the files of `{name}` have no head"),
+        None if config.family == Family::Gemma4 => {
+            tracing::warn!(
+                "--prediction-head has no effect: the head of `{name}` is a separate checkpoint; give it with --assistant-model"
+            )
+        }
         None => {
             tracing::warn!("--prediction-head has no effect: no head is supported for the architecture of `{name}`")
         }

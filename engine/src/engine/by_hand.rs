@@ -8,6 +8,7 @@ use distkv_compute::device::{
 };
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
+use distkv_kv::step::HeadKind;
 use distkv_model::hook::LocalOnly;
 use distkv_model::sampler::{Sampler, SamplingParams};
 use distkv_model::transformer::Transformer;
@@ -157,7 +158,8 @@ impl<'a, D: Device> ByHand<'a, D> {
         let requests: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..greedy }).collect();
         let (logits, sampled) = (&mut self.logits[..rows * vocab], &mut self.sampled);
         let local_groups = &self.model.local_groups(self.pool.shape()).unscheduled(input, self.pool.blocks(), 0..);
-        let feeds_head = self.model.config().extras.has_head && input.seqs.len() < input.tokens.len();
+        let feeds_head =
+            self.model.config().head_kind() == Some(HeadKind::OwnKv) && input.seqs.len() < input.tokens.len();
         let next_tokens = if feeds_head { input.tokens.to_vec() } else { Vec::new() };
         let input = &StepInput { local_groups, head: &HeadRows { next_tokens, ..HeadRows::default() }, ..*input };
         let started = Instant::now();

@@ -56,7 +56,10 @@ impl<B: Backend> Worker<B> {
         self.backend.read_draft_logits(items.len(), &mut self.logits)?;
         let mut tokens = Vec::with_capacity(items.len());
         for (item, row) in items.iter().zip(self.logits.chunks_exact(vocab)) {
-            self.draft_tap.iter_mut().for_each(|tap| tap(item.seq, item.position as usize + 2 - depth, depth, row));
+            if let Some(tap) = &mut self.draft_tap {
+                let verified = batch.items.iter().find(|it| it.seq == item.seq).expect("the batch verifies each draft");
+                tap(item.seq, verified.position as usize + 1, depth, row);
+            }
             tokens.push(greedy(row).unwrap_or(0));
         }
         batch.set_drafts(index, &tokens);

@@ -140,8 +140,8 @@ impl<B: Backend> Engine<B> {
         let (vocab, batch_invariant) = (model.config().vocab, config.batch_invariant);
         let routing = RoutingShape::of(model.config()).filter(|_| model.records_routing());
         let routing = routing.map(|shape| RoutingCache::new(shape.width(), pool.shape().block_tokens as usize));
-        let has_head = model.share().model().extras.has_head;
-        let source = if has_head { Some(Source::Head) } else { parts.drafter.map(Source::Model) };
+        let head = model.share().model().head_kind();
+        let source = if head.is_some() { Some(Source::Head) } else { parts.drafter.map(Source::Model) };
         let worker = Worker {
             images: parts.images.map(|parts| Images::start(parts, commands.clone())).transpose().map_err(no_thread)?,
             speculation: Speculation::new(speculation, source, vocab, config.schedule.max_logits),
@@ -169,7 +169,7 @@ impl<B: Backend> Engine<B> {
                 batch_invariant,
                 stages,
                 local_only: !is_pooled,
-                has_head,
+                head,
             })),
             worker,
             config,

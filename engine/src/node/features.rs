@@ -70,7 +70,7 @@ impl ModelParts {
         if !on.has(Feature::Speculation) {
             (self.speculation.tokens, self.draft) = (0, None);
         }
-        if self.config.extras.has_head && !(on.has(Feature::Speculation) && on.has(Feature::PredictionHead)) {
+        if self.config.has_head() && !(on.has(Feature::Speculation) && on.has(Feature::PredictionHead)) {
             tracing::warn!(
                 "the prediction head is not loaded, because it needs the GPU features `speculation` and `prediction-head`"
             );

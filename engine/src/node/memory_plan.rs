@@ -210,7 +210,8 @@ fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
     // A prediction head has its own residual stream, its two inputs side by side, and its saved rows.
     let head =
         share.config.head_layer().map_or(0, |_| hidden * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
-    SCRATCH_BYTES + rows * row + logits + head + graph_bytes(share)
+    let assistant = share.config.assistant().map_or(0, |it| rows * 6 * (it.hidden + it.ffn));
+    SCRATCH_BYTES + rows * row + logits + head + assistant + graph_bytes(share)
 }
 
 /// Roughly, in a decode step.

@@ -256,7 +256,7 @@ impl ModelParts {
 
     /// The hidden states that a prediction head keeps between steps.
     pub(super) fn saved_rows(&self) -> usize {
-        usize::from(self.config.extras.has_head) * self.schedule.max_sequences * SAVED_PER_SEQUENCE
+        usize::from(self.config.has_head()) * self.schedule.max_sequences * SAVED_PER_SEQUENCE
     }
 
     pub(super) fn records_routing(&self) -> bool {

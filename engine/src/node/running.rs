@@ -58,7 +58,7 @@ pub struct ModelIdentity {
     pub fingerprint: [u8; 32],
     /// What the names of its blocks are derived from.
     pub blocks: [u8; 32],
-    /// It runs a prediction head, so a block's name [covers the next token](distkv_kv::name::Chain::with_head).
+    /// Its prediction head stores KV, so a block's name [covers the next token](distkv_kv::name::Chain::with_head).
     pub has_head: bool,
     pub sizes: Sizes,
 }

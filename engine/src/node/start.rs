@@ -19,6 +19,7 @@ use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::Tiers;
+use distkv_model::config::Head;
 use distkv_model::share::{Layout, LayoutError, Share};
 use distkv_model::transformer::{LoadError, Transformer};
 use distkv_schedule::interface::SplitSteps;
@@ -207,7 +208,7 @@ impl Instance {
         }
         let pages = pool.on_host().map(|memory| memory.pages().clone());
         let source = PoolSource::Pool(pool.clone());
-        let (instance, has_head) = (sockets.instance, model.config.extras.has_head);
+        let (instance, has_head) = (sockets.instance, model.config.extras.head == Some(Head::Layer));
         let mut assembly = Assembly::new(config, sockets, source, Role::Engine)?;
         let (pools, part) = pools.unzip();
         let cuts = pools.as_ref().map_or_else(Vec::new, RankPools::cuts);

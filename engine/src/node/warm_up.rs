@@ -10,6 +10,7 @@ use distkv_compute::device::cuda::{CudaDevice, Feature, MAX_GRAPHS, graph_batch_
 use distkv_compute::device::{Result, StepKind};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
+use distkv_model::config::Head;
 use distkv_model::transformer::Transformer;
 
 use super::device::{MIN_BLOCKS, blocks};
@@ -172,7 +173,10 @@ fn on_any_rank(steps: &mut Steps<'_>, own: bool) -> Result<bool> {
 
 /// If the model has a prediction head, runs each kind of its steps until that is captured.
 fn run_head(steps: &mut Steps<'_>, rows: usize) -> Result<()> {
-    let has_head = steps.model.share().model().extras.has_head;
-    let kinds = [StepKind::HeadKv, StepKind::HeadKv, StepKind::Draft, StepKind::Draft];
-    kinds.into_iter().filter(|_| has_head).try_for_each(|kind| steps.head(rows, kind))
+    let kinds: &[_] = match steps.model.share().model().extras.head {
+        None => &[],
+        Some(Head::Layer) => &[StepKind::HeadKv, StepKind::HeadKv, StepKind::Draft, StepKind::Draft],
+        Some(Head::Assistant(_)) => &[StepKind::Draft, StepKind::Draft],
+    };
+    kinds.iter().try_for_each(|kind| steps.head(rows, *kind))
 }

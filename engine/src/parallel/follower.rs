@@ -47,7 +47,7 @@ impl<D: Device> Follower<'_, D> {
     /// Executes the leader's orders until the instance ends.
     pub fn run(mut self) -> Result<Infallible, Ending> {
         let (mut logit_rows, mut placements, mut reported) = (0, Placements::default(), 0);
-        let mut page_tables = PageTables::new(self.rank.group.layout.pipeline, self.share.model().extras.has_head);
+        let mut page_tables = PageTables::new(self.rank.group.layout.pipeline, self.share.model().has_head());
         loop {
             let interval = if placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
             let message = self.rank.group.links.receive_within(LEADER, interval)?;
@@ -120,9 +120,7 @@ impl<D: Device> Follower<'_, D> {
             Order::Logits(_) | Order::Sample(_) | Order::DraftLogits if !self.share.is_last_stage() => {
                 return Err(rank.group.malformed(LEADER, "only the last stage has logits"));
             }
-            Order::ChooseDrafts(_) | Order::Drafts(_)
-                if !(D::SAMPLES_ON_DEVICE && self.share.config.extras.has_head) =>
-            {
+            Order::ChooseDrafts(_) | Order::Drafts(_) if !(D::SAMPLES_ON_DEVICE && self.share.config.has_head()) => {
                 return Err(rank.group.malformed(LEADER, "this rank chooses no drafts"));
             }
             Order::DraftLogits => self.send_logits(Queue::Drafts, *logit_rows, false)?,

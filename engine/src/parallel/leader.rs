@@ -74,7 +74,7 @@ impl<D: Device> Leader<D> {
             reports: 0..0,
             steps: VecDeque::new(),
             next_step: Default::default(),
-            page_tables: PageTables::new(layout.pipeline, partition.share(LEADER).model().extras.has_head),
+            page_tables: PageTables::new(layout.pipeline, partition.share(LEADER).model().has_head()),
             placements: Placements::default(),
             acknowledged: vec![0; layout.ranks() - 1],
             values: Vec::new(),

@@ -25,7 +25,7 @@ impl<D: Device> Rank<D> {
         step: &StepInput<'_>,
         (hook, is_remote): (&mut (impl LayerHook<D> + AsMut<Debtor>), bool),
     ) -> Result<(), Ending> {
-        if step.head.kind != StepKind::Model && !model.config().extras.has_head {
+        if step.head.kind != StepKind::Model && !model.config().has_head() {
             return Ok(());
         }
         // A stage's ranks must capture their graphs together, but each may lose a lane at any time.

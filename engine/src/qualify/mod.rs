@@ -207,8 +207,8 @@ impl<'a> Session<'a> {
             }
             let task = Task::Check { feature, base: qualified.on & rules::builds_on(feature) };
             let verdict = cache.as_ref().map(|cache| self.verdict(cache, &task)).transpose()?;
-            let is_for_head = self.subject.config.extras.has_head
-                && matches!(feature, Feature::Speculation | Feature::PredictionHead);
+            let is_for_head =
+                self.subject.config.has_head() && matches!(feature, Feature::Speculation | Feature::PredictionHead);
             let is_on = match &verdict {
                 None => is_preferred || Features::BASIC.has(feature) || is_for_head,
                 Some(Verdict::Passed(_)) => true,

@@ -66,7 +66,9 @@ pub(super) fn exclusion(feature: Feature, subject: &Subject, is_preferred: bool)
         F::SharedPrefixes if config.attention.latent.is_some() => "it has no kernel for MLA",
         F::SharedPrefixes if subject.division.token_ranks > 1 => "ranks divide the tokens",
         F::SplitSteps | F::ReservedSms if subject.layout.ranks() > 1 => "the instance has several ranks",
-        F::SplitSteps | F::SharedPrompts if config.extras.has_head && !is_preferred => "--prediction-head is set",
+        F::SplitSteps | F::SharedPrompts if config.has_head() && !is_preferred => {
+            "the model runs with a prediction head"
+        }
         F::SharedPrompts if subject.layout.pipeline > 1 => "the instance has pipeline stages",
         F::SharedPrompts if subject.layout.tensor > 1 && !is_preferred => {
             "its check does not cover tensor ranks, so it needs --share-prompts"
@@ -101,7 +103,7 @@ pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on:
         F::Images => subject.tower.is_some(),
         F::Adapters => subject.adapters.is_some(),
         F::Reloading => subject.reloads,
-        F::PredictionHead => subject.config.extras.has_head && on.has(F::Speculation),
+        F::PredictionHead => subject.config.has_head() && on.has(F::Speculation),
         F::ReleasedWindows => subject.config.layer_groups().windows().groups > 0,
     }
 }

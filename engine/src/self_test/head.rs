@@ -12,6 +12,7 @@ use distkv_compute::device::prelude::*;
 use distkv_compute::device::{Device, HeadRows, StepKind};
 use distkv_kv::pool::KvPool;
 use distkv_kv::step::{CHOSEN, NOT_SAVED};
+use distkv_model::config::ModelConfig;
 use distkv_model::hook::LocalOnly;
 use distkv_model::sampler::greedy;
 use distkv_model::transformer::Transformer;
@@ -57,10 +58,15 @@ fn model_step(tokens: &[Vec<u32>], chunks: &[(usize, Range<usize>)], all_logits:
     step
 }
 
-/// A step of the head on the position before each sequence's end in `ends`.
-fn head_step(tokens: &[Vec<u32>], ends: &[usize], kind: StepKind) -> Step {
-    let chunks: Vec<_> = ends.iter().map(|end| end - 1..*end).enumerate().collect();
-    let mut step = Step::new(tokens, &chunks, true);
+/// A step of the head that follows `depth` draft steps, for sequences of which the model has computed up to `ends`.
+fn head_step(model: &ModelConfig, tokens: &[Vec<u32>], (ends, depth): (&[usize], usize), kind: StepKind) -> Step {
+    let is_assistant = model.assistant().is_some();
+    let keys = ends.iter().map(|end| if is_assistant { *end } else { end + depth });
+    let mut step = Step::new(tokens, &Vec::from_iter(keys.map(|end| end - 1..end).enumerate()), true);
+    if is_assistant {
+        step.slots.iter_mut().for_each(|slot| slot.position += 1);
+        step.seqs.iter_mut().for_each(|seq| seq.position += 1);
+    }
     step.tokens = tokens.iter().zip(ends).map(|(tokens, end)| tokens[*end]).collect();
     step.logit_rows.retain(|_| kind == StepKind::Draft);
     step.head = HeadRows { kind, next_tokens: Vec::new(), saved: (0..ends.len() as u32).collect() };
@@ -101,11 +107,11 @@ fn compare_drafts(rig: &Rig, features: Features) -> Result<f64> {
         [&model_step(&tokens, &Vec::from_iter(ends.map(|end| 0..end).into_iter().enumerate()), false); 2],
     )?;
     for (rows, drafts) in ROUNDS {
-        let kind = if drafts { StepKind::Draft } else { StepKind::HeadKv };
-        let (logits, _) = on_both(&mut gpu, [&head_step(&tokens, &ends, kind); 2])?;
+        let kind = if drafts || miniature.config.assistant().is_some() { StepKind::Draft } else { StepKind::HeadKv };
+        let (logits, _) = on_both(&mut gpu, [&head_step(&miniature.config, &tokens, (&ends, 0), kind); 2])?;
         if drafts {
             gpu.model.choose_drafts(&mut gpu.device, 0)?;
-            let mut second = [0, 1].map(|_| head_step(&tokens, &ends.map(|end| end + 1), kind));
+            let mut second = [0, 1].map(|_| head_step(&miniature.config, &tokens, (&ends, 1), kind));
             second[0].tokens = (0..SEQUENCES as u32).map(|row| CHOSEN | row).collect();
             second[1].tokens = logits.iter().map(|row| greedy(row).unwrap_or(0)).collect();
             is_replay = on_both(&mut gpu, second.each_ref())?.1;
@@ -134,7 +140,7 @@ fn best_gain(rig: &Rig, features: Features) -> Result<f64> {
     };
     let plain = time(model_step(&tokens, &[(0, 0..1)], true))?;
     let verification = time(model_step(&tokens, &[(0, 0..2)], true))?;
-    let draft = time(head_step(&tokens, &[2], StepKind::Draft))?;
+    let draft = time(head_step(&miniature.config, &tokens, (&[2], 0), StepKind::Draft))?;
     let scale = rig.subject.config.model_layers() as f64 / miniature.config.model_layers() as f64;
     Ok(2.0 * scale * plain / (scale * verification + draft))
 }

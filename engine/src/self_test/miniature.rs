@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_model::config::{Mixer, ModelConfig};
+use distkv_model::config::{Head, Mixer, ModelConfig};
 use distkv_model::params::OptionalParams;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
 use rand::{Rng, SeedableRng};
@@ -76,7 +76,7 @@ impl Miniature {
     fn generate(subject: &Subject, size: Size, version: u64, head: Option<usize>) -> Self {
         let formats: HashMap<_, _> = subject.formats.iter().copied().collect();
         let mut layers = kept_layers(subject, &formats, if size == Size::Probed { 0 } else { LEADING_LAYERS });
-        layers.extend(head);
+        layers.extend(head.into_iter().flat_map(|first| first..subject.config.layers));
         // The FP8 GEMV has another instantiation for matrices with many output features.
         let is_fp8_mlp = |(param, format): (&Param, &Format)| {
             matches!(param, Param::Layer(_, LayerParam::Gate)) && format.dtype == DType::F8E4m3
@@ -199,10 +199,10 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     config.mixture.iter_mut().for_each(|mixture| mixture.dense_layers = count_before(mixture.dense_layers));
     reduce(&mut config.vocab, VOCAB, 1);
     let extras = &mut config.extras;
-    extras.shared_kv = layers.len() - count_before(model.kv_layers());
+    extras.shared_kv = count_before(model.model_layers()).saturating_sub(count_before(model.kv_layers()));
     extras.feed_forwards = layers.iter().filter_map(|&layer| model.extras.feed_forwards.get(layer).copied()).collect();
     extras.norm_offset = 0.0;
-    extras.has_head = model.head_layer().is_some_and(|head| layers.contains(&head));
+    extras.head = extras.head.filter(|_| layers.contains(&model.model_layers()));
     extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
     extras.token_inputs.iter_mut().for_each(|inputs| reduce(&mut inputs.vocab, VOCAB, 1));
     config
@@ -224,6 +224,10 @@ fn reduce(size: &mut usize, to: usize, ranks: usize) {
 /// Makes the matrices smaller, for a model that `ranks` divide.
 fn shrink(config: &mut ModelConfig, ranks: usize, keeps_ffn: bool) {
     reduce(&mut config.hidden, HIDDEN, 1);
+    if let Some(Head::Assistant(assistant)) = &mut config.extras.head {
+        reduce(&mut assistant.hidden, HIDDEN, 1);
+        reduce(&mut assistant.ffn, FFN, ranks);
+    }
     if !keeps_ffn {
         reduce(&mut config.ffn, FFN, ranks);
     }

@@ -36,7 +36,7 @@ impl Fit {
         let text = format!("{:?} {params:?} {:?}", hash_config(&config), checkpoint.name);
         Some(Self {
             identity: blake3::derive_key("distkv model identity v1", text.as_bytes()),
-            head: config.extras.has_head.then(|| weights.clone()),
+            head: config.has_head().then(|| weights.clone()),
             config,
             first: checkpoint.clone(),
             params,
@@ -63,7 +63,7 @@ impl Fit {
             None => load::open_with(path, &self.first.overrides),
         };
         let files = files.map_err(|error| UpdateError::Invalid(error.to_string()))?;
-        let files = self.head.iter().cloned().fold(files, ModelFiles::with_head_of);
+        let files = self.head.iter().cloned().fold(files, |files, head| files.with_head_of(&self.config, head));
         if hash_config(&comparable(&files.config)) != hash_config(&self.config) {
             return invalid("the checkpoint's configuration differs from the running model's");
         }

@@ -5,18 +5,44 @@
 //! the logits. To draft a further token, it takes its own normalized output in place of the model's hidden state.
 //!
 //! The layer's KV depends only on its input, so rows that draft nothing skip its attention and its feed-forward block.
+//!
+//! Gemma 4 has [another kind of head](super::assistant).
 
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{self, Device, StepKind};
 
+use super::assistant::Assistant;
 use super::{Forward, RowState, Scratch};
+use crate::config::ModelConfig;
 use crate::hook::LayerHook;
 use crate::layer::{Layer, Stream, all_reduce};
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::mixer::MixerPass;
 use crate::weights::{LayerParam as P, Param};
 
-pub(crate) struct Head<D: Device> {
+pub(crate) enum Head<D: Device> {
+    Layer(Box<HeadLayer<D>>),
+    Assistant(Box<Assistant<D>>),
+}
+
+impl<D: Device> Head<D> {
+    /// The head begins at layer `first`. `ropes` has an entry for each layer.
+    pub fn load(loader: &mut Loader<'_, D>, first: usize, ropes: &[usize]) -> Result<Self, LoadError> {
+        Ok(match loader.config.assistant() {
+            None => Self::Layer(Box::new(HeadLayer::load(loader, first, ropes[first])?)),
+            Some(_) => Self::Assistant(Box::new(Assistant::load(loader, first, ropes)?)),
+        })
+    }
+
+    fn layers(&self) -> &[Layer<D>] {
+        match self {
+            Self::Layer(head) => std::slice::from_ref(&head.layer),
+            Self::Assistant(assistant) => &assistant.layers,
+        }
+    }
+}
+
+pub(crate) struct HeadLayer<D: Device> {
     embedding_norm: NormWeights<D>,
     hidden_norm: NormWeights<D>,
     projection: D::Matrix,
@@ -24,8 +50,8 @@ pub(crate) struct Head<D: Device> {
     norm: NormWeights<D>,
 }
 
-impl<D: Device> Head<D> {
-    pub fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
+impl<D: Device> HeadLayer<D> {
+    fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(index, param);
         Ok(Self {
             embedding_norm: loader.norm(at(P::HeadEmbeddingNorm), 1.0)?,
@@ -40,22 +66,28 @@ impl<D: Device> Head<D> {
 pub(crate) struct HeadBuffers<D: Device> {
     hidden: usize,
     /// f32. It holds each of the two inputs in turn, and then the head's residual stream.
-    residual: D::Buffer,
-    /// Both inputs after their norms.
-    joined: D::Buffer,
+    pub(super) residual: D::Buffer,
+    /// Both inputs, side by side.
+    pub(super) joined: D::Buffer,
     /// f32; see [`HeadRows::saved`](device::HeadRows::saved).
-    saved: D::Buffer,
+    pub(super) saved: D::Buffer,
+    /// An assistant's residual stream, and its blocks' input.
+    pub(super) narrow: Option<[D::Buffer; 2]>,
 }
 
 impl<D: Device> HeadBuffers<D> {
-    pub fn new(device: &mut D, hidden: usize, rows: usize, saved_rows: usize) -> device::Result<Self> {
+    pub fn new(device: &mut D, config: &ModelConfig, rows: usize, saved_rows: usize) -> device::Result<Self> {
         device.reserve_head(saved_rows)?;
+        let (hidden, mut narrow) = (config.hidden, None);
+        if let Some(assistant) = config.assistant() {
+            narrow = Some([device.buffer_f32(rows, assistant.hidden)?, device.buffer(rows, assistant.hidden)?]);
+        }
         let (residual, saved) = (device.buffer_f32(rows, hidden)?, device.buffer_f32(saved_rows, hidden)?);
-        Ok(Self { hidden, residual, joined: device.buffer(rows, 2 * hidden)?, saved })
+        Ok(Self { hidden, residual, joined: device.buffer(rows, 2 * hidden)?, saved, narrow })
     }
 }
 
-const RESERVED: &str = "the head's buffers are reserved";
+pub(super) const RESERVED: &str = "the head's buffers are reserved";
 
 impl<D: Device> Forward<'_, D> {
     /// Follows the model's last layer, if there is a head: saves hidden states, and stores the head's KV if the step
@@ -71,12 +103,14 @@ impl<D: Device> Forward<'_, D> {
         let (_head, buffers) = (range(c"head"), self.scratch.head.as_mut().expect(RESERVED));
         normalize(self.device, &state.residual, rows, norm, &mut buffers.residual);
         self.device.save_rows(&buffers.residual, &mut buffers.saved);
-        if has_next_tokens {
+        if let (Head::Layer(head), true) = (head, has_next_tokens) {
             self.project(head, rows, StepKind::Model);
             self.store(head, rows, state, hook);
         }
         let (mut pass, scratch, _) = self.mixer_pass(rows, hook);
-        head.layer.mixer.skip(&mut pass, [&mut scratch.layers, &mut state.layers]);
+        for layer in head.layers() {
+            layer.mixer.skip(&mut pass, [&mut scratch.layers, &mut state.layers]);
+        }
     }
 
     /// Runs a step of the head alone.
@@ -84,6 +118,10 @@ impl<D: Device> Forward<'_, D> {
         let (_head, head) = (range(c"head"), self.weights.head.as_ref().expect("the model has a head"));
         let buffers = self.scratch.head.as_mut().expect(RESERVED);
         self.device.load_rows(&buffers.saved, &mut buffers.residual);
+        let head = match head {
+            Head::Layer(head) => head,
+            Head::Assistant(assistant) => return self.run_assistant(assistant, rows, state, hook),
+        };
         self.project(head, rows, kind);
         if kind == StepKind::HeadKv {
             return self.store(head, rows, state, hook);
@@ -102,11 +140,27 @@ impl<D: Device> Forward<'_, D> {
     }
 
     /// Turns the hidden states in the head's residual stream into the input of its mixer.
-    fn project(&mut self, head: &Head<D>, rows: usize, kind: StepKind) {
+    fn project(&mut self, head: &HeadLayer<D>, rows: usize, kind: StepKind) {
+        self.join_inputs(rows, kind, Some([&head.embedding_norm, &head.hidden_norm]));
+        let Self { device, scratch: Scratch { normed, head: buffers, .. }, .. } = self;
+        let HeadBuffers { residual, joined, .. } = buffers.as_mut().expect(RESERVED);
+        device.linear(joined, rows, &head.projection, None, residual);
+        head.layer.mixer_input().read(*device, &mut Stream { rows, residual, normed, ranks: None });
+    }
+
+    /// Puts the embeddings of the next tokens, and the hidden states in the head's residual stream, side by side. `norms`
+    /// apply to them in that order.
+    pub(super) fn join_inputs(&mut self, rows: usize, kind: StepKind, norms: Option<[&NormWeights<D>; 2]>) {
         let Self { weights, device, scratch: Scratch { normed, head: buffers, .. }, collectives, .. } = self;
         let HeadBuffers { hidden, residual, joined, .. } = buffers.as_mut().expect(RESERVED);
-        device.rms_norm(residual, rows, head.hidden_norm.view(), normed);
-        device.place_columns(normed, rows, *hidden, joined);
+        let mut place = |device: &mut D, input: &D::Buffer, index: usize| {
+            match norms {
+                Some(norms) => device.rms_norm(input, rows, norms[index].view(), normed),
+                None => device.copy(input, rows, normed),
+            }
+            device.place_columns(normed, rows, index * *hidden, joined);
+        };
+        place(device, residual, 1);
         let table = weights.embedding.as_ref().expect("the head's stage has the embedding");
         match (kind, weights.tensor_rank.map(|_| weights.first_token)) {
             (StepKind::Model, first) => device.embed_next(table, first, residual),
@@ -114,13 +168,13 @@ impl<D: Device> Forward<'_, D> {
             (_, None) => device.embed(table, residual),
         }
         all_reduce(&mut weights.stage_ranks(collectives), device, residual, rows);
-        device.rms_norm(residual, rows, head.embedding_norm.view(), normed);
-        device.place_columns(normed, rows, 0, joined);
-        device.linear(joined, rows, &head.projection, None, residual);
-        head.layer.mixer_input().read(*device, &mut Stream { rows, residual, normed, ranks: None });
+        if weights.embedding_scale != 1.0 {
+            device.scale(residual, rows, weights.embedding_scale);
+        }
+        place(device, residual, 0);
     }
 
-    fn store(&mut self, head: &Head<D>, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
+    fn store(&mut self, head: &HeadLayer<D>, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
         let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
         head.layer.mixer.store(&mut pass, ranks.as_mut(), &scratch.normed, [&mut scratch.layers, &mut state.layers]);
     }

@@ -176,6 +176,7 @@ impl Locator<'_> {
             P::HeadHiddenNorm => "nextn.hnorm.weight",
             P::HeadProjection => "nextn.eh_proj.weight",
             P::HeadNorm => "nextn.shared_head_norm.weight",
+            P::HeadOutput | P::HeadLogits => unreachable!("an assistant is never read from GGUF"),
             P::DeltaBa => "ssm_ba.weight",
             P::DeltaConv => "ssm_conv1d.weight",
             P::DeltaRate | P::DeltaLogRate => "ssm_a",

@@ -60,13 +60,13 @@ fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
         local_groups: &[],
         images: StepImages::NONE,
         adapters: &vec![0; rows * usize::from(adapter.is_some())],
-        head: if config.extras.has_head { head } else { HeadRows::NONE },
+        head: if config.has_head() { head } else { HeadRows::NONE },
     };
     let local_groups = &groups.unscheduled(&step, pool.blocks(), 0..1);
     model.forward(&mut device, &pool, &StepInput { local_groups, ..step }, &mut LocalOnly).unwrap();
     let mut logits = vec![0.0; rows * config.vocab];
     model.logits(&mut device, rows, &mut logits).unwrap();
-    if config.extras.has_head {
+    if config.has_head() {
         let draft = StepInput {
             tokens: &[5],
             slots: &[slot(TOKENS - 1)],
@@ -88,7 +88,7 @@ fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
 fn open(path: &Path, wants_head: bool) -> crate::error::Result<ModelFiles> {
     let mut overrides = Overrides::default();
     overrides.wants_head = wants_head;
-    load::open_with(path, &overrides).inspect(|files| assert_eq!(files.config.extras.has_head, wants_head))
+    load::open_with(path, &overrides).inspect(|files| assert_eq!(files.config.has_head(), wants_head))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -255,7 +255,7 @@ impl Conversion {
                 ("block_count", config.model_layers() + 1),
                 ("nextn_predict_layers", 1),
             ]);
-            if !config.extras.has_head {
+            if !config.has_head() {
                 self.tensors.insert(format!("blk.{}.nextn.enorm.weight", config.layers), (1, vec![1.0]));
             }
             let is_recurrent =
@@ -271,7 +271,7 @@ impl Conversion {
 
     fn add_mamba_keys(&mut self, shape: DeltaShape) {
         let config = self.files.config.clone();
-        let blocks = config.stored_block(config.model_layers()) + usize::from(config.extras.has_head);
+        let blocks = config.stored_block(config.model_layers()) + usize::from(config.has_head());
         self.add_counts([
             ("ssm.conv_kernel", shape.taps),
             ("ssm.state_size", shape.key_dim),

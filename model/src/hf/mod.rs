@@ -1,5 +1,6 @@
 //! Parses `config.json` and `generation_config.json` as written by Hugging Face transformers v4 and v5.
 
+mod assistant;
 mod expected;
 mod family;
 mod overrides;
@@ -9,11 +10,12 @@ pub(crate) mod rope;
 pub use family::supported;
 use serde_json::Value;
 
-use crate::error::Result;
+use crate::error::{ModelError, Result};
 use crate::families::{Description, ParsedConfig, Reader};
 use crate::fields::{Fields, show};
 use crate::safetensors::Packing;
 
+pub(crate) use assistant::{is_assistant, parse_assistant};
 pub(crate) use expected::ExpectedWeights;
 pub use overrides::Overrides;
 pub(crate) use overrides::suggest_overrides;
@@ -122,6 +124,10 @@ const SUSPECT: &[&str] = &[
 /// Parses `config.json`. The EOS tokens of `generation_config.json`, if given, are added to its own.
 pub fn parse(config: &Value, generation: Option<&Value>) -> Result<ParsedConfig> {
     let root = Fields::new("config.json", config)?;
+    if is_assistant(config) {
+        let problem = "this is an assistant, which cannot run by itself; give it to its model with --assistant-model";
+        return Err(ModelError::file("config.json", problem));
+    }
     let (family, text) = family::read(&root)?;
     let packing = match quantization::read(&root)? {
         Packing::None => text.as_ref().map_or(Ok(Packing::None), quantization::read)?,

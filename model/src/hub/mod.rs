@@ -315,6 +315,9 @@ impl<'a> Remote<'a> {
         let Self { client, repository, listing, .. } = self;
         let snapshot = repository.snapshot(&listing.commit);
         if let Some(parts) = self.gguf_parts.as_deref() {
+            if self.model.overrides.is_assistant {
+                bail!("{}", load::NO_GGUF_ASSISTANT);
+            }
             return gguf::preview(client, &listing.weights(Some(parts), &snapshot)?, self.model.overrides.wants_head);
         }
         listing.file(CONFIG)?;

@@ -55,23 +55,27 @@ pub(super) fn expect(config: &mut ModelConfig, json: &Value) {
 }
 
 impl ModelFiles {
-    /// If the model has no head, adds the head from `other`, which must be another checkpoint of the same model.
-    pub fn with_head_of(self, other: Arc<dyn WeightSource>) -> Self {
-        let Some(config) = self.config.with_head() else { return self };
-        let weights = Arc::new(Combined { model: self.weights, head: other, head_layer: self.config.layers });
-        Self { config, weights, ..self }
+    /// If the model has no head, adds the head of another checkpoint of the same model, which has this `config`.
+    pub fn with_head_of(self, config: &ModelConfig, head: Arc<dyn WeightSource>) -> Self {
+        let joined = self.config.with_head().or_else(|| super::assistant::join(&self.config, config).ok());
+        let Some(config) = joined else { return self };
+        // Both checkpoints have the same shapes.
+        let (head_layer, total_bytes) = (self.config.layers, head.total_bytes());
+        Self { config, weights: Arc::new(Combined { model: self.weights, head, head_layer, total_bytes }), ..self }
     }
 }
 
-struct Combined {
-    model: Arc<dyn WeightSource>,
-    head: Arc<dyn WeightSource>,
-    head_layer: usize,
+/// A model and its head, from different checkpoints.
+pub(super) struct Combined {
+    pub model: Arc<dyn WeightSource>,
+    pub head: Arc<dyn WeightSource>,
+    pub head_layer: usize,
+    pub total_bytes: u64,
 }
 
 impl Combined {
     fn source(&self, param: Param) -> &dyn WeightSource {
-        if matches!(param, Param::Layer(layer, _) if layer == self.head_layer) { &*self.head } else { &*self.model }
+        if matches!(param, Param::Layer(layer, _) if layer >= self.head_layer) { &*self.head } else { &*self.model }
     }
 }
 
@@ -92,8 +96,7 @@ impl WeightSource for Combined {
         self.model.kv_scales(layer)
     }
 
-    /// Both checkpoints have the same shapes.
     fn total_bytes(&self) -> u64 {
-        self.head.total_bytes()
+        self.total_bytes
     }
 }

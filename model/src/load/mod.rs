@@ -1,5 +1,6 @@
 //! Opens a model: a Hugging Face directory, a GGUF file, or a directory that contains one GGUF model.
 
+mod assistant;
 mod conversion;
 mod encoder;
 pub(crate) mod head;
@@ -56,6 +57,8 @@ pub const METADATA_FILES: [&str; 13] = [
 ];
 /// The first of these that exists is the tokenizer.
 pub const TOKENIZER_FILES: [&str; 2] = ["tokenizer.json", "tiktoken.model"];
+pub(crate) const NO_GGUF_ASSISTANT: &str =
+    "unsupported: an assistant in GGUF; its safetensors work with a GGUF model too";
 
 /// An opened model.
 pub struct ModelFiles {
@@ -93,7 +96,7 @@ pub struct ModelFiles {
 pub enum Expected {
     /// A `quantization_config`, or null.
     Config(Value),
-    /// The tensors of GGUF files of which only the headers may have been downloaded.
+    /// Tensors of the right shapes and types, such as those of GGUF files of which only the headers have been downloaded.
     Headers(Arc<dyn WeightSource>),
 }
 
@@ -200,7 +203,7 @@ impl WeightSource for NoWeights {
 /// has one and no weights. Returns `None` for any other path.
 pub fn open_config(path: &Path, overrides: &Overrides) -> Result<Option<ModelFiles>> {
     let is_config = path.is_file() && path.extension().is_some_and(|extension| extension == "json");
-    if is_config && path.file_name().is_some_and(|name| name != "config.json") {
+    if is_config && !overrides.is_assistant && path.file_name().is_some_and(|name| name != "config.json") {
         // Ignore the other files in the directory: they may belong to another model.
         let mut config = read_json(path)?.ok_or_else(|| ModelError::path(path, "the file was not found"))?;
         overrides.apply(&mut config);
@@ -235,7 +238,7 @@ pub fn open_without_weights(path: &Path, overrides: &Overrides) -> Result<ModelF
 pub fn open_weights(dir: &Path, known: &ModelConfig, params: OptionalParams) -> Result<ModelFiles> {
     let mut model = known.without_head();
     let mut weights = open_safetensors(dir, &model, params)?;
-    if known.extras.has_head {
+    if known.has_head() {
         head::add_from(dir, &mut model, params, &mut weights)?;
     }
     let parsed = ParsedConfig { model, params, scaling: RopeScaling::Default };
@@ -249,6 +252,9 @@ fn open_safetensors(dir: &Path, config: &ModelConfig, params: OptionalParams) ->
 fn open_hf(dir: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFiles> {
     let mut config = read_json(&dir.join("config.json"))?
         .ok_or_else(|| ModelError::path(dir, "the directory has no config.json"))?;
+    if overrides.is_assistant {
+        return assistant::open(dir, &config, weights);
+    }
     overrides.apply(&mut config);
     let (mut files, head) = match encoder::family(&config) {
         Some(family) => (encoder::open(family, config.clone(), Some(dir), weights)?, None),
@@ -311,6 +317,9 @@ pub fn gguf_parts(path: &Path) -> Vec<PathBuf> {
 }
 
 fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFiles> {
+    if overrides.is_assistant {
+        return Err(ModelError::path(path, NO_GGUF_ASSISTANT));
+    }
     if !overrides.is_empty() {
         return Err(ModelError::path(path, "--hf-overrides changes config.json, which a GGUF model does not have"));
     }

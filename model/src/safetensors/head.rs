@@ -19,22 +19,33 @@ pub(crate) const HEAD_FILES: [&str; 2] = ["mtp.safetensors", "model_mtp.safetens
 pub struct HeadNaming {
     /// The module of the head's blocks, which are numbered from 0. Without it, they follow the model's layers.
     pub blocks: Option<&'static str>,
-    /// The modules of the [`HEAD_PARAMS`]. Without `blocks`, they are relative to the head's layer.
+    /// The modules of the [head's parameters](crate::params::head_params). Without `blocks`, they are relative to the head's layer.
     pub params: [&'static str; 4],
 }
 
 impl HeadNaming {
     pub const DEEPSEEK: Self = Self { blocks: None, params: ["enorm", "hnorm", "eh_proj", "shared_head.norm"] };
 
-    /// The naming and the number that the head's first block would have as a layer, if `layer` is the head of `config`.
+    const ASSISTANT: Self =
+        Self { blocks: Some("model.layers"), params: ["pre_projection", "model.norm", "post_projection", "lm_head"] };
+    const TIED_ASSISTANT: Self =
+        Self { params: ["pre_projection", "model.norm", "post_projection", "model.embed_tokens"], ..Self::ASSISTANT };
+
+    /// The naming and the number that the head's first block would have as a layer, if `layer` is in the head of `config`.
     pub(super) fn of_layer(config: &ModelConfig, layer: usize) -> Option<(Self, usize)> {
+        if let Some(assistant) = config.assistant_at(layer) {
+            return Some((
+                if assistant.tied_embeddings { Self::TIED_ASSISTANT } else { Self::ASSISTANT },
+                config.model_layers(),
+            ));
+        }
         let naming = families::of(config.family).head.filter(|_| config.head_layer() == Some(layer))?;
         Some((naming, config.stored_block(layer)))
     }
 
-    /// The tensor of `param`, if that is one of the [`HEAD_PARAMS`].
-    pub(super) fn own_tensor(self, first: usize, param: LayerParam) -> Option<String> {
-        let module = self.params[HEAD_PARAMS.iter().position(|own| *own == param)?];
+    /// The tensor of `param`, if that is one of the head's `own` parameters.
+    pub(super) fn own_tensor(self, first: usize, own: [LayerParam; 4], param: LayerParam) -> Option<String> {
+        let module = self.params[own.iter().position(|own| *own == param)?];
         Some(self.blocks.map_or(format!("model.layers.{first}.{module}.weight"), |_| format!("{module}.weight")))
     }
 
@@ -68,6 +79,8 @@ pub(super) fn unused_bytes(unused: &HashMap<String, TensorInfo>, config: &ModelC
     let module = naming.blocks.map_or(format!("model.layers.{first}."), |_| "mtp.".into());
     // The head uses the model's embedding and LM head, of which some checkpoints have copies.
     let is_own = |name: &str| name.starts_with(&module) && !name.contains("embed_tokens") && !name.contains(".head.");
-    let has_norm = naming.own_tensor(first, LayerParam::HeadHiddenNorm).is_some_and(|name| unused.contains_key(&name));
+    let has_norm = naming
+        .own_tensor(first, HEAD_PARAMS, LayerParam::HeadHiddenNorm)
+        .is_some_and(|name| unused.contains_key(&name));
     unused.iter().filter(|(name, _)| has_norm && is_own(name)).map(|(_, tensor)| tensor.len as u64).sum()
 }

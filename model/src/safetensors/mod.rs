@@ -252,7 +252,7 @@ fn assign(
     assigned.kv_scales = (0..config.model_layers()).map(kv_scales).collect();
     // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
     let mut used = BTreeSet::new();
-    for (param, shape) in params.all(config) {
+    for (param, shape) in params.stored(config) {
         let is_in_head = matches!(param, Param::Layer(layer, _) if config.head_layer() == Some(layer));
         let params = if is_in_head { of_head } else { params };
         let location = locate(&params, config, param, shape.0);

@@ -2,7 +2,7 @@
 
 use super::HeadNaming;
 use crate::config::ModelConfig;
-use crate::params::{Location, OptionalParams};
+use crate::params::{Location, OptionalParams, head_params};
 use crate::weights::{LayerParam as P, Param};
 
 /// How a checkpoint's tensor names differ from Llama's. All names are relative to a layer.
@@ -138,7 +138,7 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         P::XieluNegative => "mlp.act_fn.alpha_n",
         P::XieluBeta => "mlp.act_fn.beta",
         P::XieluEps => "mlp.act_fn.eps",
-        P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadProjection | P::HeadNorm => {
+        P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadProjection | P::HeadNorm | P::HeadOutput | P::HeadLogits => {
             unreachable!("each family names {param:?} in its own way")
         }
         P::Scale => "layer_scalar",
@@ -172,7 +172,7 @@ pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows:
         return Location { tensor: tensor_name(params.naming, param), first: 0, rows };
     };
     let head = HeadNaming::of_layer(config, layer);
-    if let Some(tensor) = head.and_then(|(naming, first)| naming.own_tensor(first, param)) {
+    if let Some(tensor) = head.and_then(|(naming, first)| naming.own_tensor(first, head_params(config), param)) {
         return Location { tensor, first: 0, rows };
     }
     let mut location = locate_in_layer(params, config, layer, param, rows);

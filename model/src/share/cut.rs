@@ -67,6 +67,7 @@ impl Share {
         let ffn = || vec![self.split.ffn(model, layer, rank)];
         let RawTensor { rows, cols, .. } = *tensor;
         Some(match (param, model.mixers[layer]) {
+            (P::HeadLogits, _) => Cut::Rows(vec![self.vocab.clone()]),
             (P::Gate | P::Up, _) => Cut::Rows(ffn()),
             (P::Down | P::GateBias | P::UpBias, _) => Cut::Columns(ffn()),
             (P::Q, Mixer::Latent { .. }) if !self.split.divides_queries => return None,

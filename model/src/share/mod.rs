@@ -162,9 +162,7 @@ impl Share {
     pub(super) fn holds(&self, param: Param) -> bool {
         match param {
             Param::Embedding => {
-                self.is_first_stage()
-                    || self.is_last_stage() && self.model.tied_embeddings
-                    || self.config.extras.has_head
+                self.is_first_stage() || self.is_last_stage() && self.model.tied_embeddings || self.config.has_head()
             }
             Param::TokenInputs | Param::ContextInputs | Param::InputsNorm => self.is_first_stage(),
             Param::FinalNorm | Param::LmHead => self.is_last_stage(),

@@ -191,7 +191,7 @@ fn stage_weights(share: &Share, weights: &dyn WeightSource) -> StageWeights {
     }
     let head = if share.config.tied_embeddings { Param::Embedding } else { Param::LmHead };
     // A prediction head needs the embedding too.
-    let has_both = share.config.extras.has_head && head != Param::Embedding;
+    let has_both = share.config.has_head() && head != Param::Embedding;
     let embedding = bytes(Param::Embedding);
     StageWeights { layers, embedding, head: bytes(head) + u64::from(has_both) * embedding }
 }

@@ -7,9 +7,19 @@ use crate::error::Indivisible;
 
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
-    let shared = config.mixers.iter().filter(|mixer| mixer.shares_selection()).count();
-    let head = usize::from(config.extras.has_head);
-    if why_indivisible(config).is_some() { 1 } else { config.attention_layers().count() - shared - head }
+    let may_lead = |mixer: &&Mixer| !matches!(mixer, Mixer::Recurrent(_)) && !mixer.shares_selection();
+    if why_indivisible(config).is_some() {
+        1
+    } else {
+        config.mixers[..=last_start(config)].iter().filter(may_lead).count()
+    }
+}
+
+/// The last layer at which a stage may begin. A prediction head stays with the model's last layer, and an assistant also
+/// with the layers whose KV it reads.
+fn last_start(config: &ModelConfig) -> usize {
+    let sources = (config.model_layers()..config.layers).map(|layer| config.layer_attention(layer).kv);
+    sources.fold(config.model_layers() - 1, usize::min)
 }
 
 /// The error says why the model cannot have this many stages.
@@ -37,7 +47,7 @@ fn why_indivisible(config: &ModelConfig) -> Option<&'static str> {
 pub(crate) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
     let mut config = model.clone();
     config.layers = layers.len();
-    config.extras.has_head &= layers.end == model.layers;
+    config.extras.head = model.extras.head.filter(|_| layers.end == model.layers);
     config.mixers = model.mixers[layers.clone()].to_vec();
     // These three have an entry for each layer, or none.
     config.windows = model.windows.get(layers.clone()).unwrap_or_default().to_vec();
@@ -59,10 +69,11 @@ pub(super) struct StageWeights {
 /// Divides the layers so that the KV of the most tokens fits into the stages' `memory` alongside their weights. If
 /// the weights cannot fit, the fullest stage is as empty as possible. The number of stages must have passed [`check`].
 pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u64]) -> Vec<Range<usize>> {
-    let count = config.layers;
+    let (count, last_start) = (config.layers, last_start(config));
     // Every layer counts, even if its size is unknown.
     let bytes = prefix_sums(weights.layers.iter().map(|&bytes| bytes.max(1)));
-    let attending = prefix_sums(config.mixers.iter().map(|mixer| u64::from(!matches!(mixer, Mixer::Recurrent(_)))));
+    let has_kv = |layer| !matches!(config.mixers[layer], Mixer::Recurrent(_)) && config.assistant_at(layer).is_none();
+    let attending = prefix_sums((0..count).map(|layer| u64::from(has_kv(layer))));
     let memory: Vec<f64> = memory.iter().map(|&bytes| bytes.max(1) as f64).collect();
     // A stage's weight bytes and attention layers.
     let contents = |Range { start, end }: Range<usize>| {
@@ -70,7 +81,8 @@ pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u6
         let attention = attending[end] - attending[start];
         // A selection does not pass from one stage to the next.
         // A prediction head does not attend in the model's steps, so its stage needs another layer that does.
-        (attending[end.min(config.model_layers())] > attending[start] && !config.mixers[start].shares_selection())
+        let attends = attending[end.min(config.model_layers())] > attending[start];
+        (attends && start <= last_start && !config.mixers[start].shares_selection())
             .then(|| ((bytes[end] - bytes[start] + ends) as f64, attention as f64))
     };
     let kv_load = |stage: usize, layers| {

@@ -5,12 +5,14 @@ use std::ops::Range;
 use distkv_compute::device::{AttentionShape, UpdateRule};
 
 use super::cut::block_len;
-use crate::config::{Mixer, ModelConfig};
+use crate::config::{Head, Mixer, ModelConfig};
 use crate::error::Indivisible;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 /// Where possible, a matrix is divided at a multiple of this, which fills the GEMM kernels' tiles.
 const TILE: usize = 32;
+/// The most columns that share a scale in a safetensors checkpoint.
+const LARGEST_BLOCK: usize = 128;
 
 /// The tensor-parallel sizes that the model allows, ascending.
 pub fn tensor_sizes(config: &ModelConfig, weights: &dyn WeightSource) -> Vec<usize> {
@@ -43,7 +45,9 @@ impl TensorSplit {
         at_least(config.vocab, "tokens in its vocabulary", ranks)?;
         check_widths(config, ranks)?;
         let unit = |width: usize, is_moe: bool| {
-            let layers = (0..config.layers).filter(|&layer| config.experts(layer).is_some() == is_moe);
+            let is_wanted =
+                |&layer: &usize| config.experts(layer).is_some() == is_moe && config.assistant_at(layer).is_none();
+            let layers = (0..config.layers).filter(is_wanted);
             let downs = layers.filter_map(|layer| weights.get(Param::Layer(layer, P::Down)));
             let blocks = downs.map(|down| {
                 let scaled = down.scales.map(|scales| scales.block.1).filter(|block| *block < down.cols);
@@ -103,6 +107,9 @@ impl TensorSplit {
             }
         }
         config.ffn = self.part(config.ffn, self.dense_unit, rank).len();
+        if let Some(Head::Assistant(assistant)) = &mut config.extras.head {
+            assistant.ffn = self.assistant_ffn(assistant.ffn, rank).len();
+        }
         if let Some(mixture) = &mut config.mixture {
             mixture.shared = self.part(mixture.shared, self.shared_unit, rank).len();
         }
@@ -122,9 +129,16 @@ impl TensorSplit {
         if let Some(mixture) = model.experts(layer) {
             return self.part(mixture.shared, self.shared_unit, rank);
         }
+        if let Some(assistant) = model.assistant_at(layer) {
+            return self.assistant_ffn(assistant.ffn, rank);
+        }
         // KV-sharing layers may have a wider MLP.
         let (part, factor) = (self.part(model.ffn, self.dense_unit, rank), model.dense_ffn(layer) / model.ffn);
         part.start * factor..part.end * factor
+    }
+
+    fn assistant_ffn(&self, width: usize, rank: usize) -> Range<usize> {
+        self.part(width, unit(width, LARGEST_BLOCK, self.ranks), rank)
     }
 
     /// Divides `0..len` at multiples of `unit`. The first ranks get the larger parts, and the last one the remainder.
@@ -177,7 +191,7 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), I
         }
     }
     match config.experts(layer) {
-        None => at_least(config.ffn, "feed-forward columns", ranks),
+        None => at_least(config.assistant_at(layer).map_or(config.ffn, |it| it.ffn), "feed-forward columns", ranks),
         Some(mixture) if mixture.shared == 0 => at_least(mixture.experts, "experts", ranks),
         Some(mixture) => {
             at_least(mixture.experts, "experts", ranks).and(at_least(mixture.shared, "shared expert columns", ranks))

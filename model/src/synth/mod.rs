@@ -232,7 +232,10 @@ fn write_model(
         fields.remove("quantization_config");
         fields.extend(quantization.map(|format| ("quantization_config".to_owned(), format.config())));
     }
-    let mut config = hf::parse(&config_json, None)?;
+    let mut config = match hf::is_assistant(&config_json) {
+        true => hf::parse_assistant(&config_json)?,
+        false => hf::parse(&config_json, None)?,
+    };
     let layers = config.model.layers;
     if let Some(with_head) = config.model.with_head().filter(|_| load::head::is_announced(&config_json)) {
         config.model = with_head;
@@ -241,7 +244,7 @@ fn write_model(
     let mut planned = Vec::new();
     let mut written = Synthesized { parameters: 0, bytes: 0, files: 0 };
     let mut names = BTreeSet::new();
-    for (param, (rows, cols)) in config.params.all(&config.model) {
+    for (param, (rows, cols)) in config.params.stored(&config.model) {
         let (name, shape) = match fused_tensor(config.params.naming, &config.model, param) {
             Some(Some(fused)) => fused,
             // A fused expert tensor is planned once, with the first parameter that it holds.
@@ -324,7 +327,9 @@ fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {
     match param {
         Param::Layer(_, LayerParam::DeltaConv) => vec![rows, 1, cols],
         Param::Layer(_, LayerParam::XieluBeta | LayerParam::XieluEps) => Vec::new(),
-        Param::Embedding | Param::TokenInputs | Param::Layer(_, LayerParam::Router | LayerParam::SharedGate) => {
+        Param::Embedding
+        | Param::TokenInputs
+        | Param::Layer(_, LayerParam::Router | LayerParam::SharedGate | LayerParam::HeadLogits) => {
             vec![rows, cols]
         }
         _ if param.is_linear() => vec![rows, cols],

@@ -77,7 +77,7 @@ pub(crate) fn excluded_by(mode: Mode) -> Option<Exclusion> {
     let reasons = [
         (mode.stages > 1 || mode.local_only, exclusions::HELPERS_STAGES),
         (mode.batch_invariant, exclusions::HELPERS_BATCH_INVARIANT),
-        (mode.has_head, exclusions::HELPERS_HEAD),
+        (mode.head.is_some(), exclusions::HELPERS_HEAD),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }

@@ -3,11 +3,13 @@
 //! The toy has one value of KV for each token, so it spoils that value while a real head's KV would be missing or wrong:
 //! where a row has had the wrong next token. The head's step puts the saved value back. A block that leaves or is shared
 //! too early therefore changes the output. The drafts' exchanges with creditors are not simulated.
+//!
+//! A head that shares the model's KV stores nothing, so the toy only checks that its hidden state was saved.
 
 use std::time::Duration;
 
 use distkv_cluster::lane::iteration::Iteration;
-use distkv_kv::step::{CHOSEN, NOT_SAVED};
+use distkv_kv::step::{CHOSEN, HeadKind, NOT_SAVED};
 use distkv_schedule::batch::Batch;
 
 use super::worker::Worker;
@@ -19,6 +21,10 @@ impl Worker {
     pub(super) fn run_head_steps(&mut self, Iteration { batch, scheduler, .. }: &mut Iteration) {
         for (index, step) in batch.head_steps.iter().enumerate() {
             for ((item, slot), saved) in step.items.iter().zip(&step.slots).zip(&step.head.saved) {
+                if self.setup.features.head == Some(HeadKind::SharedKv) {
+                    assert!(self.saved.contains_key(saved), "a draft starts from a saved hidden state");
+                    continue;
+                }
                 let token = step.tokens[item.rows.start as usize];
                 let next = scheduler.get(item.seq).and_then(|s| s.tokens.get(slot.position as usize + 1));
                 let is_first = index <= batch.draft_steps().start;
@@ -46,6 +52,9 @@ impl Worker {
         let Some(&saved) = batch.head.saved.get(row) else { return value };
         if saved != NOT_SAVED {
             self.saved.insert(saved, value);
+        }
+        if self.setup.features.head == Some(HeadKind::SharedKv) {
+            return value;
         }
         let is_last = batch.items.iter().any(|item| item.ends && item.rows.end as usize == row + 1);
         let is_wrong = next.is_some_and(|next| is_last || batch.head.next_tokens[row] != next);

@@ -144,14 +144,14 @@ pub fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) ->
 /// vLLM's option for a head does not stop a node, whatever it is combined with.
 fn report_head(args: &Args, files: &ModelFiles) {
     args.engine.speculation.report_head(files);
-    if let Some(option) = args.head_excluded_by().filter(|_| args.model.wants_head()) {
-        tracing::warn!("--prediction-head has no effect with {option}");
+    if let Some((head, option)) = args.model.head_option().zip(args.head_excluded_by()) {
+        tracing::warn!("{head} has no effect with {option}");
     }
     let shares_prompts = args.engine.share_prompts.is_some_and(|mode| mode != SharePrompts::Off);
     let splits_steps = args.engine.split_steps.is_some_and(|mode| mode != SplitSteps::Never);
     for (option, is_given) in [("--share-prompts", shares_prompts), ("--split-steps", splits_steps)] {
-        if is_given && files.config.extras.has_head {
-            tracing::warn!("{option} has no effect with --prediction-head");
+        if is_given && files.config.has_head() {
+            tracing::warn!("{option} has no effect with {}", distkv_command::args::speculation::head_option(files));
         }
     }
 }

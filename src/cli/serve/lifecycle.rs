@@ -150,8 +150,9 @@ impl Options for Args {
     }
 
     fn downloads(&self) -> Result<Vec<HubModel>> {
-        let (model, draft) = (self.converted_model().hub_model()?, self.engine.speculation.hub_draft());
-        Ok(model.into_iter().chain(draft).chain(self.updates.hub_modules()).collect())
+        let (model, draft) = (self.converted_model(), self.engine.speculation.hub_draft());
+        let models = [model.hub_model()?, model.hub_assistant(), draft].into_iter().flatten();
+        Ok(models.chain(self.updates.hub_modules()).collect())
     }
 
     fn open(&self) -> Result<ModelFiles> {

@@ -10,8 +10,9 @@ use super::words::{self, Given};
 use super::yaml::Node;
 
 /// The options that may differ between the models of a node. All others belong to the node.
-pub(super) const PER_MODEL: [&str; 49] = [
+pub(super) const PER_MODEL: [&str; 50] = [
     "--always-speculate",
+    "--assistant-model",
     "--batch-invariant",
     "--block-tokens",
     "--chat-template",
@@ -72,7 +73,10 @@ const EQUIVALENTS: [(&str, &[&str]); 9] = [
     ("--max-num-seqs", &["--max-sequences"]),
     ("--override-pooler-config", &["--pooler-config"]),
     ("--task", &["--runner", "--convert"]),
-    ("--speculative-config", &["--speculative-tokens", "--draft-model", "--draft-tokens", "--prediction-head"]),
+    (
+        "--speculative-config",
+        &["--speculative-tokens", "--draft-model", "--draft-tokens", "--prediction-head", "--assistant-model"],
+    ),
 ];
 
 /// A model and its own options.

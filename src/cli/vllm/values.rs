@@ -106,19 +106,26 @@ pub(super) fn speculative_config(text: &str) -> Mapped {
         num_speculative_tokens: Option<usize>,
     }
     let config: Config = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-    // A head in another checkpoint is not supported.
-    if is_mtp(config.method.as_deref()) && config.model.is_none() {
-        // As in vLLM, the default is the number of the head's layers.
+    // The name tells a prediction head from a model that runs by itself, and one kind of head from another.
+    let is_named = |model: &str, kinds: &[&str]| {
+        let name = model.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_lowercase();
+        kinds.iter().any(|kind| name.contains(kind))
+    };
+    let head = match (config.method.as_deref(), config.model.as_deref()) {
+        (method, None) if is_mtp(method) => Some(("--prediction-head", SWITCH.into())),
+        (Some("gemma4_mtp"), Some(model)) => Some(("--assistant-model", model.to_owned())),
+        (None | Some("mtp"), Some(model)) if is_named(model, &["assistant"]) => {
+            Some(("--assistant-model", model.to_owned()))
+        }
+        _ => None,
+    };
+    if let Some(head) = head {
+        // As in vLLM, the default is one token.
         let tokens = config.num_speculative_tokens.unwrap_or(1).min(MAX_PROPOSED);
         // The limit is not for proposals from the context, which are all that a checkpoint without a head has.
-        let options = vec![("--draft-tokens", tokens.to_string()), ("--prediction-head", SWITCH.into())];
-        return Ok(if tokens > 0 { options } else { Vec::new() });
+        return Ok(if tokens > 0 { vec![("--draft-tokens", tokens.to_string()), head] } else { Vec::new() });
     }
-    // Without a method, the name tells a prediction head from a model that runs by itself.
-    let is_head = |model: &str| {
-        let name = model.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_lowercase();
-        ["eagle", "medusa", "mtp", "dflash", "speculator", "assistant"].iter().any(|kind| name.contains(kind))
-    };
+    let is_head = |model| is_named(model, &["eagle", "medusa", "mtp", "dflash", "speculator"]);
     let draft = match (config.method.as_deref(), config.model.as_deref()) {
         (Some("ngram" | "ngram_gpu" | "suffix"), _) | (None, Some("ngram" | "[ngram]")) => None,
         (Some("draft_model"), Some(model)) => Some(model),

@@ -91,7 +91,7 @@ where
     let batch = args.batch.iter().copied().max().unwrap_or(1);
     ensure!(batch > 0 && args.steps > 0, "--batch and --steps must be at least 1");
     ensure!(weights.total_bytes() > 0, "the model has no weights");
-    ensure!(!files.config.extras.has_head, "unsupported: --prediction-head, because this benchmark does not speculate");
+    ensure!(!files.config.has_head(), "unsupported: --prediction-head, because this benchmark does not speculate");
     let layout = Layout { tensor: ranks, pipeline: 1 };
     // No rank has a larger share than the first.
     let partition = Partition::new(&args.engine.with_kv_layout(&files.config), weights, layout, &[1])?;

@@ -26,7 +26,7 @@ impl FixedCosts {
         let (all, routed) = active_weights(model, 0..model.model_layers());
         // Another row reads the experts that it does not share with the first.
         let unshared = model.mixture.as_ref().map_or(0.0, |it| 1.0 - it.routing.chosen as f64 / it.experts as f64);
-        let head = model.head_layer().map(|layer| active_weights(model, layer..layer + 1));
+        let head = model.head_layer().map(|layer| active_weights(model, layer..model.layers));
         let drafting = draft.map(|draft| active_weights(draft, 0..draft.layers)).or(head);
         let draft = drafting.map_or(0.0, |(weights, _)| DRAFT_STEP + weights / all);
         Self { row: ROW + unshared * routed / all, draft }
@@ -40,11 +40,11 @@ impl FixedCosts {
 
 /// Roughly the number of weights that one token reads in `layers` and the LM head, and how many of them belong to routed experts.
 fn active_weights(model: &ModelConfig, layers: Range<usize>) -> (f64, f64) {
-    let (mut dense, mut routed) = (model.vocab, 0);
+    let (mut dense, mut routed, hidden) = (model.vocab, 0, model.layer_hidden(layers.start));
     for layer in layers {
         // The mixer is taken to have four square projections.
-        dense += 4 * model.hidden + 3 * model.experts(layer).map_or(model.dense_ffn(layer), |mixture| mixture.shared);
+        dense += 4 * hidden + 3 * model.experts(layer).map_or(model.dense_ffn(layer), |mixture| mixture.shared);
         routed += model.experts(layer).map_or(0, |mixture| 3 * mixture.routing.chosen * mixture.ffn);
     }
-    (((dense + routed) * model.hidden) as f64, (routed * model.hidden) as f64)
+    (((dense + routed) * hidden) as f64, (routed * hidden) as f64)
 }
