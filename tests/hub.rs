@@ -17,6 +17,7 @@ use crate::adapters;
 use crate::common::server::Server;
 use mock::{COMMIT, Files, MockHub};
 
+use crate::heads;
 use crate::ingress::cluster::Node;
 use crate::ingress::swaps::Case;
 
@@ -167,6 +168,21 @@ fn a_prediction_head_in_a_file_of_its_own_is_downloaded_if_it_is_wanted() {
         stdout(setup.download().args(options));
         assert_eq!(setup.cached(HEAD).exists(), !options.is_empty());
     }
+}
+
+#[test]
+fn an_assistant_is_inspected_before_its_download_and_served_offline_after_it() {
+    let (model, assistant) = (heads::narrow(heads::with_head("gemma4-e").config, 1), tempfile::tempdir().unwrap());
+    synth::synth_int4_to(assistant.path(), &heads::assistant_config("gemma4-e"), 1).unwrap();
+    let files = ["config.json", WEIGHTS].map(|name| (name.into(), std::fs::read(assistant.path().join(name)).unwrap()));
+    let setup = Setup::new(files.into());
+    let arguments = [model.path().to_str().unwrap(), "--assistant-model", NAME];
+    let report = stdout(setup.command(&["model", "inspect", "--json"]).args(arguments));
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+    assert!(report["prediction_head"] == true && report["weight_bytes"] != 0 && !setup.cached(WEIGHTS).exists());
+    stdout(&mut setup.download());
+    let mut generate = setup.command(&["generate", "--prompt", "a", "--max-tokens", "4", "--always-speculate"]);
+    stdout(generate.args(arguments).env("HF_HUB_OFFLINE", "1"));
 }
 
 #[test]

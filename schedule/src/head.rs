@@ -143,7 +143,10 @@ impl Batch {
         for (drafted, &token) in self.head_steps[index].items.iter().zip(tokens) {
             let item = items.find(|item| item.seq == drafted.seq).expect("both steps have the same order");
             let row = item.rows.start as usize + depth;
-            (item.proposal[depth], self.head.next_tokens[row], self.tokens[row + 1]) = (token, token, token);
+            (item.proposal[depth], self.tokens[row + 1]) = (token, token);
+            if !self.head.next_tokens.is_empty() {
+                self.head.next_tokens[row] = token;
+            }
         }
         let next = self.head_steps.get_mut(index + 1).into_iter().flat_map(|step| &mut step.tokens);
         next.for_each(|token| *token = tokens[(*token & !CHOSEN) as usize]);

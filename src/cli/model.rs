@@ -106,6 +106,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             if !path.is_dir() {
                 hub::locate_mmproj(&name).with_context(|| name.to_string())?;
             }
+            if let Some(assistant) = edition.hub_assistant() {
+                hub::download(&assistant).with_context(|| format!("--assistant-model {assistant}"))?;
+            }
             println!("{}", path.display());
             Ok(())
         }
@@ -206,7 +209,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
     }
     let types: serde_json::Map<String, Value> =
         types.into_iter().map(|(name, (tensors, bytes))| (name, json!({"tensors": tensors, "bytes": bytes}))).collect();
-    let windows = config.windows.iter().flatten().count();
+    let windows = config.windows.iter().take(config.model_layers()).flatten().count();
     let (groups, token_bytes) = (config.layer_groups(), config.kv_shape(1, KvDtype::Bf16).token_bytes());
     let rope = match &model.scaling {
         RopeScaling::Default => "default",

@@ -74,13 +74,12 @@ fn a_quantized_assistant_with_fewer_heads_drafts_through_the_option_of_vllm() {
 
 #[test]
 fn an_assistant_that_does_not_fit_is_refused_with_the_reason() {
-    let (dir, (_, other), wrong) = (narrow_golden("gemma4", 1), golden("qwen3"), tempfile::tempdir().unwrap());
+    let (dir, wrong) = (narrow_golden("gemma4", 1), tempfile::tempdir().unwrap());
     let (model, own) = (dir.path(), assistant_of(dir.path()));
     synth_to(wrong.path(), &assistant_config("gemma4-e"), 1, DType::F32).unwrap();
     for (model, option, value, message) in [
         (model, "--assistant-model", wrong.path(), "it needs a number of KV heads of 1, and the model has 4"),
         (model, "--assistant-model", model, "this is no assistant"),
-        (other.path(), "--assistant-model", &own, "only Gemma 4 has one"),
         (model, "--draft-model", &own, "give it to its model with --assistant-model"),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
@@ -88,4 +87,12 @@ fn an_assistant_that_does_not_fit_is_refused_with_the_reason() {
         let (status, stderr) = output.map(|it| (it.status, String::from_utf8(it.stderr).unwrap())).unwrap();
         assert!(!status.success() && stderr.contains(message), "{stderr}");
     }
+}
+
+#[test]
+fn a_model_of_another_family_is_served_without_the_assistant() {
+    let (_, other) = golden("qwen3");
+    let node = assisted(other.path(), &[]);
+    assert_eq!(run(&node, &request(1, 5, 3)).1, (0, 0));
+    assert!(node.log().contains("--assistant-model has no effect"), "{}", node.log());
 }

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Output, Refusal, Reply, Source};
@@ -54,7 +55,7 @@ enum Fault {
     DropsRequest,
 }
 
-fn fail(mut runner: Incoming, mesh: &Mesh, fault: Fault, sent: usize) {
+fn fail(mut runner: Incoming, mesh: &Mesh, fault: Fault, sent: usize, has_started: &AtomicBool) {
     runner.begin(sent);
     let output = |output| Reply::Output { position: sent as u32, output };
     let odd =
@@ -63,6 +64,8 @@ fn fail(mut runner: Incoming, mesh: &Mesh, fault: Fault, sent: usize) {
         Fault::Closes => return,
         Fault::Silent => None,
         Fault::Down => {
+            // The ledger could otherwise overtake the acceptance, and the request would move without having started.
+            until("the acceptance to arrive", || has_started.load(Ordering::Acquire));
             mesh.declare_dead(2);
             return until("the link to close", || !runner.send([]));
         }
@@ -93,8 +96,16 @@ fn fail(mut runner: Incoming, mesh: &Mesh, fault: Fault, sent: usize) {
 }
 
 fn assert_failover(fault: Fault, reason: &str, sent: usize) {
-    let (ingress, engine) = cluster(1, move |runner, mesh| fail(runner, mesh, fault, sent));
-    assert_eq!(complete(&ingress, &body()), undisturbed(&body()), "{fault:?} after {sent}");
+    let has_started = Arc::new(AtomicBool::new(false));
+    let seen = has_started.clone();
+    let (ingress, engine) = cluster(1, move |runner, mesh| fail(runner, mesh, fault, sent, &seen));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            until("the request to start", || count(&ingress, "placed_elsewhere") > 0);
+            has_started.store(true, Ordering::Release);
+        });
+        assert_eq!(complete(&ingress, &body()), undisturbed(&body()), "{fault:?} after {sent}");
+    });
     let metrics = ingress.get("/metrics").body;
     assert!(metrics.contains(&format!("requests_continued_total{{reason=\"{reason}\"}} 1")), "{fault:?}: {metrics}");
     assert_eq!(["placed_elsewhere", "continued", "lost"].map(|name| count(&ingress, name)), [1, 1, 0]);

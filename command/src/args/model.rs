@@ -6,6 +6,7 @@ use anyhow::{Context, anyhow};
 use clap::error::{Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use distkv_model::config::Family;
 use distkv_model::hf::{GenerationDefaults, Overrides};
 use distkv_model::hub::{self, HubModel};
 use distkv_model::load::{self, Conversion, ModelFiles};
@@ -61,9 +62,8 @@ impl ModelArg {
         self.path().map_or(Ok(None), |given| self.edition.hub_model(given))
     }
 
-    /// The assistant, if it is given by its name on the Hub.
     pub fn hub_assistant(&self) -> Option<HubModel> {
-        hub_model(self.edition.assistant_model.as_ref()?, None, &as_assistant()).ok()?
+        self.edition.hub_assistant()
     }
 
     pub fn open(&self) -> anyhow::Result<ModelFiles> {
@@ -135,6 +135,11 @@ impl Edition {
         hub_model(given, self.revision.as_deref(), &self.overrides())
     }
 
+    /// The assistant, if it is given by its name on the Hub.
+    pub fn hub_assistant(&self) -> Option<HubModel> {
+        hub_model(self.assistant_model.as_ref()?, None, &as_assistant()).ok()?
+    }
+
     fn overrides(&self) -> Overrides {
         let mut overrides = self.hf_overrides.clone().unwrap_or_default();
         (overrides.conversion, overrides.wants_head) = (self.conversion, self.prediction_head);
@@ -148,10 +153,12 @@ impl Edition {
         open: fn(&Path, Option<&str>, &Overrides) -> anyhow::Result<ModelFiles>,
     ) -> anyhow::Result<ModelFiles> {
         let files = open(given, self.revision.as_deref(), &self.overrides());
-        let files = files.with_context(|| format!("--model {}", given.display()))?;
-        let Some(path) = self.assistant_model.as_ref().filter(|_| files.check_generates().is_ok()) else {
+        let mut files = files.with_context(|| format!("--model {}", given.display()))?;
+        let Some(path) = &self.assistant_model else { return Ok(files) };
+        if files.config.family != Family::Gemma4 || files.check_generates().is_err() {
+            files.overrides.has_unused_assistant = true;
             return Ok(files);
-        };
+        }
         let joined = open(path, None, &as_assistant()).and_then(|assistant| Ok(files.with_assistant(&assistant)?));
         joined.with_context(|| format!("--assistant-model {}", path.display()))
     }

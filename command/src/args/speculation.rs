@@ -133,6 +133,9 @@ pub fn head_option(files: &ModelFiles) -> &'static str {
 
 /// Warns if `files` were opened for a prediction head, and have none.
 pub fn warn_of_missing_head(ModelFiles { name, config, overrides, .. }: &ModelFiles) {
+    if overrides.has_unused_assistant {
+        tracing::warn!("--assistant-model has no effect: `{name}` is not a Gemma 4 model that generates text");
+    }
     match config.with_head() {
         _ if config.has_head() || !overrides.wants_head => {}
         Some(_) => tracing::warn!("--prediction-head has no effect: the files of `{name}` have no head"),

@@ -14,6 +14,8 @@ pub struct Overrides {
     pub conversion: Conversion,
     /// Open the model with its [prediction head](crate::config::ModelConfig::with_head), if it has one.
     pub wants_head: bool,
+    /// An assistant was given for a model that cannot have one.
+    pub has_unused_assistant: bool,
     /// The checkpoint must be an assistant, for [`ModelFiles::with_assistant`](crate::load::ModelFiles::with_assistant).
     pub is_assistant: bool,
 }

@@ -67,7 +67,7 @@ fn complete(model: &HubModel, check: Check) -> Result<PathBuf> {
             repository.set_revision(&model.revision, &remote.listing)?;
             return Ok(cached.accept());
         }
-        remote.configuration()?;
+        remote.configuration(check == Check::Hash)?;
         remote.weights(check)
     });
     let (Err(error), Some(cached)) = (&downloaded, &cached) else { return downloaded };
@@ -133,7 +133,7 @@ pub fn preview(model: &HubModel) -> Result<ModelFiles> {
         Some(cached) if cached.missing.is_empty() && cached.path.is_dir() => {
             Ok(load::open_without_weights(&cached.path, &model.overrides)?)
         }
-        _ => Remote::connect(&settings, &repository, model, &model.revision)?.configuration(),
+        _ => Remote::connect(&settings, &repository, model, &model.revision)?.configuration(false),
     }
 }
 
@@ -310,8 +310,9 @@ impl<'a> Remote<'a> {
         Ok((client, listing))
     }
 
-    /// Downloads everything except the weights, and checks that the model is supported.
-    fn configuration(&self) -> Result<ModelFiles> {
+    /// Downloads everything except the weights, and checks that the model is supported. With
+    /// `accepts_assistant`, it may also be an assistant that was not asked for as one.
+    fn configuration(&self, accepts_assistant: bool) -> Result<ModelFiles> {
         let Self { client, repository, listing, .. } = self;
         let snapshot = repository.snapshot(&listing.commit);
         if let Some(parts) = self.gguf_parts.as_deref() {
@@ -329,7 +330,9 @@ impl<'a> Remote<'a> {
             bail!("{} has {} bytes; the limit is {MAX_METADATA_BYTES}", file.path, file.size);
         }
         download::fetch(client, repository, &metadata, Check::Hash)?;
-        let files = load::open_without_weights(&snapshot, &self.model.overrides)?;
+        let mut overrides = self.model.overrides.clone();
+        overrides.is_assistant |= accepts_assistant && load::is_assistant(&snapshot);
+        let files = load::open_without_weights(&snapshot, &overrides)?;
         repository.set_revision(&self.model.revision, listing)?;
         Ok(files)
     }

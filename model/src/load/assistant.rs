@@ -18,6 +18,11 @@ use crate::hf;
 use crate::params::possible_params;
 use crate::weights::{LayerParam, Param, RepackInput, WeightSource};
 
+/// True if `dir` has the `config.json` of an assistant.
+pub(crate) fn is_assistant(dir: &Path) -> bool {
+    super::read_json(&dir.join("config.json")).is_ok_and(|config| config.as_ref().is_some_and(hf::is_assistant))
+}
+
 /// The result is good only for [`ModelFiles::with_assistant`].
 pub(super) fn open(dir: &Path, config: &Value, has_weights: bool) -> Result<ModelFiles> {
     let parsed = hf::parse_assistant(config)?;
@@ -28,14 +33,13 @@ pub(super) fn open(dir: &Path, config: &Value, has_weights: bool) -> Result<Mode
 }
 
 impl ModelFiles {
-    /// Adds an `assistant` that was opened [as one](crate::hf::Overrides::is_assistant). If either of the two was opened
-    /// without its weights, so is the result.
+    /// Adds an `assistant` that was opened [as one](crate::hf::Overrides::is_assistant). If that was without its
+    /// weights, the result has its [expected ones](Self::expected_weights), and is only for inspection.
     pub fn with_assistant(self, assistant: &Self) -> Result<Self> {
         let config = join(&self.config, &assistant.config).map_err(|problem| {
             ModelError::path(&assistant.path, format!("this is not an assistant for `{}`: {problem}", self.name))
         })?;
-        let has_weights = self.weights.total_bytes() > 0 && assistant.weights.total_bytes() > 0;
-        let head = Placed::new(assistant.expected_weights()?, &assistant.config, &config);
+        let (has_weights, head) = (self.weights.total_bytes() > 0, Placed::new(assistant, &config)?);
         let model = self.expected_weights()?;
         let total_bytes = model.total_bytes() + head.total_bytes();
         let both = Arc::new(Combined { model, head: Arc::new(head), head_layer: self.config.layers, total_bytes });
@@ -81,7 +85,9 @@ struct Placed {
 }
 
 impl Placed {
-    fn new(stored: Arc<dyn WeightSource>, own: &ModelConfig, model: &ModelConfig) -> Self {
+    fn new(assistant: &ModelFiles, model: &ModelConfig) -> Result<Self> {
+        let (stored, own, has_values) =
+            (assistant.expected_weights()?, &assistant.config, assistant.weights.total_bytes() > 0);
         let first = [own.model_layers(), model.model_layers()];
         let mut placed = Self { stored, first, padded: HashMap::new(), total_bytes: 0 };
         for (from, to) in (first[0]..own.layers).zip(first[1]..) {
@@ -89,13 +95,16 @@ impl Placed {
             if few.heads < all.heads {
                 let (hidden, width) = (model.layer_hidden(to), all.q_width());
                 let [q, o] = [LayerParam::Q, LayerParam::O].map(|param| Param::Layer(to, param));
-                let queries = pad(&placed.values(q), &few, &all, hidden);
-                let output = pad(&placed.values(o), &few, &all, 1);
-                placed.padded.extend([(q, (hidden, queries)), (o, (width, output))]);
+                let padded = |param, stride| match has_values {
+                    true => pad(&placed.values(param), &few, &all, stride),
+                    false => vec![0.0; hidden * width],
+                };
+                let both = [(q, (hidden, padded(q, hidden))), (o, (width, padded(o, 1)))];
+                placed.padded.extend(both);
             }
         }
         let tensors = possible_params(model).filter_map(|param| placed.get(param));
-        Self { total_bytes: tensors.map(|tensor| tensor.bytes.len() as u64).sum(), ..placed }
+        Ok(Self { total_bytes: tensors.map(|tensor| tensor.bytes.len() as u64).sum(), ..placed })
     }
 
     /// The name in `stored` of a parameter that is taken from there.

@@ -32,6 +32,7 @@ use crate::vision::{PROCESSOR_FILES, Vision, is_mmproj};
 use crate::weights::{Param, WeightSource};
 
 pub use crate::encoder::{Pooling, PoolingMode};
+pub(crate) use assistant::is_assistant;
 pub use conversion::{Conversion, Convert, PoolerConfig, Task};
 pub use encoder::Classifier;
 pub(crate) use modules::is_dense_folder;

@@ -93,7 +93,10 @@ pub fn check(models: &[Args], before: &[Entry]) -> Result<Vec<Entry>> {
 /// Returns `None` if local files hang. A download has deadlines of its own.
 fn describe_in_time(index: Option<usize>, args: &Args) -> Result<Option<(Entry, Result<()>)>> {
     let own = args.clone();
-    let local = move || own.model.hub_model()?.is_none().then(|| describe(index, &own)).transpose();
+    let local = move || {
+        let is_local = own.model.hub_model()?.or(own.model.hub_assistant()).is_none();
+        is_local.then(|| describe(index, &own)).transpose()
+    };
     within(OPEN_PATIENCE, local)?.map(|local| local.map_or_else(|| describe(index, args), Ok)).transpose()
 }
 
