@@ -152,6 +152,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             let dtype = dtype.as_ref().map_or("", PossibleValue::get_name);
             match tokenizer {
                 Some(from) => copy_tokenizer(&from, &out)?,
+                None if distkv_model::load::is_assistant(&out) => {}
                 None => synth::write_tokenizer(&out, hf::parse(&config, None)?.model.vocab)?,
             }
             println!(

@@ -66,8 +66,9 @@ fn an_update_keeps_the_assistant() {
 #[test]
 fn a_quantized_assistant_with_fewer_heads_drafts_through_the_option_of_vllm() {
     let (dir, request) = (narrow_golden("gemma4-e", 1), request(1, 9, 30));
-    synth_int4_to(&assistant_of(dir.path()), &assistant_config("gemma4-e"), 2).unwrap();
-    let config = json!({"method": "mtp", "model": assistant_of(dir.path())}).to_string();
+    let assistant = dir.path().join("unnamed");
+    synth_int4_to(&assistant, &assistant_config("gemma4-e"), 2).unwrap();
+    let config = json!({"method": "mtp", "model": assistant}).to_string();
     let (tokens, (proposed, _)) = run(&node(dir.path(), &[&["--speculative-config", &config], ALWAYS]), &request);
     assert!(tokens == run(&node(dir.path(), &[PLAIN]), &request).0 && proposed > 20, "{tokens}, {proposed}");
 }
@@ -95,4 +96,15 @@ fn a_model_of_another_family_is_served_without_the_assistant() {
     let node = assisted(other.path(), &[]);
     assert_eq!(run(&node, &request(1, 5, 3)).1, (0, 0));
     assert!(node.log().contains("--assistant-model has no effect"), "{}", node.log());
+}
+
+#[test]
+fn a_listed_model_whose_assistant_is_missing_is_left_out() {
+    let (dirs, list) = ([1, 2].map(|seed| narrow_golden("gemma4-e", seed)), tempfile::NamedTempFile::new().unwrap());
+    let entry = |dir: &Path, assistant: &str| json!({"model": dir, "assistant-model": dir.join(assistant)});
+    let models = [entry(dirs[0].path(), "assistant"), entry(dirs[1].path(), "typo")];
+    std::fs::write(&list, json!({"kv-tokens": 512, "always-speculate": true, "models": models}).to_string()).unwrap();
+    let node = Node::serve(&name(), None, &["--config", list.path().to_str().unwrap()]);
+    assert!(run(&node, &request(1, 5, 3)).1.0 > 0);
+    assert!(node.log().contains("entry 2") && node.log().contains("--assistant-model"), "{}", node.log());
 }

@@ -50,7 +50,11 @@ impl ModelArg {
     /// The option that asks for a prediction head, if there is one.
     pub fn head_option(&self) -> Option<&'static str> {
         let own = self.edition.prediction_head.then_some("--prediction-head");
-        self.edition.assistant_model.as_ref().map(|_| "--assistant-model").or(own)
+        self.has_assistant().then_some("--assistant-model").or(own)
+    }
+
+    pub fn has_assistant(&self) -> bool {
+        self.edition.assistant_model.is_some()
     }
 
     pub fn without_head(self) -> Self {

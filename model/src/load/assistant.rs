@@ -19,7 +19,7 @@ use crate::params::possible_params;
 use crate::weights::{LayerParam, Param, RepackInput, WeightSource};
 
 /// True if `dir` has the `config.json` of an assistant.
-pub(crate) fn is_assistant(dir: &Path) -> bool {
+pub fn is_assistant(dir: &Path) -> bool {
     super::read_json(&dir.join("config.json")).is_ok_and(|config| config.as_ref().is_some_and(hf::is_assistant))
 }
 

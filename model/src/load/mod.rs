@@ -32,7 +32,7 @@ use crate::vision::{PROCESSOR_FILES, Vision, is_mmproj};
 use crate::weights::{Param, WeightSource};
 
 pub use crate::encoder::{Pooling, PoolingMode};
-pub(crate) use assistant::is_assistant;
+pub use assistant::is_assistant;
 pub use conversion::{Conversion, Convert, PoolerConfig, Task};
 pub use encoder::Classifier;
 pub(crate) use modules::is_dense_folder;
@@ -59,7 +59,7 @@ pub const METADATA_FILES: [&str; 13] = [
 /// The first of these that exists is the tokenizer.
 pub const TOKENIZER_FILES: [&str; 2] = ["tokenizer.json", "tiktoken.model"];
 pub(crate) const NO_GGUF_ASSISTANT: &str =
-    "unsupported: an assistant in GGUF; its safetensors work with a GGUF model too";
+    "an assistant must be a directory or a repository with safetensors files, even if its model is a GGUF file";
 
 /// An opened model.
 pub struct ModelFiles {

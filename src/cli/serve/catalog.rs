@@ -102,14 +102,18 @@ fn describe_in_time(index: Option<usize>, args: &Args) -> Result<Option<(Entry, 
 
 /// Also returns whether the node can load the model.
 fn describe(index: Option<usize>, args: &Args) -> Result<(Entry, Result<()>)> {
-    let files = args.converted_model().preview()?;
+    let model = args.converted_model();
+    let (files, assistant) = match model.preview() {
+        Err(error) if model.has_assistant() => (model.without_head().preview()?, Err(error)),
+        files => (files?, Ok(())),
+    };
     let describe = || {
         args.vllm.check(&files, &args.engine)?;
         entry(args, &files, args.tower.preview(&args.model, &files))
     };
     let entry =
         describe().with_context(|| format!("--model {}", args.model.path().unwrap_or(&files.path).display()))?;
-    let fits = match check_options(args, &files) {
+    let fits = match assistant.and_then(|()| check_options(args, &files)) {
         Err(error) if index.is_none() => return Err(error),
         checked => checked.and_then(|()| check_layout(args, &files)),
     };

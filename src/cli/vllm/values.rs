@@ -111,12 +111,12 @@ pub(super) fn speculative_config(text: &str) -> Mapped {
         let name = model.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_lowercase();
         kinds.iter().any(|kind| name.contains(kind))
     };
+    let is_assistant =
+        |model: &str| is_named(model, &["assistant"]) || distkv_model::load::is_assistant(model.as_ref());
     let head = match (config.method.as_deref(), config.model.as_deref()) {
         (method, None) if is_mtp(method) => Some(("--prediction-head", SWITCH.into())),
         (Some("gemma4_mtp"), Some(model)) => Some(("--assistant-model", model.to_owned())),
-        (None | Some("mtp"), Some(model)) if is_named(model, &["assistant"]) => {
-            Some(("--assistant-model", model.to_owned()))
-        }
+        (None | Some("mtp"), Some(model)) if is_assistant(model) => Some(("--assistant-model", model.to_owned())),
         _ => None,
     };
     if let Some(head) = head {
