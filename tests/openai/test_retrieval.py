@@ -25,8 +25,13 @@ DOCUMENTS: Final = [
 ]
 # Each with the document that answers it, and a word of the answer.
 QUESTIONS: Final = [
-    ("What color is the lighthouse of Port Ellery?", 0, "green"),
+    ("When does the ferry to Marrow Island leave?", 4, "seven"),
     ("What is the name of the keeper's dog?", 2, "Biscuit"),
+]
+# With this example, the small chat model repeats its document, and each token leads by far more than CPUs round differently.
+EXAMPLE: Final = [
+    ("user", "The bakery of Dunmore opens at six.\n\nWhen does the bakery of Dunmore open?"),
+    ("assistant", "The bakery of Dunmore opens at six."),
 ]
 
 
@@ -40,7 +45,7 @@ class Retrieval(unittest.TestCase):
         for question, index, word in QUESTIONS:
             [best] = reranker.compress_documents(retriever.invoke(question), question)
             self.assertEqual(best.page_content, DOCUMENTS[index])
-            self.assertIn(word, chat.invoke(f"{best.page_content}\n\n{question}").text)
+            self.assertIn(word, chat.invoke([*EXAMPLE, ("user", f"{best.page_content}\n\n{question}")]).text)
         with urllib.request.urlopen(f"{URL}/metrics") as response:
             loads = re.findall(r"^model_loads_total\S* (\d+)$", response.read().decode(), re.MULTILINE)
         self.assertEqual(loads, ["1"] * 3, "no model is swapped")
