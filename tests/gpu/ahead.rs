@@ -98,7 +98,7 @@ pub fn stalls(settings: &Settings) -> Result<String, String> {
 /// An engine that borrows over TCP, or over an RDMA adapter if there is one, generates the same tokens with and without
 /// the feature.
 pub fn tokens(settings: &Settings) -> Result<String, String> {
-    let checkpoint = Model::first(settings).write_conditioned(Format::BF16)?;
+    let checkpoint = Model::first_or_fused(settings).write_conditioned(Format::BF16)?;
     let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
     let mut fabrics = vec![FabricChoice::Tcp];
     if Lib::get().is_ok_and(|lib| names(lib).is_ok_and(|adapters| !adapters.is_empty())) {

@@ -100,7 +100,7 @@ pub fn circle(settings: &Settings) -> Result<String, String> {
 }
 
 pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, String> {
-    let checkpoint = Model::first(settings).write_conditioned(Format::BF16)?;
+    let checkpoint = Model::first_or_fused(settings).write_conditioned(Format::BF16)?;
     let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
     let mut setup = Setup::new(fabric, KvDtype::Bf16, &[POOL_TOKENS; 3]);
     (setup.device, setup.device_lends, setup.taps) = (settings.device, true, false);

@@ -94,6 +94,11 @@ impl Model {
         if settings.models.is_empty() { Self::named("gemma3") } else { Self::selected(settings).swap_remove(0) }
     }
 
+    /// Like [`first`](Self::first), for checks whose pools have no room for sliding windows.
+    pub fn first_or_fused(settings: &Settings) -> Self {
+        if settings.is_short() { Self::first(settings) } else { Self::fused() }
+    }
+
     pub fn named(name: &str) -> Self {
         Self::all().into_iter().find(|model| model.name == name).expect("the name of a golden model")
     }

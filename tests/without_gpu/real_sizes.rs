@@ -112,6 +112,17 @@ fn the_gpu_has_room_for_the_page_tables_of_a_large_default_host_tier() {
     assert_plan_holds(&server, 128 << 10);
 }
 
+/// The metadata of a pool that fills the GPU would not fit beside it.
+#[test]
+fn a_model_with_very_little_kv_starts_with_the_default_pool() {
+    let host = Host::new("h100", 1, 64);
+    let fields = json!({"num_hidden_layers": 1, "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 32});
+    let server =
+        Server::start(host.serve(&model_with(host.folder.path(), &host.libraries, &fields), "--host-kv-memory 0"));
+    complete(&server.url, 10).unwrap();
+    assert_plan_holds(&server, 128);
+}
+
 #[test]
 fn a_host_tier_of_more_than_512_gib_is_pinned() {
     let host = Host::new("a100", 1, 1960);

@@ -36,6 +36,9 @@ const PAGE_TABLE_DIVISOR: usize = 512;
 const SCRATCH_BYTES: usize = 256 << 20;
 /// What a launch adds to a CUDA graph.
 const GRAPH_NODE_BYTES: usize = 8 << 10;
+/// A default pool has at most this many blocks. A step's metadata has an entry for each, which must fit into the reserve.
+/// Only a model with about 2 KiB of KV per token, or less, has so many on an H200.
+pub(super) const MAX_DEFAULT_BLOCKS: usize = 1 << 22;
 /// Activations have room for a multiple of this many rows.
 const ROW_MULTIPLE: usize = 512;
 /// Lanes get at most the memory that is left for KV divided by this. Those that do not fit use host memory.
@@ -139,7 +142,8 @@ impl MemoryPlan {
         let host_tier = if needs.is_default_tier { needs.host_tier.min(most_pools) } else { needs.host_tier };
         // Each end of a lane also pins its two mailboxes, and those of its peer.
         let page_tables = (host_tier + 4 * lanes).div_ceil(PAGE_TABLE_DIVISOR);
-        let pool = needs.kv_bytes.unwrap_or((left - lanes).saturating_sub(page_tables));
+        let largest = MAX_DEFAULT_BLOCKS * needs.shape.block_bytes();
+        let pool = needs.kv_bytes.unwrap_or((left - lanes).saturating_sub(page_tables).min(largest));
         let block_tokens = (needs.shape.block_tokens * needs.share.token_part().count) as usize;
         let pool_tokens = pool / needs.shape.block_bytes() * block_tokens;
         Self {

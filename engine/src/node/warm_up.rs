@@ -14,6 +14,7 @@ use distkv_model::config::Head;
 use distkv_model::transformer::Transformer;
 
 use super::device::{MIN_BLOCKS, blocks};
+use super::memory_plan::MAX_DEFAULT_BLOCKS;
 use super::{ModelParts, NodeError};
 use crate::engine::by_hand::ByHand;
 
@@ -48,6 +49,7 @@ impl WarmUp<'_> {
                 // The device already keeps its reserve free, which counts toward the spare bytes.
                 self.available(graphs)?
                     .saturating_sub(self.model.memory.spare_bytes.saturating_sub(self.device.memory_reserve()))
+                    .min(MAX_DEFAULT_BLOCKS * self.shape.block_bytes())
             }
         };
         let blocks = self.transformer.min_over_ranks(blocks(&self.shape, bytes)? as usize)?;

@@ -173,7 +173,7 @@ pub fn formats(settings: &Settings) -> Result<String, String> {
     if let Err(reason) = Lib::get() {
         return Ok(format!("{SKIPPED}{reason}"));
     }
-    let Model { config, seed, .. } = if settings.is_short() { Model::first(settings) } else { Model::fused() };
+    let Model { config, seed, .. } = Model::first_or_fused(settings);
     let layouts = [(2, 2, 1)];
     let fp8 =
         |scaling| compare(settings, KvDtype::Bf16, &layouts, |to| synth::synth_fp8_to(to, &config, seed, scaling));
