@@ -125,7 +125,11 @@ impl Model {
             Weights::Fp8(scaling, _) => synth::synth_fp8_to(folder.path(), &self.config, self.seed, scaling),
         }
         .map_err(text)?;
-        Ok(Checkpoint { files: load::open(folder.path()).map_err(text)?, _folder: folder })
+        let mut files = load::open(folder.path()).map_err(text)?;
+        if files.config.family == Family::Apertus {
+            files.weights = Arc::new(ContinuousXielu(files.weights));
+        }
+        Ok(Checkpoint { files, _folder: folder })
     }
 
     /// As [`write`](Self::write), [conditioned](condition) for an end-to-end check.
@@ -194,5 +198,22 @@ impl WeightSource for TiedIndexer {
 
     fn total_bytes(&self) -> u64 {
         self.model.total_bytes()
+    }
+}
+
+/// A model whose xIELU has the published epsilon. With a random one, the function jumps at 0, so that rounding an input
+/// across 0 would look like a fault.
+struct ContinuousXielu(Arc<dyn WeightSource>);
+
+impl WeightSource for ContinuousXielu {
+    fn get(&self, param: Param) -> Option<RawTensor<'_>> {
+        static EPSILON: f32 = -1e-6;
+        let (tensor, bytes) = (self.0.get(param)?, bytemuck::bytes_of(&EPSILON));
+        let published = RawTensor { dtype: DType::F32, bytes, stored: None, ..tensor };
+        Some(if let Param::Layer(_, LayerParam::XieluEps) = param { published } else { tensor })
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.0.total_bytes()
     }
 }
