@@ -20,6 +20,10 @@ struct Step {
 
 constexpr uint32_t NOT_STORED = 0xffffffff; // `Slot::block` of a row that another rank stores
 
+// A `window` of paged attention is 0 for none, or its length in tokens, the row's own included. With this bit, the context
+// is cut into chunks of that length, and a row attends within its chunk.
+constexpr uint32_t CHUNKED = 0x80000000;
+
 // A row's position in its sequence, and where its K and V are stored.
 struct Slot {
     uint32_t position; // in the sequence
@@ -56,7 +60,7 @@ struct PrefillPlan {
     uint32_t kv_heads;     // key/value heads
     uint32_t head_dim;     // elements per head
     uint32_t block_tokens; // tokens per KV block
-    uint32_t window;       // sliding window, including the row's own position; 0: none
+    uint32_t window;       // see CHUNKED
     uint32_t tile_rows;    // (row, query head) pairs per query tile of the attention kernel
     uint32_t tile_keys;    // keys per key tile of the attention kernel
     uint32_t all;          // 1: include the sequences that would otherwise go to decode attention
@@ -77,7 +81,7 @@ struct Prefill {
     uint32_t heads;        // query heads
     uint32_t kv_heads;     // key/value heads
     uint32_t block_tokens; // tokens per KV block, a multiple of 16
-    uint32_t window;       // sliding window, including the row's own position; 0: none
+    uint32_t window;       // see CHUNKED
     float scale;           // softmax scale, > 0
     uint32_t gathered;     // sm_90: first page of a contiguous copy of the pages in `kv`; or NOT_GATHERED
     uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
@@ -119,7 +123,7 @@ struct AttentionGeneric {
     uint32_t kv_heads;     // key/value heads
     uint32_t head_dim;     // elements per head
     uint32_t block_tokens; // tokens per KV block
-    uint32_t window;       // sliding window, including the row's own position; 0: none
+    uint32_t window;       // see CHUNKED
     float scale;           // softmax scale
     uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
 };
@@ -139,7 +143,7 @@ struct AttentionHead512 {
     uint32_t heads;        // query heads
     uint32_t kv_heads;     // key/value heads
     uint32_t block_tokens; // tokens per KV block
-    uint32_t window;       // sliding window, including the row's own position; 0: none
+    uint32_t window;       // see CHUNKED
     float scale;           // softmax scale, > 0
     uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
     uint32_t shares;       // KV splits per decoding sequence; 0: all sequences go to the prefill kernel
@@ -225,7 +229,7 @@ struct LatentAttention {
     uint32_t max_parts;    // thread blocks that can run at once; 1 disables split-KV
     uint32_t block_tokens; // tokens per KV block
     uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
-    uint32_t window;       // sliding window, including the row's own position; 0: none
+    uint32_t window;       // see CHUNKED
     float scale;           // softmax scale
 };
 
@@ -539,6 +543,16 @@ struct SigmoidGate {
     uint32_t gates;       // divides cols
 };
 
+// Kernel `weigh_by_best_<T>`: out[r] = x[r] * sigmoid(max(scores[r])). One thread block per row.
+struct WeighByBest {
+    const float *scores;  // [rows, experts]
+    const void *x;        // T [rows, cols]
+    void *out;            // T [rows, cols]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t experts;
+};
+
 constexpr uint32_t NO_COPY = 0x7fffffff; // ends a list of gathered rows
 
 // Attention to shared prefixes. `shared_gather_<T>` copies each row's queries to its gathered rows, and `shared_merge_<T>`
@@ -623,8 +637,8 @@ struct SoftCap {
     float limit;
 };
 
-// Kernel `grow_<T>`: position-dependent query scaling (Llama 4 style), x[r] *= 1 + by * ln(1 + floor(position /
-// every)).
+// Kernel `grow_<T>`: position-dependent query scaling (Llama 4 style), x[r] *= 1 + by * ln(1 + floor((origin +
+// position) / every)).
 struct ScaleQueries {
     void *x;              // T [rows, stride]; the first `cols` elements are used
     const Slot *slots;    // [rows]
@@ -633,6 +647,8 @@ struct ScaleQueries {
     uint32_t cols;
     uint32_t every;
     float by;
+    uint32_t origin;
+    uint32_t reserved; // 0
 };
 
 // Kernel `sink_<T>`: attention sinks. Rescales o[r] as if each head had one more key, with score sinks[head] and value
@@ -1286,7 +1302,7 @@ struct DecodeShort {
     uint32_t block_tokens; // tokens per KV block
     uint32_t pairs;        // as in RopeAppend
     uint32_t interleaved;  // as in RopeAppend
-    uint32_t window;       // sliding window, including the row's own position; 0: none
+    uint32_t window;       // see CHUNKED
     float eps;             // of the norms
     float scale;           // softmax scale
     uint32_t tokens;       // capacity of a thread block, in positions

@@ -119,7 +119,26 @@ __device__ __forceinline__ void sigmoid_gate(const SigmoidGate &p) {
     }
 }
 
+template <class T>
+__device__ __forceinline__ void weigh_by_best(const WeighByBest &p) {
+    const uint64_t row = blockIdx.x;
+    if (row >= begin_kernel(p.rows)) {
+        return;
+    }
+    float best = -INFINITY;
+    for (uint32_t expert = 0; expert < p.experts; expert++) {
+        best = fmaxf(best, p.scores[row * p.experts + expert]);
+    }
+    const T *const x = static_cast<const T *>(p.x) + row * p.cols;
+    T *const out = static_cast<T *>(p.out) + row * p.cols;
+    for (uint32_t c = threadIdx.x; c < p.cols; c += blockDim.x) {
+        out[c] = from_float<T>(to_float(x[c]) * sigmoid(best));
+    }
+}
+
 } // namespace distkv
+
+DISTKV_KERNELS(weigh_by_best, WeighByBest, 256)
 
 // These kernels work with any grid size.
 DISTKV_KERNELS(glu, Glu, 256)

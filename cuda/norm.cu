@@ -252,7 +252,7 @@ __device__ __forceinline__ void narrow(const Downcast &p) {
 template <uint32_t W, class T>
 __device__ __forceinline__ void scale_queries_vec(const ScaleQueries &p) {
     for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
-        const uint32_t periods = p.slots[row].position / p.every;
+        const uint32_t periods = (p.origin + p.slots[row].position) / p.every;
         if (periods == 0) {
             return;
         }

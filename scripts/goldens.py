@@ -128,6 +128,8 @@ def model_configs():
             "deepseek_v32": "DeepseekV32",
             "glm_moe_dsa": "GlmMoeDsa",
             "apertus": "Apertus",
+            "apertus1p5_text": "Apertus1p5Text",
+            "llama4_text": "Llama4",
             "nemotron_h": "NemotronH",
         }
         common = dict(
@@ -199,7 +201,55 @@ def model_configs():
         layer_norm_epsilon=1e-5,
         pad_token_id=None,
     )
+    llama4 = dict(
+        num_hidden_layers=4,
+        head_dim=32,
+        intermediate_size=64,
+        intermediate_size_mlp=96,
+        num_experts_per_tok=1,
+        no_rope_layer_interval=2,
+        floor_scale=32,
+        attn_scale=0.3,
+        rope_theta=500000.0,
+    )
     return {
+        "apertus1.5": config(
+            "apertus1p5_text",
+            hidden_act="xielu",
+            vocab_size=448,
+            output_vocab_size=320,
+            rope_parameters=dict(
+                rope_type="llama3",
+                rope_theta=4000000.0,
+                factor=32.0,
+                original_max_position_embeddings=64,
+                low_freq_factor=1.0,
+                high_freq_factor=4.0,
+            ),
+            pad_token_id=None,
+        ),
+        "llama4-scout": config(
+            "llama4_text",
+            **llama4,
+            attention_chunk_size=24,
+            num_local_experts=4,
+            no_rope_layers=[],
+            rope_scaling=dict(
+                rope_type="llama3",
+                factor=16.0,
+                original_max_position_embeddings=64,
+                low_freq_factor=1.0,
+                high_freq_factor=1.0,
+            ),
+        ),
+        "llama4-maverick": config(
+            "llama4_text",
+            **llama4,
+            attention_chunk_size=32,
+            num_local_experts=8,
+            interleave_moe_layer_step=2,
+            use_qk_norm=False,
+        ),
         "deepseek-v3.2": config(
             "deepseek_v32",
             **latent,
@@ -587,6 +637,8 @@ def stored(kind, name, shape, seed):
     stacked = (".experts.gate_up_proj", ".experts.up_proj", ".experts.down_proj")
     if kind in ("gpt_oss", "gemma4_text") or not name.endswith(stacked):
         return weights(name, shape, seed)
+    if kind == "llama4_text":
+        return stored("llama", name, (shape[0], shape[2], shape[1]), seed).transpose(0, 2, 1)
     experts, rows, cols = shape
     parts = ("w1", "w3") if mixtral else ("gate_proj", "up_proj")
     if name.endswith("down_proj"):
@@ -659,6 +711,8 @@ def rotary(model, name):
 
 def window(config, attention):
     """Of a layer: Mistral and Phi have one for all, Qwen and Gemma one each, the others none."""
+    if config.model_type == "llama4_text":
+        return config.attention_chunk_size if config.layer_types[attention.layer_idx] == "chunked_attention" else None
     one_for_all = config.model_type in ("mistral", "phi3")
     return config.sliding_window if one_for_all else getattr(attention, "sliding_window", None)
 

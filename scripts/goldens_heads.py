@@ -3,7 +3,7 @@
 
   scripts/goldens_heads.py [NAME...]
 
-Uses the weights of goldens.py, and an environment of its own, because `MtpModel` needs a newer transformers.
+Uses the environment and the weights of goldens.py.
 
 The reference is transformers' `MtpModel`. It cannot build Nemotron's head, which has two blocks, so this script
 connects transformers' blocks as SGLang and vLLM do.
@@ -24,12 +24,9 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 goldens: Any = import_module("goldens")
-goldens.CACHE = goldens.CACHE.with_name("goldens-heads")
-goldens.REQUIREMENTS = Path(__file__).with_suffix(".requirements.txt")
 goldens.enter_environment()
 torch: Any = import_module("torch")
 transformers: Any = import_module("transformers")

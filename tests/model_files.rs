@@ -1,5 +1,7 @@
 //! Checks model loading and tokenization against numpy, transformers and llama.cpp.
 
+use std::collections::BTreeMap;
+
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions};
 use distkv_compute::device::tensor::DType;
 use distkv_model::config::{AttentionKind, Mixer};
@@ -31,6 +33,22 @@ fn golden_models_have_the_weights_that_numpy_computed() {
         assert!(model.smallest_margin >= 1e-3 && model.prompt.len() == 80 && model.greedy.len() == 64);
         assert_eq!(model.difference(0, &model.logits[0]), 0.0);
     }
+}
+
+/// The tests of the goldens allow a difference of 0.001 on CPUs.
+#[test]
+fn a_reference_without_any_one_mechanism_misses_its_golden() {
+    let ablations: BTreeMap<String, BTreeMap<String, Vec<f32>>> =
+        serde_json::from_str(include_str!("golden/ablations.json")).unwrap();
+    let models = GoldenModel::all();
+    for (name, mechanisms) in &ablations {
+        let model = models.iter().find(|model| model.name == *name).expect(name);
+        for (mechanism, logits) in mechanisms {
+            let difference = model.difference(model.positions.len() - 1, logits);
+            assert!(difference > 0.01, "{name} without {mechanism}: the logits differ by only {difference}");
+        }
+    }
+    assert!(!ablations.is_empty());
 }
 
 #[test]

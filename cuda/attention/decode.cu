@@ -112,7 +112,7 @@ __device__ __forceinline__ Cell find_cell(const Decode &p, const DecodeItem &ite
     uint32_t tokens = filled > offset ? min(filled - offset, size) : 0;
     if (info.position > last_query)
         tokens = 0;
-    if (p.window && tokens && uint64_t(info.position) + tokens - 1 + p.window <= item.position)
+    if (p.window && tokens && info.position + tokens <= window_start(p.window, item.position))
         tokens = 0;
     info.tokens = tokens;
     return info;
@@ -312,7 +312,7 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                     mma<T>(s[n][D <= 128 ? step % 2 : 0], k, q[step][n][0], q[step][n][1]);
             }
             const bool masked =
-                tokens < 16 || first + 15 > item.position || (p.window && uint64_t(first) + p.window <= last_query);
+                tokens < 16 || first + 15 > item.position || (p.window && first < window_start(p.window, last_query));
             float excess = -INFINITY;
 #pragma unroll
             for (uint32_t n = 0; n < NT; n++)
@@ -323,14 +323,14 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                         const uint32_t token = quad + i / 2 * 8, position = first + token;
                         if constexpr (D <= 128) {
                             const bool seen = token < tokens && position <= query_position[n][i % 2] &&
-                                              (p.window == 0 || query_position[n][i % 2] - position < p.window);
+                                              (p.window == 0 || position >= window_start(p.window, query_position[n][i % 2]));
                             score = seen ? score : -INFINITY;
                         } else {
                             // head_dim 256 has no registers for `query_position`. Masks are rare: recompute it.
                             const uint32_t query =
                                 item.position + min(n * COLUMNS + pair + i % 2, item.columns - 1) / group;
-                            const bool seen =
-                                token < tokens && position <= query && (p.window == 0 || query - position < p.window);
+                            const bool seen = token < tokens && position <= query &&
+                                              (p.window == 0 || position >= window_start(p.window, query));
                             score = seen ? score : -INFINITY;
                         }
                     }

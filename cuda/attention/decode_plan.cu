@@ -32,9 +32,8 @@ __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &se
     const Page *pages = p.pages + seq.page;
     const uint32_t last_query = seq.position + seq.rows - 1;
     const auto is_after = [&](uint32_t i) { return pages[i].position > last_query; };
-    const auto inside = [&](uint32_t i) {
-        return uint64_t(pages[i].position) + pages[i].tokens - 1 + p.window > seq.position;
-    };
+    const uint32_t oldest = window_start(p.window, seq.position);
+    const auto inside = [&](uint32_t i) { return pages[i].position + pages[i].tokens > oldest; };
     // Usually no page starts after the queries and none is outside the window, so neither search runs.
     uint32_t end = seq.pages;
     if (end && is_after(end - 1))
@@ -47,11 +46,9 @@ __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &se
         const uint32_t seen = min(pages[end - 1].tokens, last_query - pages[end - 1].position + 1);
         const uint32_t size = p.box_rows / p.heads_per_box; // tokens of a cell
         span.end = (end - begin - 1) * (p.block_tokens / size) + (seen + size - 1) / size;
-        // Skip the first page's tokens that precede the sliding window, in whole cells.
-        const uint64_t outside = p.window ? uint64_t(seq.position) + 1 : 0;
-        const uint64_t from = uint64_t(pages[begin].position) + p.window;
-        if (outside > from)
-            span.begin = min(uint32_t((outside - from) / size), span.end);
+        // Skip the first page's tokens that precede the window, in whole cells.
+        if (oldest > pages[begin].position)
+            span.begin = min((oldest - pages[begin].position) / size, span.end);
     }
     return span;
 }

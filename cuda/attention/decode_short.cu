@@ -129,7 +129,7 @@ template <class T, uint32_t D, uint32_t G> __device__ __forceinline__ void decod
     const uint32_t group = p.heads / p.kv_heads;
     const Seq seq = p.seqs[row];
     const Slot slot = p.slots[row];
-    const uint32_t new_position = slot.position, lowest = p.window != 0 && new_position >= p.window ? new_position - p.window + 1 : 0;
+    const uint32_t new_position = slot.position, lowest = window_start(p.window, new_position);
     const uint32_t share = (new_position - lowest + splits - 1) / splits, begin = lowest + rank * share;
     const uint32_t end = min(begin + share, new_position), count = end > begin ? min(end - begin, p.tokens) : 0;
     for (uint32_t t = thread; t < count; t += SHORT_WARPS * 32) {

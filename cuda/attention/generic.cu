@@ -49,7 +49,7 @@ template <typename T, typename K> __device__ void attention_plain(const Attentio
         const K *values = kv + kv_offset(block, true, kv_head, p.kv_heads, p.block_tokens, p.head_dim);
         for (uint32_t token = 0; token < page.tokens; token++) {
             const uint32_t position = page.position + token;
-            if (position > query_position || (p.window != 0 && query_position - position >= p.window)) {
+            if (position > query_position || position < window_start(p.window, query_position)) {
                 continue;
             }
             float score = 0.0f;

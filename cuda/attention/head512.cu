@@ -120,7 +120,9 @@ __device__ __forceinline__ void attend_wide(const AttentionHead512 &p, const Wid
     const uint32_t m0 = scores ? tile * 16 + lane / 4 : 0, m1 = scores ? m0 + 8 : 0;
     const uint32_t query0 = seq.position + (work.packed + m0) / work.group;
     const uint32_t query1 = seq.position + (work.packed + m1) / work.group;
-    const auto sees = [&](uint32_t query, uint32_t key) { return key <= query && (p.window == 0 || query - key < p.window); };
+    const auto sees = [&](uint32_t query, uint32_t key) {
+        return key <= query && (p.window == 0 || key >= window_start(p.window, query));
+    };
     float max0 = NO_SCORE, max1 = NO_SCORE, sum0 = 0.0f, sum1 = 0.0f;
     float acc[TILES][8][4] = {};
 

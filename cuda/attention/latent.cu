@@ -13,6 +13,7 @@
 #include "driver/mma.cuh"
 #include "driver/rows.cuh"
 #include "driver/shared_memory.cuh"
+#include "attention/paged_kv.cuh"
 #include "attention/partial.cuh"
 
 namespace distkv {
@@ -242,7 +243,7 @@ __device__ __forceinline__ void latent_softmax(const LatentAttention &p, uint32_
 #pragma unroll
         for (uint32_t e = 0; e < 2; e++) {
             const uint32_t position = positions[key + e];
-            const bool sees = position <= query && (p.window == 0 || query - position < p.window);
+            const bool sees = position <= query && (p.window == 0 || position >= window_start(p.window, query));
             s[i + e] = sees ? s[i + e] * (p.scale * LOG2_E) : -INFINITY;
             new_top = fmaxf(new_top, s[i + e]);
         }

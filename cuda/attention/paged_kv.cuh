@@ -13,6 +13,14 @@ __host__ __device__ __forceinline__ bool is_decode(const Seq &seq, uint32_t grou
     return seq.rows * group <= DECODE_TILE;
 }
 
+// The first position that the query at `position` attends to; see CHUNKED. It never decreases with `position`.
+__host__ __device__ __forceinline__ uint32_t window_start(uint32_t window, uint32_t position) {
+    if (window & CHUNKED) {
+        return position - position % (window - CHUNKED);
+    }
+    return window != 0 && position >= window ? position - window + 1 : 0;
+}
+
 // Offset in elements, within a layer's pool, of one head's keys or values in a KV block.
 __host__ __device__ __forceinline__ uint64_t
 kv_offset(uint32_t block, bool value, uint32_t head, uint32_t kv_heads, uint32_t block_tokens, uint32_t head_dim) {

@@ -93,7 +93,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
         const uint32_t last = seq.position + (min(packed + ROWS, packed_rows) - 1) / group;
 
         const auto sees = [&](uint32_t row, uint32_t key) {
-            return key <= row && (p.window == 0 || row - key < p.window);
+            return key <= row && (p.window == 0 || key >= window_start(p.window, row));
         };
         const auto look_up = [&](uint32_t t) {
             // Whole warps must reach the vote below, so with 16 keys two lanes look up each.

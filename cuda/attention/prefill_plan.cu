@@ -57,8 +57,8 @@ __device__ PrefillTile plan_tile(const PrefillPlan &p, uint32_t index, uint32_t 
         end_slot = (end_page - 1) * p.block_tokens + min(page.tokens, last - page.position + 1);
     }
     uint32_t begin_slot = 0;
-    if (p.window > 0 && first >= p.window) {
-        const uint32_t oldest = first - p.window + 1;
+    const uint32_t oldest = window_start(p.window, first);
+    if (oldest > 0) {
         const uint32_t page = first_page(pages, end_page, full_pages(oldest), [&](const Page &page) {
             return page.position + page.tokens > oldest;
         });

@@ -187,7 +187,7 @@ __device__ __forceinline__ void produce_keys(const Prefill &p, const void *map, 
                                           : box.keys > 0 && (before != boxes.keys ||
                                                              box.position != position + (lane << boxes.shift));
             const bool needs_mask = real && (box.keys < boxes.keys || box.position + boxes.keys - 1 > first ||
-                                             (p.window > 0 && box.position < last && last - box.position >= p.window));
+                                             (p.window > 0 && box.position < window_start(p.window, last)));
             const bool run = !__any_sync(0xffffffff, breaks);
             const bool masked = __any_sync(0xffffffff, needs_mask);
             mbarrier_wait(shared_address(&control.key_empty[stage]), key_state.parity ^ 1);

@@ -114,7 +114,7 @@ consume(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
                 const auto bounds = [&](uint32_t position, int32_t &low, int32_t &high) {
                     const int32_t query_position = int32_t(position - mask.position);
                     high = min(query_position + 1, int32_t(mask.keys)) - int32_t(quad * 2);
-                    low = (p.window > 0 ? query_position - int32_t(p.window) + 1 : 0) - int32_t(quad * 2);
+                    low = (p.window > 0 ? int32_t(window_start(p.window, position) - mask.position) : 0) - int32_t(quad * 2);
                 };
                 int32_t low0, high0, low1, high1;
                 bounds(position0, low0, high0);
@@ -130,7 +130,7 @@ consume(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
                 for (uint32_t i = 0; i < KEYS / 2; ++i) {
                     const uint32_t key = control.positions[key_state.slot][i / 4 * 8 + quad * 2 + i % 2];
                     const uint32_t query_position = i % 4 < 2 ? position0 : position1;
-                    const bool sees = key <= query_position && (p.window == 0 || query_position - key < p.window);
+                    const bool sees = key <= query_position && (p.window == 0 || key >= window_start(p.window, query_position));
                     s[i] = sees ? s[i] : -INFINITY;
                 }
             }

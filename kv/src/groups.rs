@@ -2,7 +2,8 @@
 //!
 //! Group 0 has the full-attention layers, and determines the size of an rBlock. Only its blocks are lent. The
 //! sliding-window layers are divided into further groups, each of which fills an rBlock of the same size, so that one
-//! allocator serves all. Their blocks stay in the local pool and are released as the window moves on.
+//! allocator serves all. Their blocks stay in the local pool and are released as the window moves on. Chunked
+//! attention counts as a sliding window of the chunk's length, which covers the chunk.
 //!
 //! If all layers are in group 0, they keep the KV of all tokens. So does a model without full-attention layers.
 //!
@@ -13,7 +14,7 @@
 
 pub mod slices;
 
-use super::heads::{AttentionShape, LayerAttention};
+use super::heads::{AttentionShape, LayerAttention, Window};
 use super::index::IndexKeys;
 use super::rblock::{KvDtype, KvRun, KvShape};
 use super::step::{GroupInput, RowSlot, StepInput};
@@ -232,7 +233,7 @@ impl LayerGroups {
         let windowed = || assigned.iter().filter(|(_, kv)| kv.group > 0);
         let windows = Windows {
             groups: windowed().map(|(_, kv)| kv.group).max().unwrap_or(0),
-            tokens: windowed().filter_map(|(layer, _)| layer.window).max().unwrap_or(0) as usize,
+            tokens: windowed().filter_map(|(layer, _)| layer.window).map(Window::tokens).max().unwrap_or(0) as usize,
         };
         let layers = assigned.into_iter().map(|(layer, kv)| (Some(layer), kv)).collect();
         Self { layers, widest, pool_layers, windows, state_bytes: 0, state_row_bytes: 0, index: None }
@@ -347,7 +348,7 @@ mod tests {
             let source = (0..=index.min(count - shared - 1)).rfind(|&other| is_full(other) == is_full(index));
             LayerAttention {
                 heads: AttentionShape { heads: 32, kv_heads, head_dim, scale: 1.0, latent: None },
-                window: (!is_full(index)).then_some(1024),
+                window: (!is_full(index)).then_some(Window::Sliding(1024)),
                 kv: source.unwrap(),
             }
         };

@@ -42,13 +42,50 @@ impl AttentionShape {
     }
 }
 
+/// The recent positions that a query attends to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Window {
+    /// This many tokens, the query's own included.
+    Sliding(u32),
+    /// The context is cut into chunks of this many tokens, and a query attends within its own chunk.
+    Chunk(u32),
+}
+
+impl Window {
+    /// The most tokens that a query attends to.
+    pub const fn tokens(self) -> u32 {
+        let (Self::Sliding(tokens) | Self::Chunk(tokens)) = self;
+        tokens
+    }
+
+    /// The first position that the query at `position` attends to. It never decreases with `position`.
+    #[inline]
+    pub const fn start(self, position: u32) -> u32 {
+        match self {
+            Self::Sliding(tokens) => position.saturating_sub(tokens - 1),
+            Self::Chunk(tokens) => position - position % tokens,
+        }
+    }
+}
+
 /// Attention in one layer of a model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LayerAttention {
     /// Head counts and size.
     pub heads: AttentionShape,
-    /// Sliding window in tokens, the current one included; `None` for full attention.
-    pub window: Option<u32>,
+    /// `None` for full attention.
+    pub window: Option<Window>,
     /// Index of the layer whose keys and values it uses. Several layers may share one.
     pub kv: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_slides_and_a_chunk_jumps() {
+        assert_eq!([0, 2, 3, 5, 6].map(|position| Window::Sliding(3).start(position)), [0, 0, 1, 3, 4]);
+        assert_eq!([0, 2, 3, 5, 6].map(|position| Window::Chunk(3).start(position)), [0, 0, 3, 3, 6]);
+    }
 }

@@ -3,7 +3,7 @@
 
 use distkv_compute::device::experts::{Gating, Routing};
 use distkv_compute::device::{
-    AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, PositionEncoding, QueryScaling, Rope,
+    AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, PositionEncoding, QueryScaling, Rope, Window,
 };
 use distkv_kv::groups::LayerGroups;
 use distkv_kv::groups::slices::Slice;
@@ -55,6 +55,7 @@ pub enum Family {
     /// Mistral Small 4.
     Mistral4,
     MinimaxM2,
+    /// Apertus 1 and 1.5.
     Apertus,
     /// Nemotron-H, Nemotron Nano 2 and Nemotron 3.
     NemotronH,
@@ -63,6 +64,7 @@ pub enum Family {
     GlmMoeDsa,
     /// Granite 3 (MoE).
     GraniteMoe,
+    Llama4,
     /// This and the following families are [encoders](crate::encoder).
     Bert,
     Roberta,
@@ -135,10 +137,12 @@ pub struct AttentionKind {
     pub gated: bool,
     /// QK-norm normalizes all heads as one vector.
     pub norm_spans_heads: bool,
+    /// Each query and key head goes through an RMSNorm without weights.
+    pub weightless_norm: bool,
 }
 
 impl AttentionKind {
-    pub const PLAIN: Self = Self { rope: true, gated: false, norm_spans_heads: false };
+    pub const PLAIN: Self = Self { rope: true, gated: false, norm_spans_heads: false, weightless_norm: false };
 }
 
 /// A layer stores its keys and values divided by these powers of two, so that they fit the range of FP8.
@@ -167,6 +171,8 @@ pub struct Mixture {
     pub parallel: bool,
     /// The routed experts work on a projection of the residual stream to this size.
     pub latent: Option<usize>,
+    /// A token selects one expert, whose input is multiplied by the sigmoid of its score (Llama 4).
+    pub weighs_inputs: bool,
 }
 
 /// Dimensions of the per-layer input embeddings (Gemma 3n and 4).
@@ -215,8 +221,14 @@ pub struct Extras {
     /// The MLP uses GeGLU instead of SwiGLU.
     pub gelu: bool,
     pub ungated: Option<Ungated>,
-    /// One entry for each layer if the checkpoint numbers mixers and feed-forward blocks separately; otherwise none.
+    /// One entry for each layer, or none if [`Mixture::dense_layers`] says it all.
     pub feed_forwards: Vec<FeedForwardKind>,
+    /// The checkpoint numbers mixers and feed-forward blocks separately.
+    pub numbers_blocks: bool,
+    /// Rows of the embedding, if the LM head has fewer. The further tokens can occur only in prompts.
+    pub input_vocab: Option<usize>,
+    /// The [windows](ModelConfig::windows) are [chunks](Window::Chunk).
+    pub chunks_attention: bool,
     /// Added to the weights of every RMSNorm (1 for Gemma 3).
     pub norm_offset: f32,
     /// Epsilon of the norm within a recurrent layer, if it differs from [`ModelConfig::norm_eps`].
@@ -260,6 +272,9 @@ impl Default for Extras {
             gelu: false,
             ungated: None,
             feed_forwards: Vec::new(),
+            numbers_blocks: false,
+            input_vocab: None,
+            chunks_attention: false,
             norm_offset: 0.0,
             recurrent_norm_eps: None,
             local_rope: None,
@@ -295,7 +310,7 @@ pub struct ModelConfig {
     pub ffn: usize,
     /// `None` for dense models.
     pub mixture: Option<Mixture>,
-    /// Vocabulary size (rows of the embedding).
+    /// Rows of the LM head; see [`input_vocab`](Self::input_vocab).
     pub vocab: usize,
     /// Epsilon of every RMSNorm.
     pub norm_eps: f32,
@@ -318,6 +333,11 @@ pub struct ModelConfig {
 impl ModelConfig {
     pub fn window(&self, layer: usize) -> Option<u32> {
         self.windows.get(layer).copied().flatten()
+    }
+
+    /// The number of tokens that a prompt may have, which are the rows of the embedding.
+    pub fn input_vocab(&self) -> usize {
+        self.extras.input_vocab.unwrap_or(self.vocab)
     }
 
     pub fn has_head(&self) -> bool {
@@ -417,6 +437,7 @@ impl ModelConfig {
         } else {
             (0..kv_layers).rev().find(|&before| self.window(before) == window)
         };
+        let window = window.map(if self.extras.chunks_attention { Window::Chunk } else { Window::Sliding });
         LayerAttention { heads, window, kv: kv.expect("every KV-sharing layer has a source layer") }
     }
 
@@ -468,7 +489,7 @@ impl ModelConfig {
         }
         // Position-dependent query scaling has no effect within the original context length.
         config.extras.query_scaling =
-            config.extras.query_scaling.filter(|query_scaling| tokens > query_scaling.interval as usize);
+            config.extras.query_scaling.filter(|query_scaling| tokens > query_scaling.unscaled());
         config
     }
 
@@ -486,12 +507,12 @@ impl ModelConfig {
 
     /// The number that the checkpoint gives to the mixer of `layer`; for `self.layers`, the count of its blocks.
     pub fn stored_block(&self, layer: usize) -> usize {
-        layer + self.extras.feed_forwards.iter().take(layer).filter(|kind| **kind != FeedForwardKind::Absent).count()
+        layer + (0..layer).filter(|&earlier| self.extras.numbers_blocks && self.has_feed_forward(earlier)).count()
     }
 
     /// The number that the checkpoint gives to the block with `param` of `layer`.
     pub fn stored_block_of(&self, layer: usize, param: LayerParam) -> usize {
-        self.stored_block(layer) + usize::from(!self.extras.feed_forwards.is_empty() && param.is_feed_forward())
+        self.stored_block(layer) + usize::from(self.extras.numbers_blocks && param.is_feed_forward())
     }
 
     /// Intermediate size of the dense MLP or shared expert of `layer`; 0 if it has neither.

@@ -83,6 +83,8 @@ pub(super) struct Moe<D: Device> {
     experts: Experts<D::Matrix, D::Vector>,
     /// The projections to and from the experts' latent space, and the experts' input and output.
     latent: Option<([Linear<D>; 2], [Slot; 2])>,
+    /// The router's scores and the experts' input, if the routing weight [applies to that](Mixture::weighs_inputs).
+    weighed: Option<[Slot; 2]>,
     shared: Option<DenseMlp<D>>,
     /// A buffer for the block's output, if ranks reduce it in the compute dtype.
     sum: Option<Slot>,
@@ -99,7 +101,11 @@ impl<D: Device> Moe<D> {
         });
         let is_reduced = loader.share.tensor_rank().is_some() && loader.device.reduces_in_compute_dtype();
         let sum = is_reduced.then(|| loader.kept.buffer_f32("experts", loader.config.hidden));
-        Ok(Self { latent: latent.transpose()?, experts: load_experts(loader, layer, mixture)?, shared, sum })
+        let weighed = mixture.weighs_inputs.then(|| {
+            let (plan, hidden) = (&mut loader.scratch, loader.config.hidden);
+            [plan.buffer_f32("router scores", mixture.experts), plan.buffer("expert input", hidden)]
+        });
+        Ok(Self { latent: latent.transpose()?, weighed, experts: load_experts(loader, layer, mixture)?, shared, sum })
     }
 
     fn add(&self, device: &mut D, x: &D::Buffer, rows: usize, scratch: &mut Buffers<D>, out: &mut D::Buffer) {
@@ -110,6 +116,11 @@ impl<D: Device> Moe<D> {
             device.experts(latent, x, rows, &self.experts, sum);
             device.copy(sum, rows, latent);
             up.add(device, latent, rows, None, out);
+        } else if let Some(slots) = self.weighed {
+            let [scores, weighed] = scratch.get(slots);
+            device.linear(x, rows, &self.experts.router, None, scores);
+            device.weigh_by_best(scores, x, rows, weighed);
+            device.experts(weighed, x, rows, &self.experts, out);
         } else {
             device.experts(x, x, rows, &self.experts, out);
         }

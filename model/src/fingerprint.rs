@@ -41,6 +41,10 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
         "feed-forward blocks".feed(&mut hasher);
         config.extras.feed_forwards.feed(&mut hasher);
     }
+    let has_norm = |mixer: &Mixer| matches!(mixer, Mixer::Attention(AttentionKind { weightless_norm: true, .. }));
+    if config.mixers.iter().any(has_norm) {
+        "weightless norms".feed(&mut hasher);
+    }
     if config.has_head() {
         "prediction head".feed(&mut hasher);
     }
@@ -181,6 +185,7 @@ feed_numbers! {
         Family::NomicBert => 34,
         Family::ModernBert => 35,
         Family::EmbeddingGemma => 36,
+        Family::Llama4 => 37,
     };
 }
 
@@ -192,15 +197,16 @@ feed_structs! {
     Extras {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
         wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv;
-        rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, head
+        rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, head, numbers_blocks, input_vocab,
+        chunks_attention
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
-    Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent }
+    Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent, weighs_inputs }
     Routing { chosen, logistic, normalised, scale; groups }
     Rope { inv_freq, magnitude, interleaved }
-    QueryScaling { beta, interval }
+    QueryScaling { beta, interval; replaces_rope }
     TokenInputs { width, vocab }
-    AttentionKind { rope, gated, norm_spans_heads }
+    AttentionKind { rope, gated, norm_spans_heads; weightless_norm }
     LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale }
     DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads; rule }
     IndexShape { heads, dim, top_k, interleaved }
@@ -292,6 +298,7 @@ mod tests {
                 shared: 3,
                 parallel: false,
                 latent: None,
+                weighs_inputs: false,
             }),
             vocab: 100,
             norm_eps: 1e-5,
@@ -302,7 +309,7 @@ mod tests {
             eos: vec![2],
             bos: None,
             extras: Extras {
-                query_scaling: Some(QueryScaling { beta: 0.1, interval: 16 }),
+                query_scaling: Some(QueryScaling { beta: 0.1, interval: 16, replaces_rope: false }),
                 token_inputs: Some(TokenInputs { width: 5, vocab: 6 }),
                 ..Extras::default()
             },
@@ -352,7 +359,7 @@ mod tests {
             |config| config.rope.interleaved = true,
             |config| config.windows = vec![None],
             |config| config.extras.local_rope = Some(config.rope.clone()),
-            |config| config.extras.query_scaling = Some(QueryScaling { beta: 0.1, interval: 17 }),
+            |config| config.extras.query_scaling = Some(QueryScaling { beta: 0.1, interval: 17, replaces_rope: false }),
             |config| config.bos = config.eos.pop(),
         ];
         let hashes = edits.map(|edit| {

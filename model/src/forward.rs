@@ -63,7 +63,7 @@ impl<D: Device> Weights<D> {
             tensor_rank: share.tensor_rank(),
             is_first_stage: is_first,
             embedding: embeds.then(|| loader.matrix(&[Param::Embedding])).transpose()?,
-            first_token: share.vocab.start,
+            first_token: share.embedded.start,
             embedding_scale: config.extras.embedding_scale,
             lm_head: head.filter(|_| is_last).map(|head| loader.matrix(&[head])).transpose()?,
             layers: (0..config.model_layers())

@@ -4,7 +4,7 @@
 //! projection. Kernels and creditors therefore see no scales. A scale only has to move the values into E4M3's range, so it
 //! is rounded up to a power of two, which changes no bit of a weight's mantissa.
 
-use super::config::{KvScales, Mixer, ModelConfig};
+use super::config::{AttentionKind, KvScales, Mixer, ModelConfig};
 use super::owned::OwnedTensor;
 use super::weights::{LayerParam as P, Param, WeightSource};
 
@@ -43,7 +43,8 @@ pub(super) fn factor(config: &ModelConfig, has: impl Fn(Param) -> bool, param: P
     let Param::Layer(layer, param) = param else { return 1.0 };
     let Some(KvScales { key, value }) = config.kv_scales.get(layer) else { return 1.0 };
     // QK-norm would undo a factor on the projections.
-    match (param, has(Param::Layer(layer, P::QNorm))) {
+    let is_weightless = matches!(config.mixers[layer], Mixer::Attention(AttentionKind { weightless_norm: true, .. }));
+    match (param, is_weightless || has(Param::Layer(layer, P::QNorm))) {
         (P::QNorm, true) | (P::Q | P::QBias, false) => *key,
         (P::KNorm, true) | (P::K | P::KBias, false) => key.recip(),
         (P::V | P::VBias, _) => value.recip(),

@@ -186,6 +186,12 @@ impl<'a, D: Device> Loader<'a, D> {
         Ok(NormWeights { weight, eps: self.config.norm_eps })
     }
 
+    /// A norm of `len` elements that takes the place of `param`, and whose weights would all be 1.
+    pub fn weightless_norm(&mut self, param: Param, len: usize) -> Result<NormWeights<D>, LoadError> {
+        let weights = OwnedTensor::vector(&vec![self.kv_factor(param); len]);
+        Ok(NormWeights { weight: self.device.load_vector(&[weights.view()])?, eps: self.config.norm_eps })
+    }
+
     pub fn optional_norm(&mut self, param: Param) -> Result<Option<NormWeights<D>>, LoadError> {
         self.has(param).then(|| self.norm(param, 1.0)).transpose()
     }

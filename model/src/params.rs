@@ -168,7 +168,7 @@ impl OptionalParams {
         let hidden = config.hidden;
         let inputs = config.extras.token_inputs;
         let (layer, param) = match param {
-            Param::Embedding => return Some((config.vocab, hidden)),
+            Param::Embedding => return Some((config.input_vocab(), hidden)),
             Param::FinalNorm => return Some((1, hidden)),
             Param::LmHead => return (!config.tied_embeddings).then_some((config.vocab, hidden)),
             Param::TokenInputs => return inputs.map(|inputs| (inputs.vocab, config.model_layers() * inputs.width)),

@@ -98,7 +98,7 @@ pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: 
                 let wavelength = 2.0 * PI / f;
                 if wavelength < original / high {
                     f
-                } else if wavelength > original / low {
+                } else if wavelength > original / low || high == low {
                     f / factor
                 } else {
                     let smooth = (original / wavelength - low) / (high - low);

@@ -304,7 +304,7 @@ impl<D: Device> Transformer<D> {
         collectives: &mut dyn Collectives<D>,
     ) -> device::Result<()> {
         // No rank would embed such a token.
-        let is_known = |token: &u32| (*token as usize) < self.share.config.vocab || token & CHOSEN != 0;
+        let is_known = |token: &u32| (*token as usize) < self.share.config.input_vocab() || token & CHOSEN != 0;
         assert!(step.tokens.iter().chain(&step.head.next_tokens).all(is_known), "a token is outside the vocabulary");
         let (mut step, mut own) = (*step, std::mem::take(&mut self.own_tokens));
         if self.token_part != TokenPart::ALL {
@@ -359,7 +359,7 @@ impl<D: Device> Transformer<D> {
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
         // Other ranks' tokens would be embedded as zeros.
-        let own = |&token: &u32| (self.share.vocab.start + token as usize % self.share.vocab.len()) as u32;
+        let own = |&token: &u32| (self.share.embedded.start + token as usize % self.share.embedded.len()) as u32;
         let (tokens, mut alone) = (
             step.tokens.iter().map(own).collect::<Vec<_>>(),
             Alone::new(self.share.config.hidden, self.share.tensor_ranks()),

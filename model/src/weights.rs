@@ -180,7 +180,7 @@ impl LayerParam {
     }
 
     /// True for the parameters of a feed-forward block that a checkpoint [numbers
-    /// separately](crate::config::Extras::feed_forwards).
+    /// separately](crate::config::Extras::numbers_blocks).
     pub fn is_feed_forward(self) -> bool {
         self.expert().is_some()
             || matches!(self, Self::MlpNorm | Self::Up | Self::Down | Self::Router | Self::RouterCorrection)

@@ -150,7 +150,7 @@ async fn generate(
         }
     }
     let job = Job {
-        specs: options.specs(&prompt, &images, max_tokens, false),
+        specs: options.specs(model, &prompt, &images, max_tokens, false)?,
         prompt_tokens: prompt.len(),
         n: options.n,
         stream: options.stream,

@@ -109,7 +109,7 @@ pub(super) async fn completions(
                 .map_err(|error| tokenize_error("prompt", &error))?;
             let max_tokens =
                 options.resolve_max_tokens(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), &served)?;
-            specs.extend(options.specs(&prompt.tokens, &[], max_tokens, echo && logprobs));
+            specs.extend(options.specs(&served, &prompt.tokens, &[], max_tokens, echo && logprobs)?);
             prompts.push(prompt);
         }
         Ok((options, prompts, specs))
@@ -155,13 +155,13 @@ pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result
         other => return Err(type_error(field, EXPECTED, other)),
     };
     if values[0].is_number() {
-        return Ok(vec![Input::Tokens(token_ids(field, values, model.vocab)?)]);
+        return Ok(vec![Input::Tokens(token_ids(field, values, model.input_vocab)?)]);
     }
     values
         .iter()
         .map(|value| match value {
             Value::String(text) => Ok(Input::Text(text.clone())),
-            Value::Array(ids) => Ok(Input::Tokens(token_ids(field, ids, model.vocab)?)),
+            Value::Array(ids) => Ok(Input::Tokens(token_ids(field, ids, model.input_vocab)?)),
             other => Err(type_error(field, EXPECTED, other)),
         })
         .collect()

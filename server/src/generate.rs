@@ -58,7 +58,7 @@ pub(super) async fn generate(
         return Err(ApiError::unsupported("output_mode", "this route returns only tokens"));
     }
     let missing = |field| ApiError::field(field, format!("`{field}` is required"));
-    let prompt = token_ids("token_ids", fields.array("token_ids")?.ok_or(missing("token_ids"))?, model.vocab)?;
+    let prompt = token_ids("token_ids", fields.array("token_ids")?.ok_or(missing("token_ids"))?, model.input_vocab)?;
     let mut flat = fields.object("sampling_params")?.ok_or(missing("sampling_params"))?.clone();
     flat.extend(COMMON_FIELDS.iter().filter_map(|field| Some((field.to_string(), fields.get(field)?.clone()))));
     flat.extend(["return_token_ids", "return_weight_versions"].map(|field| (field.into(), true.into())));
@@ -81,7 +81,7 @@ pub(super) async fn generate(
     details.add_prompt(&prompt);
     let request_id = fields.string("request_id")?.map(String::from);
     let job = Job {
-        specs: options.specs(&prompt, &[], max_tokens, false),
+        specs: options.specs(model, &prompt, &[], max_tokens, false)?,
         prompt_tokens: prompt.len(),
         n: options.n,
         stream: options.stream,

@@ -218,7 +218,7 @@ pub(super) async fn tokenizer_info(
     model.check_key(&state, caller).await?;
     let [bos, eos] = model.text.bos_eos();
     Ok(Json(json!({
-        "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.vocab, "model_max_length": model.max_len,
+        "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.input_vocab, "model_max_length": model.max_len,
         "bos_token": bos, "eos_token": eos, "chat_template": model.text.template(),
     })))
 }
@@ -233,7 +233,7 @@ pub(super) async fn detokenize(
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let tokens = fields.array("tokens")?.ok_or_else(|| ApiError::field("tokens", "`tokens` is required"))?;
-    let tokens = token_ids("tokens", tokens, model.vocab)?;
+    let tokens = token_ids("tokens", tokens, model.input_vocab)?;
     let prompt = model
         .text
         .decode(&tokens, false)

@@ -240,13 +240,20 @@ impl Options {
     /// Builds the work and the output options of each of the `n` choices for one prompt.
     pub(super) fn specs(
         &self,
+        model: &Model,
         prompt: &[u32],
         images: &[ImageFile],
         max_tokens: usize,
         scores_echo: bool,
-    ) -> Vec<ChoiceSpec> {
+    ) -> Result<Vec<ChoiceSpec>, ApiError> {
         let of_prompt = self.details.prompt_logprobs.map(|count| count as u32);
-        (0..self.n)
+        let prompt_logprobs = scores_echo || of_prompt.is_some();
+        let scored = prompt.iter().skip(1).take_while(|_| prompt_logprobs);
+        if let Some(token) = scored.copied().find(|token| *token as usize >= model.vocab) {
+            let problem = format!("token {token} of the prompt has no logprob, because the model cannot generate it");
+            return Err(ApiError::field(if scores_echo { "echo" } else { "prompt_logprobs" }, problem));
+        }
+        Ok((0..self.n)
             .map(|index| ChoiceSpec {
                 work: Work {
                     prompt: prompt.to_vec(),
@@ -258,14 +265,14 @@ impl Options {
                         ..self.sampling.clone()
                     },
                     stop_tokens: self.stop_tokens.clone(),
-                    prompt_logprobs: scores_echo || of_prompt.is_some(),
+                    prompt_logprobs,
                     ..self.work.clone()
                 },
                 max_tokens: max_tokens.max(1),
                 stop: self.stop.clone(),
                 prompt_only: max_tokens == 0,
             })
-            .collect()
+            .collect())
     }
 }
 

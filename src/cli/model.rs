@@ -153,7 +153,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             match tokenizer {
                 Some(from) => copy_tokenizer(&from, &out)?,
                 None if distkv_model::load::is_assistant(&out) => {}
-                None => synth::write_tokenizer(&out, hf::parse(&config, None)?.model.vocab)?,
+                None => synth::write_tokenizer(&out, hf::parse(&config, None)?.model.input_vocab())?,
             }
             println!(
                 "{}: {} parameters, {} of {dtype} in {} file(s), seed {seed}",
@@ -241,6 +241,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "experts_chosen": config.mixture.as_ref().map(|mixture| mixture.routing.chosen),
         "expert_ffn": config.mixture.as_ref().map(|mixture| mixture.ffn),
         "vocab": config.vocab,
+        "input_vocab": config.input_vocab(),
         "max_positions": config.max_positions,
         "tied_embeddings": config.tied_embeddings,
         "qkv_bias": model.params.qkv_bias,
@@ -250,6 +251,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "rope": rope,
         "sliding_layers": windows,
         "sliding_window": config.windows.iter().flatten().next(),
+        "chunked_attention": config.extras.chunks_attention,
         "latent_rank": config.attention.latent,
         "recurrent_layers": config.layers - config.attention_layers().count(),
         "state_bytes": groups.state_bytes(),
@@ -329,7 +331,8 @@ fn print_report(report: &Value) {
         }
     }
     if number("sliding_layers") > 0 {
-        options.push(format!("window {} in {} layers", report["sliding_window"], report["sliding_layers"]));
+        let kind = if yes("chunked_attention") { "chunks of" } else { "window" };
+        options.push(format!("{kind} {} in {} layers", report["sliding_window"], report["sliding_layers"]));
     }
     match (&report["vision_tower"], report["vision_tower"]["error"].as_str()) {
         (Value::Null, _) => {}

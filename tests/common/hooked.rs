@@ -12,7 +12,7 @@ use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
     AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf, Norm, PartOrder,
-    Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
+    Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput, Window,
 };
 use distkv_engine::node::device::EngineDevice;
 use distkv_engine::node::{Instance, ModelParts, NodeError};
@@ -133,6 +133,7 @@ impl LayerKernels for Hooked {
         fn copy_slice(x: &Buffer, rows: usize, first: usize, out: &mut Buffer);
         fn reorder_parts(x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer);
         fn sigmoid_gate(gate: &Buffer, rows: usize, x: &mut Buffer);
+        fn weigh_by_best(scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer);
         fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
         fn scale(x: &mut Buffer, rows: usize, factor: f32);
         fn softcap(x: &mut Buffer, rows: usize, limit: f32);
@@ -144,7 +145,7 @@ impl MixerKernels for Hooked {
     forward! {
         fn rope_append(shape: &AttentionShape, rope: usize, norms: Option<HeadNorms<'_, Vector>>, layer: KvLayer,
             pool: &KvPool, qkv: &mut Buffer);
-        fn attention(shape: &AttentionShape, window: Option<u32>, layer: KvLayer, pool: &KvPool, qkv: &Buffer,
+        fn attention(shape: &AttentionShape, window: Option<Window>, layer: KvLayer, pool: &KvPool, qkv: &Buffer,
             o: &mut Buffer, lse: &mut Buffer);
         fn qk_mean_squares(shape: &AttentionShape, qkv: &Buffer, rows: usize, factor: f32, out: &mut Buffer);
         fn qk_norm(shape: &AttentionShape, rows: usize, norms: [Norm<'_, Vector>; 2], mean_squares: Option<&Buffer>,

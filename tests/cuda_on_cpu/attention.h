@@ -10,6 +10,9 @@
 
 namespace distkv {
 
+// A window of the kind that `length` selects, so that the choice takes no further random number.
+inline uint32_t window_of(uint32_t length) { return length % 3 == 0 ? length | CHUNKED : length; }
+
 struct Sequences {
     uint32_t d, kv_heads, group, tokens, window, pairs, blocks = 0;
     uint32_t block_stride = 1; // as in cuda/api.h
@@ -156,7 +159,8 @@ struct Sequences {
                 for (uint32_t n = 0; n < seq.pages; n++) {
                     const Page &page = pages[seq.page + n];
                     for (uint32_t t = 0; t < page.tokens && page.position + t <= position; t++) {
-                        if (window != 0 && position - page.position - t >= window)
+                        const uint32_t key = page.position + t, length = window & ~CHUNKED;
+                        if (window & CHUNKED ? key / length != position / length : window != 0 && position - key >= window)
                             continue;
                         double score = 0;
                         for (uint32_t e = 0; e < d; e++)

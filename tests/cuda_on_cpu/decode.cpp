@@ -17,7 +17,7 @@ struct Case : Sequences {
     Case() {
         const uint32_t sizes[] = {16, 32, 48, 64, 256};
         d = one_in(2) ? 64 : 128, kv_heads = pick(1, 5), tokens = sizes[pick(0, 5)], fp8 = one_in(3);
-        narrow = one_in(2), group = pick(1, narrow ? 9 : 17), window = one_in(3) ? pick(1, 200) : 0;
+        narrow = one_in(2), group = pick(1, narrow ? 9 : 17), window = one_in(3) ? window_of(pick(1, 200)) : 0;
         own = false, normed = false, interleaved = false, pairs = d / 2, block_stride = one_in(3) ? 2 : 1;
         grid = pick(1, 6), slots_of_ring = pick(2, 6);
         const bool shared = one_in(4); // one sequence in many parts, for `merge_slices`

@@ -15,7 +15,7 @@ struct Case : Sequences {
     Case() {
         const uint32_t sizes[] = {16, 32, 48, 64, 256};
         d = one_in(2) ? 64 : 128, kv_heads = pick(1, 3), group = pick(1, 9), tokens = sizes[pick(0, 5)];
-        cluster = 1u << pick(0, 4), window = one_in(3) ? pick(1, 200) : 0;
+        cluster = 1u << pick(0, 4), window = one_in(3) ? window_of(pick(1, 200)) : 0;
         interleaved = one_in(2), normed = one_in(3), pairs = one_in(4) ? d / 4 : d / 2;
         capacity = one_in(2) ? 64 : pick(8, 257);
         for (uint32_t left = pick(1, 3); left > 0; left--) {

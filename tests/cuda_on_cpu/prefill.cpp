@@ -26,7 +26,7 @@ struct Case : Sequences {
     Case() {
         const uint32_t sizes[] = {16, 32, 48, 64, 256}, widths[] = {64, 80, 96, 128, 256};
         d = widths[pick(0, 5)], tokens = sizes[pick(0, 5)], kv_heads = pick(1, 3), group = pick(1, 6);
-        window = one_in(3) ? pick(1, 200) : 0, grid = pick(1, 4);
+        window = one_in(3) ? window_of(pick(1, 200)) : 0, grid = pick(1, 4);
 #ifndef HOPPER
         fp8 = one_in(3);
 #endif

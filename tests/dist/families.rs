@@ -12,8 +12,9 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 20] = [
+const MODELS: [&str; 23] = [
     "apertus",
+    "apertus1.5",
     "deepseek-v2",
     "deepseek-v2-lite",
     "deepseek-v3",
@@ -23,6 +24,8 @@ const MODELS: [&str; 20] = [
     "granite-moe",
     "granite4",
     "granite4-h",
+    "llama4-maverick",
+    "llama4-scout",
     "minimax-m2",
     "mistral4",
     "nemotron-h",

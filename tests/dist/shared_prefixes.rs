@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use distkv_compute::device::cpu::{CpuHolder, CpuOptions};
-use distkv_compute::device::{AttentionShape, AttnSeq, HeldStep, HolderKernel, LayerAttention, SlotBody};
+use distkv_compute::device::{AttentionShape, AttnSeq, HeldStep, HolderKernel, LayerAttention, SlotBody, Window};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
@@ -41,7 +41,7 @@ fn nested_prefixes_give_the_partials_of_separate_sequences() {
         let lse = o.split_off(queries.len());
         [o, lse]
     };
-    for window in [None, Some(500)] {
+    for window in [None, Some(Window::Sliding(500))] {
         let together = attend(window, &seqs, &queries).concat();
         let own = |seq: &AttnSeq| &queries[seq.row as usize * width..][..seq.rows as usize * width];
         let alone: Vec<_> = seqs.iter().map(|seq| attend(window, &[AttnSeq { row: 0, ..*seq }], own(seq))).collect();

@@ -10,8 +10,9 @@ use crate::common::cluster::{Setup, prompt, tokens};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-/// Between them, they pack narrow full-attention layers and narrow window layers, share KV, and have attention sinks.
-const MODELS: [&str; 4] = ["gemma3", "gemma4-moe", "gemma4-e", "gpt-oss"];
+/// Between them, they pack narrow full-attention layers and narrow window layers, share KV, and have attention sinks
+/// and chunks.
+const MODELS: [&str; 5] = ["gemma3", "gemma4-moe", "gemma4-e", "gpt-oss", "llama4-scout"];
 
 fn for_each_model(check: impl Fn(&str, &ModelFiles)) {
     for golden in GoldenModel::all().iter().filter(|model| MODELS.contains(&&*model.name)) {

@@ -29,6 +29,7 @@ bool claim_device() {
 }
 
 constexpr Profile PROFILES[] = {
+    {"h200", "NVIDIA H200", 90, 132, 60, 143000, 3201000, 6016},
     {"h100", "NVIDIA H100 80GB HBM3", 90, 132, 50, 81000, 2619000, 5120},
     {"a100", "NVIDIA A100-SXM4-80GB", 80, 108, 40, 81000, 1593000, 5120},
     {"l40s", "NVIDIA L40S", 89, 142, 96, 45500, 9001000, 384},
@@ -59,7 +60,7 @@ const Profile *profile() {
             if (key && strcmp(key, profile.key) == 0 && !LINKED_ARCHITECTURE)
                 return ignore_prefaulting(), &profile;
         if (key)
-            fprintf(stderr, "FAKE_CUDA_GPU must be h100, a100 or l40s, and needs the driver without kernels\n"), abort();
+            fprintf(stderr, "FAKE_CUDA_GPU must be h200, h100, a100 or l40s, and needs the driver without kernels\n"), abort();
         return nullptr;
     }();
     return found;

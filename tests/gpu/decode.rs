@@ -6,7 +6,7 @@ use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Fe
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{
-    AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, RowSlot, StepImages, StepInput,
+    AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, RowSlot, StepImages, StepInput, Window,
 };
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
@@ -222,7 +222,7 @@ pub fn chain(settings: &Settings) -> Result<String, String> {
 /// Decoding sequences with short contexts, some with gaps.
 struct Case {
     shape: AttentionShape,
-    window: Option<u32>,
+    window: Option<Window>,
     kv: KvShape,
     slots: Vec<RowSlot>,
     seqs: Vec<AttnSeq>,
@@ -248,7 +248,7 @@ impl Case {
             block_tokens,
             dtype: KvDtype::Bf16,
         };
-        let window = random.random_bool(0.3).then(|| random.random_range(1..200));
+        let window = random.random_bool(0.3).then(|| crate::kernels::window_of(random.random_range(1..200)));
         let mut case = Self { shape, window, kv, slots: Vec::new(), seqs: Vec::new(), runs: Vec::new() };
         let rows = *[1u32, 2, 3, 8, 20].choose(random).expect("not empty");
         let mut next = 0;

@@ -8,7 +8,7 @@ use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Features};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{
-    AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, Pass, Rope, RowSlot, StepImages, StepInput,
+    AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, Pass, Rope, RowSlot, StepImages, StepInput, Window,
 };
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::self_test::probe::Probed;
@@ -55,7 +55,7 @@ pub const ROPE: fn(usize) -> Rope = |pairs| Rope {
 /// Random sequences and the rBlocks of their KV.
 pub struct Case {
     pub shape: AttentionShape,
-    pub window: Option<u32>,
+    pub window: Option<Window>,
     pub kv: KvShape,
     pub blocks: u32,
     slots: Vec<RowSlot>,
@@ -86,7 +86,7 @@ impl Case {
         let kv = KvShape { layers: 2, kv_heads: wide, head_dim: head, block_tokens, dtype };
         let mut case = Self {
             shape,
-            window: random.random_bool(0.3).then(|| random.random_range(1..200)),
+            window: random.random_bool(0.3).then(|| window_of(random.random_range(1..200))),
             kv,
             blocks: 0,
             slots: Vec::new(),
@@ -490,4 +490,9 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
         return Err(format!("{same} of {all} sampled tokens match the host's"));
     }
     Ok(format!("{same} of {all} sampled tokens match the host's"))
+}
+
+/// A window of the kind that its length selects.
+pub fn window_of(tokens: u32) -> Window {
+    if tokens.is_multiple_of(3) { Window::Chunk(tokens) } else { Window::Sliding(tokens) }
 }

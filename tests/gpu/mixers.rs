@@ -125,7 +125,7 @@ impl LatentCase {
         device.reserve_latent(self.chunk + 3, &latent)?;
         let positions = PositionEncoding {
             ropes: vec![Rope { interleaved: self.interleaved, ..ROPE(shape.rope_dim / 2) }],
-            query_scaling: Some(QueryScaling { beta: 0.3, interval: self.context as u32 }),
+            query_scaling: Some(QueryScaling { beta: 0.3, interval: self.context as u32, replaces_rope: false }),
             axes: Vec::new(),
         };
         let mut outputs = Outputs::new();

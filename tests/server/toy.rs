@@ -265,8 +265,18 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
     let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
     let own = OwnModel { names, root, adapters, routes, reuses_prefixes: true };
     let packed = Packed { outline: Outline { max_len, ..Outline::default() }, ..Packed::default() };
-    let settings =
-        Settings { max_len, vocab, hidden, eos, defaults, embedding, pooler: Default::default(), policy }.into();
+    let settings = Settings {
+        max_len,
+        vocab,
+        input_vocab: vocab,
+        hidden,
+        eos,
+        defaults,
+        embedding,
+        pooler: Default::default(),
+        policy,
+    }
+    .into();
     let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
     let instance = Instance {
         id,

@@ -1,4 +1,4 @@
-//! Hybrid models, latent and sparse attention, OLMo and Apertus.
+//! Hybrid models, latent and sparse attention, OLMo, Apertus and Llama 4.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -62,6 +62,12 @@ fn mamba_and_ungated_activations_match_the_reference() {
 }
 
 #[test]
+fn chunked_attention_and_a_narrow_lm_head_match_the_reference() {
+    check(AMPERE, "goldens lent --models llama4-scout");
+    check(AMPERE, "goldens --models apertus1.5");
+}
+
+#[test]
 fn kernels_are_self_tested_on_hopper_too() {
     let folder = tempfile::tempdir().unwrap();
     let model = olmo(folder.path());
@@ -86,9 +92,13 @@ mod long {
         let latent = ["latent_append", "multiply_heads", "attention_latent", "latent_scatter"];
         let (sparse, mamba) =
             (["index_append", "index_select", "selected_pages"], ["delta_recur", "mamba_norm", "glu"]);
-        for (name, kernels) in
-            [("qwen3-next", &hybrid[..]), ("deepseek-v2-lite", &latent), ("glm5", &sparse), ("nemotron3", &mamba)]
-        {
+        for (name, kernels) in [
+            ("qwen3-next", &hybrid[..]),
+            ("deepseek-v2-lite", &latent),
+            ("glm5", &sparse),
+            ("nemotron3", &mamba),
+            ("llama4-scout", &["weigh_by_best"]),
+        ] {
             let model = golden(folder.path(), name, json!({}));
             assert_covers(&model, &[]);
             assert_each_is_blamed(&model, &[], kernels);
@@ -98,7 +108,7 @@ mod long {
     /// The GEMM chain computes the narrow gate projections.
     #[test]
     fn models_match_the_reference_on_hopper() {
-        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite");
+        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick");
     }
 
     #[test]
@@ -113,6 +123,7 @@ mod long {
             "deepseek-v3.2",
             "glm5",
             "granite4-h",
+            "llama4-maverick",
             "nemotron-h",
             "nemotron3",
         ]) {

@@ -370,6 +370,23 @@ mod long {
     }
 
     #[test]
+    fn apertus_1_5_starts_as_planned() {
+        let host = Host::new("h200", 1, 250);
+        let server = Server::start(host.serve(&hollow_model(&host, "apertus-1.5-8b"), "--host-kv-memory 0"));
+        complete(&server.url, 5000).unwrap();
+        assert_plan_holds(&server, 128 << 10);
+    }
+
+    #[test]
+    fn llama_4_scout_starts_as_planned_on_two_gpus() {
+        let host = with_nccl(Host::new("h200", 2, 250));
+        let options = "-tp 2 --step-timeout-ms 0 --host-kv-memory 0";
+        let server = Server::start(host.serve(&hollow_model(&host, "llama-4-scout"), options));
+        complete(&server.url, 9000).unwrap();
+        assert_plan_holds(&server, 96 << 10);
+    }
+
+    #[test]
     fn llama_3_70b_starts_as_planned_on_eight_gpus() {
         let host = with_nccl(Host::new("h100", 8, 250));
         let options = "-tp 8 --step-timeout-ms 0 --host-kv-memory 200GiB";

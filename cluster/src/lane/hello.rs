@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use distkv_kv::exchange::{MAX_SELECTED, QueryDtype};
-use distkv_kv::heads::{AttentionShape, LayerAttention};
+use distkv_kv::heads::{AttentionShape, LayerAttention, Window};
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::step::TokenPart;
 use serde::{Deserialize, Serialize};
@@ -69,8 +69,7 @@ pub struct LayerKeys {
     pub head_dim: u32,
     /// See [`LayerAttention::kv`]. Several layers may share their keys.
     pub kv: u32,
-    /// The length of the sliding window, if the layer has one.
-    pub window: Option<u32>,
+    pub window: Option<Window>,
 }
 
 impl LaneHello {
@@ -178,7 +177,7 @@ impl LaneHello {
                 .with_heads(kv_heads as usize, head_dim as usize)
                 .filter(|_| (1..=MAX_HEAD_DIM).contains(&head_dim));
             ensure(packed.is_some_and(|(_, count)| kv / count < shape.layers), "a layer's keys do not fit the rBlock")?;
-            ensure(window != Some(0), "a sliding window is empty")?;
+            ensure(window.is_none_or(|window| window.tokens() > 0), "a window is empty")?;
             let is_whole = (kv_heads, shape.kv_heads, head_dim) == (1, 1, shape.head_dim);
             let fits = |rank| is_whole && head_dim <= MAX_HEAD_DIM / 2 && (1..=2 * head_dim).contains(&rank);
             ensure(self.latent.is_none_or(fits), "the latent does not fit the rBlock")?;

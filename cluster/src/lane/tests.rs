@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distkv_fabric::Address;
 use distkv_kv::exchange::QueryDtype;
-use distkv_kv::heads::{AttentionShape, LayerAttention};
+use distkv_kv::heads::{AttentionShape, LayerAttention, Window};
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvRun, KvShape, LoanId};
@@ -33,7 +33,7 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
 
 fn dense_hello(debtor: InstanceId) -> LaneHello {
     let heads = AttentionShape { heads: 1, kv_heads: 1, head_dim: 8, scale: 1.0, latent: None };
-    let layers = [0, 1, 2].map(|kv| LayerAttention { heads, window: (kv == 1).then_some(6), kv });
+    let layers = [0, 1, 2].map(|kv| LayerAttention { heads, window: (kv == 1).then_some(Window::Sliding(6)), kv });
     LaneHello::new(debtor, (SHAPE, &layers), (16, QueryDtype::F32), Key(vec![9]))
 }
 
@@ -151,7 +151,10 @@ fn a_query_is_answered_from_what_was_placed_and_its_partial_merged_once() {
         let (slot, header) = rig.post(layer);
         let lane = rig.creditor.lane(0).unwrap();
         let query = lane.admit(&header).unwrap();
-        assert_eq!((query.plan.runs[0].block, query.layer.window), (moved.placement.block, (layer == 1).then_some(6)));
+        assert_eq!(
+            (query.plan.runs[0].block, query.layer.window),
+            (moved.placement.block, (layer == 1).then_some(Window::Sliding(6)))
+        );
         lane.confirm(&header).unwrap();
         assert!(rig.debtor.awaited().is_some());
         assert_eq!(rig.arrived(slot, &header), Some(77));

@@ -35,6 +35,10 @@ impl TowerOptions {
         if self.language_model_only || files.embedding.is_some() {
             return Ok(files);
         }
+        let has = |field: &&str| files.multimodal_config.as_ref().is_some_and(|config| !config[*field].is_null());
+        if ["audio_config", "audio_tokenizer_config"].iter().any(has) {
+            tracing::info!("the model takes no audio: DistKV does not load audio encoders");
+        }
         match self.open_tower(model, &files) {
             Ok(None) if self.mm_processor_kwargs.is_some() || self.media_io_kwargs.is_some() => {
                 tracing::warn!("--mm-processor-kwargs and --media-io-kwargs have no effect: the model takes no images");

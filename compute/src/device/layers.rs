@@ -122,6 +122,10 @@ pub trait LayerKernels: Storage {
     /// `x[r] *= sigmoid(gate[r])`. If `gate` is narrower, each of its elements applies to an equal slice of the row.
     fn sigmoid_gate(&mut self, gate: &Self::Buffer, rows: usize, x: &mut Self::Buffer);
 
+    /// `out[r] = x[r] · sigmoid(max(scores[r]))`, where `scores` is f32: the input of the one expert that a row selects, if
+    /// the routing weight applies to that.
+    fn weigh_by_best(&mut self, scores: &Self::Buffer, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
+
     /// `out[r] = x[r]`, cast to the device's compute dtype.
     fn copy(&mut self, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
 

@@ -5,7 +5,7 @@ use distkv_kv::rblock::KvShape;
 use distkv_kv::step::TokenPart;
 use serde::{Deserialize, Serialize};
 
-use super::{AttentionShape, KvLayer, Norm, Storage};
+use super::{AttentionShape, KvLayer, Norm, Storage, Window};
 
 /// RMSNorm weights for each head of Q and K (QK-norm) and optionally V, `[head_dim]` each.
 #[derive(Debug)]
@@ -274,13 +274,13 @@ pub trait MixerKernels: Storage {
         qkv: &mut Self::Buffer,
     );
 
-    /// Causal MicroAttention of the step's rows over their local KV in `layer`, limited to the last `window` positions
-    /// if given. Each row gets `[heads · head_dim]` in `o` and `[heads]` natural-log values in `lse`; a row without
+    /// Causal MicroAttention of the step's rows over their local KV in `layer`, limited to a `window` if
+    /// given. Each row gets `[heads · head_dim]` in `o` and `[heads]` natural-log values in `lse`; a row without
     /// keys gets (0, −∞).
     fn attention(
         &mut self,
         shape: &AttentionShape,
-        window: Option<u32>,
+        window: Option<Window>,
         layer: KvLayer,
         pool: &KvPool,
         qkv: &Self::Buffer,

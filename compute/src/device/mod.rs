@@ -52,7 +52,7 @@ use distkv_kv::error::MemoryError;
 
 pub use adapters::AdapterKernels;
 pub use distkv_kv::groups::KvLayer;
-pub use distkv_kv::heads::{AttentionShape, LayerAttention};
+pub use distkv_kv::heads::{AttentionShape, LayerAttention, Window};
 pub use distkv_kv::step::{AttnSeq, HeadRows, RowSlot, StepImages, StepInput, StepKind};
 pub use encoders::{
     Activation, EmbeddingTables, EncoderKernels, Mlp, PackedBatch, PackedInput, PackedRow, PoolingMode, Projection,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 pub struct PositionEncoding {
     /// Layers refer to these by index. One without frequencies rotates nothing.
     pub ropes: Vec<Rope>,
-    /// Applied to the queries of every layer.
     pub query_scaling: Option<QueryScaling>,
     /// For multimodal RoPE: which of a row's [three positions](super::StepImages::positions) each pair rotates by.
     /// Pairs that are not listed take the first.
@@ -15,6 +14,11 @@ pub struct PositionEncoding {
 }
 
 impl PositionEncoding {
+    /// The query scaling of the layers that have the RoPE with this index.
+    pub fn query_scaling_with(&self, rope: usize) -> Option<QueryScaling> {
+        self.query_scaling.filter(|scaling| !scaling.replaces_rope || self.ropes[rope].inv_freq.is_empty())
+    }
+
     pub fn axis(&self, pair: usize) -> usize {
         self.axes.get(pair).map_or(0, |&axis| axis.into())
     }
@@ -43,10 +47,22 @@ pub struct QueryScaling {
     pub beta: f32,
     /// Number of consecutive positions that share a query scaling factor.
     pub interval: u32,
+    /// Llama 4's own form. It applies only to the layers without RoPE, and counts positions from 1.
+    pub replaces_rope: bool,
 }
 
 impl QueryScaling {
+    /// The number that the first position has.
+    pub fn origin(&self) -> u32 {
+        self.replaces_rope.into()
+    }
+
+    /// The number of leading positions whose factor is 1.
+    pub fn unscaled(&self) -> usize {
+        (self.interval - self.origin()) as usize
+    }
+
     pub fn factor(&self, position: u32) -> f32 {
-        1.0 + self.beta * (1.0 + (position / self.interval) as f32).ln()
+        1.0 + self.beta * (1.0 + ((position + self.origin()) / self.interval) as f32).ln()
     }
 }

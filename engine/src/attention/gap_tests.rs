@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use distkv_compute::device::cpu::{CpuHolder, CpuOptions, reference};
-use distkv_compute::device::{AttentionShape, HeldStep, HolderKernel, LayerAttention, SlotBody};
+use distkv_compute::device::{AttentionShape, HeldStep, HolderKernel, LayerAttention, SlotBody, Window};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
@@ -37,7 +37,7 @@ fn blocks_after_a_row_are_not_attended_to() {
     let mut holder = CpuHolder::new(CpuOptions { threads: 2, ..CpuOptions::default() }).unwrap();
     let mut steps = 0;
     for (position, rows) in [(16, 1), (20, 5), (32, 16), (47, 1), (16, 40), (0, 3)] {
-        for window in [None, Some(20)] {
+        for window in [None, Some(Window::Sliding(20)), Some(Window::Chunk(20))] {
             let q = noise(rows * shape.q_width(), u64::from(position) + 7);
             let seqs = [AttnSeq { row: 0, rows: rows as u32, position, run: 0, runs: runs.len() as u32 }];
             steps += 1;

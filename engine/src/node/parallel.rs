@@ -255,7 +255,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
         let limits = Limits {
             rows: model.schedule.max_rows,
             logits: model.schedule.max_logits,
-            vocab: model.config.vocab,
+            vocab: model.config.input_vocab(),
             hidden: model.config.hidden,
             placeholders: D::SAMPLES_ON_DEVICE && rank.group.layout.pipeline == 1,
             draft_placeholders: D::SAMPLES_ON_DEVICE,

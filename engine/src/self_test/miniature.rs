@@ -201,7 +201,7 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     let extras = &mut config.extras;
     extras.shared_kv = count_before(model.model_layers()).saturating_sub(count_before(model.kv_layers()));
     extras.feed_forwards = layers.iter().filter_map(|&layer| model.extras.feed_forwards.get(layer).copied()).collect();
-    extras.norm_offset = 0.0;
+    (extras.norm_offset, extras.input_vocab) = (0.0, None);
     extras.head = extras.head.filter(|_| layers.contains(&model.model_layers()));
     extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
     extras.token_inputs.iter_mut().for_each(|inputs| reduce(&mut inputs.vocab, VOCAB, 1));

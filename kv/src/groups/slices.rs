@@ -121,13 +121,13 @@ impl LayerGroups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::heads::{AttentionShape, LayerAttention};
+    use crate::heads::{AttentionShape, LayerAttention, Window};
     use crate::rblock::KvDtype;
 
     fn attention(kv: usize, window: Option<u32>) -> LayerAttention {
         LayerAttention {
             heads: AttentionShape { heads: 2, kv_heads: 1, head_dim: 8, scale: 1.0, latent: None },
-            window,
+            window: window.map(Window::Sliding),
             kv,
         }
     }

@@ -22,7 +22,9 @@ struct Original {
 }
 
 pub(super) struct BaseCopies {
-    shape: (usize, usize),
+    /// The rows of the embedding and of the LM head.
+    rows: [usize; 2],
+    hidden: usize,
     embedding: Option<Original>,
     head: Option<Original>,
 }
@@ -35,13 +37,13 @@ impl BaseCopies {
             stored.filter(|_| is_plain).map(|it| Original { file: it.file.clone(), offset: it.offset, dtype })
         };
         let head = if base.config.tied_embeddings { Param::Embedding } else { Param::LmHead };
-        let shape = (base.config.vocab, base.config.hidden);
-        Self { shape, embedding: original(Param::Embedding), head: original(head) }
+        let (rows, hidden) = ([base.config.input_vocab(), base.config.vocab], base.config.hidden);
+        Self { rows, hidden, embedding: original(Param::Embedding), head: original(head) }
     }
 
     /// The most bytes that both copies take.
     pub fn max_bytes(&self) -> usize {
-        2 * self.shape.0 * self.shape.1 * size_of::<f32>()
+        (self.rows[0] + self.rows[1]) * self.hidden * size_of::<f32>()
     }
 
     /// Of a quantized `param`, only the shape is compared.
@@ -50,8 +52,8 @@ impl BaseCopies {
             let remedy = "merge the adapter into the model with PEFT's merge_and_unload(), and serve the result";
             Err(format!("unsupported: the tensor replaces the model's, {how}; {remedy}").into())
         };
-        let (rows, cols) = self.shape;
-        if (copy.rows, copy.cols) != self.shape {
+        let (rows, cols) = (self.rows[usize::from(param == Param::LmHead)], self.hidden);
+        if (copy.rows, copy.cols) != (rows, cols) {
             return differs(format!("and has shape [{}, {}] instead of [{rows}, {cols}]", copy.rows, copy.cols));
         }
         let original = if param == Param::LmHead { &self.head } else { &self.embedding };

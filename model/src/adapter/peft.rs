@@ -100,7 +100,7 @@ fn pair<'a>(
     let (mut tensor, mut count) = (usual_name(reader, &module) + ".weight", 1);
     if let Some((experts, layer)) = fused_experts(reader, &module) {
         let is_stacked =
-            !matches!(reader.params.naming.experts, ExpertTensors::Transposed | ExpertTensors::Interleaved);
+            !matches!(reader.params.naming.experts, ExpertTensors::Transposed(_) | ExpertTensors::Interleaved);
         if !is_stacked || !config.has_fused_experts {
             return Err("unsupported: fused experts that are transposed, or were saved before PEFT 0.19".into());
         }

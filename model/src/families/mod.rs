@@ -13,6 +13,7 @@ mod glm;
 mod gpt_oss;
 mod granite;
 mod llama;
+mod llama4;
 mod mamba;
 mod minimax;
 mod mistral;
@@ -117,6 +118,7 @@ const WINDOW_KEY: &[GgufKey] = &[("sliding_window", "attention.sliding_window")]
 
 pub(crate) static ALL: &[Description] = &[
     LLAMA,
+    llama4::LLAMA4,
     mistral::MISTRAL,
     mistral::MINISTRAL3,
     mistral::MIXTRAL,

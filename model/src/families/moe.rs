@@ -62,6 +62,7 @@ impl Reader<'_> {
             shared: 0,
             parallel: false,
             latent: None,
+            weighs_inputs: false,
         })
     }
 

@@ -116,6 +116,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     model.norm_eps = reader.positive("layer_norm_epsilon", 1e-5)? as f32;
     model.mixture = feed_forwards.contains(&FeedForwardKind::Experts).then(|| experts(reader)).transpose()?;
     (model.extras.ungated, model.extras.feed_forwards) = (Some(Ungated::SquaredRelu), feed_forwards);
+    model.extras.numbers_blocks = true;
     config.params.router_correction = true;
     reader
         .add_mamba_layers(&mut config, &recurrent, &MAMBA, |_| reader.count("mamba_head_dim", DeltaShape::MAX_DIM))?;

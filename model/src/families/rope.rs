@@ -119,7 +119,7 @@ impl<'a> Reader<'a> {
         let beta = rope.required("llama_4_scaling_beta", rope.positive("llama_4_scaling_beta")?)? as f32;
         let interval = rope.count("original_max_position_embeddings", MAX_DIM)?;
         let interval = rope.required("original_max_position_embeddings", interval)? as u32;
-        Ok(Some(QueryScaling { beta, interval }))
+        Ok(Some(QueryScaling { beta, interval, replaces_rope: false }))
     }
 }
 

@@ -97,7 +97,7 @@ impl Locator<'_> {
 
     /// The name of a parameter that is not fused with others.
     fn name(&self, layer: usize, param: P) -> &'static str {
-        let is_joined = self.config.head_layer() == Some(layer) && !self.config.extras.feed_forwards.is_empty();
+        let is_joined = self.config.head_layer() == Some(layer) && self.config.extras.numbers_blocks;
         let naming = if is_joined { Naming::POST_ATTENTION_NORM } else { self.naming };
         if let Some((_, name)) = naming.renamed.iter().find(|(of, _)| *of == param) {
             return name;

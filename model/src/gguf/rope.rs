@@ -24,7 +24,7 @@ pub fn query_scaling(reader: &Reader<'_>, default: f64) -> Result<Option<QuerySc
     let beta = if reader.fields.has(key) { reader.positive_or_zero(key)? } else { default } as f32;
     let interval = reader.fields.count("attention.temperature_length", MAX_DIM)?;
     let interval = interval.map_or_else(|| original_context(reader), Ok)? as u32;
-    Ok((beta > 0.0).then_some(QueryScaling { beta, interval }))
+    Ok((beta > 0.0).then_some(QueryScaling { beta, interval, replaces_rope: false }))
 }
 
 /// The context length before RoPE scaling.

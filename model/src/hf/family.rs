@@ -19,6 +19,8 @@ const MULTIMODAL: &[(&str, &str)] = &[
     ("qwen3_vl_moe", "Qwen3VLMoeForConditionalGeneration"),
     ("idefics3", "Idefics3ForConditionalGeneration"),
     ("smolvlm", "SmolVLMForConditionalGeneration"),
+    ("apertus1p5", "Apertus1p5ForConditionalGeneration"),
+    ("llama4", "Llama4ForConditionalGeneration"),
     ("kimi_k25", "KimiK25ForConditionalGeneration"),
 ];
 

@@ -65,8 +65,8 @@ pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
         }
         "llama3" => {
             let (low, high) = (positive("low_freq_factor")?, positive("high_freq_factor")?);
-            if high <= low {
-                return Err(inner.error("high_freq_factor", format!("{high} is not above low_freq_factor ({low})")));
+            if high < low {
+                return Err(inner.error("high_freq_factor", format!("{high} is below low_freq_factor ({low})")));
             }
             RopeScaling::Llama3 { factor: positive("factor")?, low, high, original: original()? }
         }

@@ -1,3 +1,4 @@
+use distkv_kv::heads::Window;
 use distkv_kv::rblock::KvDtype;
 use proptest::prelude::*;
 use serde_json::{Map, json};
@@ -545,7 +546,7 @@ fn gemma_4_head_shapes_depend_on_the_layer_type() {
         let of = model.layer_attention(layer);
         (of.heads.heads, of.heads.kv_heads, of.heads.head_dim, of.window, of.kv)
     };
-    assert_eq!((heads(4), heads(5)), ((32, 16, 256, Some(1024), 4), (32, 4, 512, None, 5)));
+    assert_eq!((heads(4), heads(5)), ((32, 16, 256, Some(Window::Sliding(1024)), 4), (32, 4, 512, None, 5)));
     assert_eq!((model.windows[59], model.eos.clone(), model.tied_embeddings), (None, vec![1, 106], true));
     // Only the first quarter of the 256 pairs is rotated.
     assert!(model.rope.inv_freq[63] > 0.0 && model.rope.inv_freq[64..] == [0.0; 192]);

@@ -28,7 +28,7 @@ use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{SafetensorsWeights, has_lm_head};
 use crate::tokenizer::Tokenizer;
-use crate::vision::{PROCESSOR_FILES, Vision, is_mmproj};
+use crate::vision::{PROCESSOR_FILES, TOWER_FIELDS, Vision, is_mmproj};
 use crate::weights::{Param, WeightSource};
 
 pub use crate::encoder::{Pooling, PoolingMode};
@@ -306,7 +306,7 @@ fn open_decoder(dir: &Path, config: Value, has_weights: bool, wants_head: bool) 
         embedding,
         expected,
         path: dir.into(),
-        multimodal_config: Some(config).filter(|config| !config["vision_config"].is_null()),
+        multimodal_config: Some(config).filter(|config| TOWER_FIELDS.iter().any(|it| !config[it].is_null())),
         ..ModelFiles::new(name(dir), parsed, weights)
     })
 }

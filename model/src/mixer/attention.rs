@@ -1,7 +1,7 @@
 //! Attention with keys and values per head: MHA and GQA, over the whole context or a sliding window.
 
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention};
+use distkv_compute::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention, Window};
 
 use super::MixerPass;
 use super::divided::RankMerge;
@@ -18,7 +18,7 @@ pub struct Attention<D: Device> {
     heads: AttentionShape,
     /// Layout of the fused QKV row. A KV-sharing layer has no KV heads.
     row: AttentionShape,
-    window: Option<u32>,
+    window: Option<Window>,
     /// See [`Bidirectional`](crate::config::Bidirectional).
     is_bidirectional: bool,
     rope: usize,
@@ -61,6 +61,10 @@ impl<D: Device> Attention<D> {
             false => (loader.linear(projections)?, None),
         };
         let ones = OwnedTensor::vector(&vec![1.0; heads.head_dim]);
+        let norm = |loader: &mut Loader<'_, D>, param| match kind.weightless_norm {
+            true => loader.weightless_norm(at(param), heads.head_dim).map(Some),
+            false => loader.optional_norm(at(param)),
+        };
         let v_norm = (has_kv && config.extras.normed_values).then(|| loader.device.load_vector(&[ones.view()]));
         let ranks = loader.share.tensor_ranks();
         Ok(Self {
@@ -73,8 +77,8 @@ impl<D: Device> Attention<D> {
             pooled: loader.groups.pooled_index(layer),
             qkv,
             qkv_bias: loader.optional(&[P::QBias, P::KBias, P::VBias].map(at)[..parts])?,
-            q_norm: loader.optional_norm(at(P::QNorm))?,
-            k_norm: loader.optional_norm(at(P::KNorm))?,
+            q_norm: norm(loader, P::QNorm)?,
+            k_norm: norm(loader, P::KNorm)?,
             norm_spans_heads: kind.norm_spans_heads,
             mean_squares: (kind.norm_spans_heads && ranks > 1)
                 .then(|| (ranks, loader.scratch.buffer_f32("mean squares", 2))),

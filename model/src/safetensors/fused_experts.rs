@@ -1,8 +1,11 @@
-//! Fused expert tensors of gpt-oss and Qwen3-VL. One tensor holds all experts of a layer, in gpt-oss with gate and up
-//! features interleaved. Unquantized tensors are transposed (`[experts, in, out]`). In MXFP4, each 32 values are 16 bytes in `…_blocks` (two
-//! adjacent elements per byte) and one exponent in `…_scales`.
+//! Fused expert tensors of gpt-oss, Qwen3-VL and Llama 4. One tensor holds all experts of a layer, in gpt-oss with gate
+//! and up features interleaved. Unquantized tensors are transposed (`[experts, in, out]`). In MXFP4, each 32 values are
+//! 16 bytes in `…_blocks` (two adjacent elements per byte) and one exponent in `…_scales`.
+
+use std::ops::Range;
 
 use distkv_compute::device::tensor::DType;
+use rayon::prelude::*;
 use safetensors::Dtype;
 
 use super::names::{ExpertTensors, Naming};
@@ -12,6 +15,8 @@ use crate::error::Result;
 use crate::weights::{LayerParam, Param, par_fill_rows};
 
 const BLOCK: usize = 32;
+/// The rows that are transposed together, so that whole cache lines are read.
+const TILE: usize = 32;
 
 /// One expert's parameter within a fused tensor.
 #[derive(Clone, Debug)]
@@ -34,7 +39,8 @@ pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Optio
     use LayerParam as P;
     let Param::Layer(layer, param) = param else { return None };
     let (prefix, [gate_up, down], transposed) = match naming.experts {
-        ExpertTensors::Transposed | ExpertTensors::Interleaved => ("mlp.experts", ["gate_up_proj", "down_proj"], true),
+        ExpertTensors::Transposed(module) => (module, ["gate_up_proj", "down_proj"], true),
+        ExpertTensors::Interleaved => ("mlp.experts", ["gate_up_proj", "down_proj"], true),
         ExpertTensors::Stacked(module, names) => (module, names, false),
         ExpertTensors::Separate(..) => return None,
     };
@@ -73,8 +79,9 @@ pub(super) fn find(
         _ => return Ok(None),
     };
     let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
+    let module = if let ExpertTensors::Transposed(module) = layout { module } else { "mlp.experts" };
     let name =
-        |end: &str| super::names::in_layer(config, layer, format!("model.layers.{layer}.mlp.experts.{tensor}{end}"));
+        |end: &str| super::names::in_layer(config, layer, format!("model.layers.{layer}.{module}.{tensor}{end}"));
     // Treat a bias as a matrix with one column.
     let (rows, ins) = if bias { (ins, 1) } else { (rows, ins) };
     let outs = rows * parts;
@@ -109,23 +116,38 @@ impl ExpertSlice {
         }
     }
 
-    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
-        let (values, dtype) = (self.values.data(inputs), self.dtype());
-        let feature = |row: usize| self.first + row * self.step;
-        let Some(exponents) = self.exponents.map(|exponents| exponents.data(inputs)) else {
-            let size = dtype.block_bytes();
-            let bytes = par_fill_rows(self.rows, self.ins * size, &|row, bytes| {
-                for (i, value) in bytes.chunks_exact_mut(size).enumerate() {
-                    let at = (self.expert * self.ins + i) * self.outs + feature(row);
-                    value.copy_from_slice(&values.bytes[at * size..][..size]);
+    /// The feature of the fused tensor that is the parameter's `row`.
+    fn feature(&self, row: usize) -> usize {
+        self.first + row * self.step
+    }
+
+    /// `rows` of an unquantized parameter, whose elements have `N` bytes.
+    fn transpose<const N: usize>(&self, values: &[u8], rows: Range<usize>) -> Vec<u8> {
+        let values = &values.as_chunks::<N>().0[self.expert * self.ins * self.outs..];
+        let mut out = vec![[0; N]; rows.len() * self.ins];
+        out.par_chunks_mut(TILE * self.ins).enumerate().for_each(|(tile, out)| {
+            for (input, features) in values.chunks_exact(self.outs).take(self.ins).enumerate() {
+                for (row, out) in (rows.start + tile * TILE..).zip(out.chunks_exact_mut(self.ins)) {
+                    out[input] = features[self.feature(row)];
                 }
-            });
-            return (dtype, bytes);
+            }
+        });
+        out.into_flattened()
+    }
+
+    /// Repacks `rows` of the parameter's `total` rows.
+    pub fn repack(&self, inputs: &Inputs<'_>, total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
+        let (values, dtype) = (self.values.data(inputs), self.dtype());
+        // A bias is one row of the parameter.
+        let rows = rows.start * (self.rows / total)..rows.end * (self.rows / total);
+        let Some(exponents) = self.exponents.map(|exponents| exponents.data(inputs)) else {
+            let transpose = if dtype == DType::F32 { Self::transpose::<4> } else { Self::transpose::<2> };
+            return (dtype, transpose(self, values.bytes, rows));
         };
         let blocks = self.ins / BLOCK;
-        let bytes = par_fill_rows(self.rows, blocks * dtype.block_bytes(), &|row, bytes| {
+        let bytes = par_fill_rows(rows.len(), blocks * dtype.block_bytes(), &|row, bytes| {
             for (block, bytes) in bytes.chunks_exact_mut(dtype.block_bytes()).enumerate() {
-                let at = (self.expert * self.outs + feature(row)) * blocks + block;
+                let at = (self.expert * self.outs + self.feature(rows.start + row)) * blocks + block;
                 bytes[0] = exponents.bytes[at];
                 deinterleave_nibbles(&values.at(at), &mut bytes[1..]);
             }

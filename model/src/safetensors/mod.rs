@@ -303,13 +303,15 @@ fn with_experts(
     config: &ModelConfig,
     layer: usize,
 ) -> OptionalParams {
-    if let ExpertTensors::Separate(module, _) = params.naming.experts
-        && let Some(down) =
-            found.get(&names::in_layer(config, layer, format!("model.layers.{layer}.{module}.down_proj")))
-    {
-        // This is how transformers holds the experts of every family, and how some checkpoints store them.
-        let is_transposed = down.shape.get(1).is_some_and(|&rows| rows != config.hidden);
-        params.naming.experts = if is_transposed { ExpertTensors::Transposed } else { ExpertTensors::stacked(module) };
+    let ExpertTensors::Separate(module, _) = params.naming.experts else { return params };
+    let stacked = |name| found.get(&names::in_layer(config, layer, format!("model.layers.{layer}.{module}.{name}")));
+    if let Some(down) = stacked("down_proj") {
+        // This is how transformers holds the experts of every family, and how some checkpoints store them. Either
+        // matrix may be square.
+        let differs = |tensor: &TensorInfo, axis: usize| tensor.shape.get(axis).is_some_and(|&n| n != config.hidden);
+        let is_transposed = differs(down, 1) || stacked("gate_up_proj").is_some_and(|gate_up| differs(gate_up, 2));
+        params.naming.experts =
+            if is_transposed { ExpertTensors::Transposed(module) } else { ExpertTensors::stacked(module) };
     }
     params
 }

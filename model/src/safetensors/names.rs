@@ -31,8 +31,8 @@ pub enum ExpertTensors {
     Separate(&'static str, [&'static str; 3]),
     /// Two tensors with these names in this module: `[experts, 2 · ffn, hidden]` and `[experts, hidden, ffn]`.
     Stacked(&'static str, [&'static str; 2]),
-    /// Like `stacked("mlp.experts")`, with each expert's matrices transposed (Qwen3-VL).
-    Transposed,
+    /// Like [`stacked`](Self::stacked), with each expert's matrices transposed (Qwen3-VL, Llama 4).
+    Transposed(&'static str),
     /// Transposed, with gate and up features interleaved (gpt-oss).
     Interleaved,
 }
@@ -162,7 +162,8 @@ fn expert_name(naming: Naming, layer: usize, expert: u32, projection: usize) -> 
             format!("model.layers.{layer}.{module}.{expert}.{}.weight", names[projection])
         }
         ExpertTensors::Stacked(module, names) => format!("model.layers.{layer}.{module}.{}", names[projection / 2]),
-        ExpertTensors::Transposed | ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
+        ExpertTensors::Transposed(module) => format!("model.layers.{layer}.{module}.{stacked}"),
+        ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
     }
 }
 

@@ -92,11 +92,7 @@ impl Repack {
             Self::Int4(weight) => weight.repack(inputs, rows),
             Self::Int8(weight) => weight.repack(inputs, rows),
             Self::Fp4(weight) => weight.repack(inputs, rows),
-            Self::FusedExpert(part) => {
-                let (dtype, bytes) = part.repack(inputs);
-                let row = bytes.len() / total;
-                (dtype, bytes[rows.start * row..rows.end * row].to_vec())
-            }
+            Self::FusedExpert(part) => part.repack(inputs, total, rows),
         }
     }
 }
@@ -157,7 +153,7 @@ pub(super) fn find(
     location: &Location,
     shape: (usize, usize),
 ) -> Result<Option<RepackPlan>> {
-    if let layout @ (ExpertTensors::Transposed | ExpertTensors::Interleaved) = params.naming.experts
+    if let layout @ (ExpertTensors::Transposed(_) | ExpertTensors::Interleaved) = params.naming.experts
         && let Some(plan) = fused_experts::find(tensors, layout, config, param, shape)?
     {
         return Ok(Some(plan));

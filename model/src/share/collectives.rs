@@ -75,7 +75,7 @@ pub struct GatheredLogits<D: Device> {
 
 impl<D: Device> GatheredLogits<D> {
     pub(crate) fn new(device: &mut D, share: &Share, rows: usize) -> Result<Self> {
-        let columns: Vec<_> = (0..share.split.ranks).map(|rank| share.split.vocab(&share.model, rank)).collect();
+        let columns: Vec<_> = (0..share.split.ranks).map(|rank| share.split.vocab(share.model.vocab, rank)).collect();
         let widest = columns.iter().map(Range::len).max().unwrap_or(0);
         let (all, parts) =
             (device.buffer_f32(rows, share.model.vocab)?, device.buffer_f32(rows, columns.len() * widest)?);

@@ -52,7 +52,8 @@ impl Share {
     pub(crate) fn cut(&self, param: Param, tensor: &RawTensor<'_>) -> Option<Cut> {
         let (rank, ranks, model) = (self.tensor_rank()?, self.split.ranks, &self.model);
         let (layer, param) = match param {
-            Param::Embedding | Param::LmHead => return Some(Cut::Rows(vec![self.vocab.clone()])),
+            Param::Embedding => return Some(Cut::Rows(vec![self.embedded.clone()])),
+            Param::LmHead => return Some(Cut::Rows(vec![self.vocab.clone()])),
             Param::Layer(layer, param) => (layer, param),
             _ => return None,
         };

@@ -49,8 +49,10 @@ pub struct Share {
     pub config: ModelConfig,
     /// The rank's layers in the whole model.
     pub layers: Range<usize>,
-    /// The rank's rows of the embedding and the LM head, and therefore its columns of the logits.
+    /// The rank's rows of the LM head, and therefore its columns of the logits.
     pub vocab: Range<usize>,
+    /// The rank's rows of the embedding.
+    pub embedded: Range<usize>,
     model: Arc<ModelConfig>,
     split: TensorSplit,
     tensor_rank: usize,
@@ -64,7 +66,8 @@ impl Share {
 
     fn new(model: Arc<ModelConfig>, layers: Range<usize>, split: TensorSplit, tensor_rank: usize) -> Self {
         let config = split.narrow(stages::narrow(&model, layers.clone()), tensor_rank);
-        Self { config, layers, vocab: split.vocab(&model, tensor_rank), model, split, tensor_rank }
+        let [vocab, embedded] = [model.vocab, model.input_vocab()].map(|tokens| split.vocab(tokens, tensor_rank));
+        Self { config, layers, vocab, embedded, model, split, tensor_rank }
     }
 
     /// The rank embeds tokens.

@@ -116,8 +116,8 @@ impl TensorSplit {
         config
     }
 
-    pub fn vocab(&self, model: &ModelConfig, rank: usize) -> Range<usize> {
-        self.part(model.vocab, unit(model.vocab, TILE, self.ranks), rank)
+    pub fn vocab(&self, tokens: usize, rank: usize) -> Range<usize> {
+        self.part(tokens, unit(tokens, TILE, self.ranks), rank)
     }
 
     pub fn experts(&self, model: &ModelConfig, rank: usize) -> Range<usize> {

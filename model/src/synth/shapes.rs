@@ -3,13 +3,15 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 12] = [
+pub const SHAPES: [&str; 14] = [
     "bench-125m",
     "bench-500m",
     "qwen2.5-0.5b",
     "llama-3.2-1b",
     "llama-3-8b",
     "llama-3-70b",
+    "llama-4-scout",
+    "apertus-1.5-8b",
     "qwen3-30b-a3b",
     "qwen3-235b-a22b",
     "qwen3.5-9b",
@@ -50,6 +52,34 @@ pub fn shape(name: &str) -> Option<Value> {
             "num_attention_heads": 64, "num_key_value_heads": 8, "vocab_size": 128256,
             "max_position_embeddings": 8192, "rope_theta": 500000.0, "tie_word_embeddings": false
         })),
+        "llama-4-scout" => json!({
+            "architectures": ["Llama4ForCausalLM"], "model_type": "llama4_text", "hidden_act": "silu",
+            "rms_norm_eps": 1e-5, "hidden_size": 5120, "intermediate_size": 8192, "intermediate_size_mlp": 16384,
+            "num_hidden_layers": 48, "num_attention_heads": 40, "num_key_value_heads": 8, "head_dim": 128,
+            "vocab_size": 202048, "max_position_embeddings": 10485760, "rope_theta": 500000.0,
+            "rope_scaling": {
+                "rope_type": "llama3", "factor": 16.0, "low_freq_factor": 1.0, "high_freq_factor": 1.0,
+                "original_max_position_embeddings": 8192
+            },
+            "attention_chunk_size": 8192, "no_rope_layers": [], "use_qk_norm": true, "num_local_experts": 16,
+            "num_experts_per_tok": 1, "interleave_moe_layer_step": 1
+        }),
+        "apertus-1.5-8b" => json!({
+            "architectures": ["Apertus1p5TextForCausalLM"], "model_type": "apertus1p5_text", "hidden_act": "xielu",
+            "rms_norm_eps": 1e-5, "hidden_size": 4096, "intermediate_size": 21504, "num_hidden_layers": 32,
+            "num_attention_heads": 32, "num_key_value_heads": 8, "vocab_size": 266752, "output_vocab_size": 131072,
+            "max_position_embeddings": 262144, "tie_word_embeddings": false,
+            "rope_parameters": {
+                "rope_type": "llama3", "rope_theta": 4000000.0, "factor": 32.0, "low_freq_factor": 1.0,
+                "high_freq_factor": 4.0, "original_max_position_embeddings": 8192
+            }
+        }),
+        _ => return qwen(name).or_else(|| deepseek(name)),
+    })
+}
+
+fn qwen(name: &str) -> Option<Value> {
+    Some(match name {
         "qwen2.5-0.5b" => json!({
             "architectures": ["Qwen2ForCausalLM"], "model_type": "qwen2", "hidden_act": "silu",
             "rms_norm_eps": 1e-6, "hidden_size": 896, "intermediate_size": 4864, "num_hidden_layers": 24,
@@ -80,6 +110,12 @@ pub fn shape(name: &str) -> Option<Value> {
             "linear_num_key_heads": 16, "linear_num_value_heads": 32, "linear_key_head_dim": 128,
             "linear_value_head_dim": 128, "linear_conv_kernel_dim": 4
         }),
+        _ => return None,
+    })
+}
+
+fn deepseek(name: &str) -> Option<Value> {
+    Some(match name {
         "deepseek-v2-lite" => json!({
             "architectures": ["DeepseekV2ForCausalLM"], "model_type": "deepseek_v2", "hidden_act": "silu",
             "rms_norm_eps": 1e-6, "hidden_size": 2048, "intermediate_size": 10944, "num_hidden_layers": 27,

@@ -22,6 +22,8 @@ pub const PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_c
 
 /// Sanity limit on every size and count in a tower's configuration.
 const MAX_SIZE: usize = 1 << 15;
+/// The fields of `config.json` that may configure a tower. The second is Apertus's.
+pub(crate) const TOWER_FIELDS: [&str; 2] = ["vision_config", "vision_tokenizer_config"];
 /// Sanity limit on the layers.
 const MAX_LAYERS: usize = 256;
 
@@ -96,7 +98,8 @@ type Configured = (&'static Description, TowerConfig, Processor);
 
 fn read_hf(config: &Value, settings: &Value, text: &ModelConfig) -> Result<Option<Configured>> {
     let root = Fields::new("config.json", config)?;
-    let Some(vision) = root.object("vision_config")? else { return Ok(None) };
+    let field = TOWER_FIELDS.into_iter().find(|field| !config[field].is_null());
+    let Some(vision) = field.map(|field| root.object(field)).transpose()?.flatten() else { return Ok(None) };
     let kind = root.string("model_type")?.unwrap_or_default();
     let family = ALL.iter().find(|family| family.model_types.contains(&kind));
     let family = family.ok_or_else(|| root.error("model_type", format!("the tower of \"{kind}\" is not supported")))?;

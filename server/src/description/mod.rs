@@ -31,8 +31,10 @@ pub struct Description {
 pub struct Settings {
     /// Maximum context length in tokens, prompt plus completion.
     pub max_len: usize,
-    /// Vocabulary size.
+    /// The number of tokens that the model can generate.
     pub vocab: usize,
+    /// The number of tokens that a prompt may have; at least `vocab`.
+    pub input_vocab: usize,
     /// The length of an embedding, or the number of a classifier's labels.
     pub hidden: usize,
     /// Tokens that end a generation.

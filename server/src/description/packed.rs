@@ -86,7 +86,7 @@ impl DescriptionParts {
     pub fn pack(&self) -> Result<Packed, DescriptionError> {
         let Self { tokenizer, chat, variables, trusts_templates, parsers, images, settings } = self.clone();
         let (vocabulary, max_len, takes_images) =
-            (tokenizer.hash_vocabulary(settings.vocab), settings.max_len, images.is_some());
+            (tokenizer.hash_vocabulary(settings.input_vocab), settings.max_len, images.is_some());
         let all = Encoded {
             tokenizer: tokenizer.export()?,
             chat: chat.as_ref().map(ChatTemplate::export),
@@ -117,9 +117,10 @@ impl DescriptionParts {
     pub fn decode(encoded: &[u8]) -> Result<Self, DescriptionError> {
         let Encoded { tokenizer, chat, variables, trusts_templates, parsers, images, settings } =
             distkv_codec::decode(encoded)?;
-        let Settings { vocab, hidden, eos, defaults, policy, .. } = &settings;
+        let Settings { vocab, input_vocab, hidden, eos, defaults, policy, .. } = &settings;
         let is_small = |count: usize| count <= 1 << 16;
-        ensure((1..=MAX_VOCAB).contains(vocab) && is_small(eos.len()), "the vocabulary's size is out of range")?;
+        let has_tokens = (1..=*input_vocab).contains(vocab) && *input_vocab <= MAX_VOCAB;
+        ensure(has_tokens && is_small(eos.len()), "the vocabulary's size is out of range")?;
         ensure(*hidden > 0 && is_small(*hidden), "the length of the model's vectors is out of range")?;
         ensure(defaults.validate().is_ok(), "the default sampling parameters are out of range")?;
         let is_valid = |it: &distkv_model::routing::RoutingShape| is_small(it.layers) && is_small(it.chosen);

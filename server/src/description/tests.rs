@@ -24,6 +24,7 @@ fn parts(max_len: usize) -> DescriptionParts {
         settings: Settings {
             max_len,
             vocab: 320,
+            input_vocab: 320,
             hidden: 8,
             eos: vec![1],
             defaults,

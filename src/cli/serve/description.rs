@@ -33,6 +33,7 @@ pub fn parts(args: &Args, files: &ModelFiles, images: Option<ImageLayout>) -> Re
     let settings = Settings {
         max_len: args.engine.max_len(files),
         vocab: files.config.vocab,
+        input_vocab: files.config.input_vocab(),
         hidden: files.output_len(),
         eos: files.config.eos.clone(),
         defaults,

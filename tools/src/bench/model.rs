@@ -153,7 +153,7 @@ fn weight_bytes_per_step(share: &Share, weights: &dyn WeightSource, batch: usize
     let config = &share.config;
     // An untied embedding table is excluded: a step reads only one row of it per sequence.
     let embedding = weights.get(Param::Embedding).filter(|_| !config.tied_embeddings);
-    let embedding = embedding.map_or(0, |table| table.bytes.len() / table.rows * share.vocab.len());
+    let embedding = embedding.map_or(0, |table| table.bytes.len() / table.rows * share.embedded.len());
     // Exclude the experts that no token in the batch is routed to, assuming uniform routing.
     let expert = |param| weights.get(Param::Layer(config.layers - 1, param)).map_or(0, |t| t.bytes.len());
     let expert_bytes = [LayerParam::ExpertGate(0), LayerParam::ExpertUp(0), LayerParam::ExpertDown(0)].map(expert);
@@ -248,7 +248,9 @@ fn checked_step<D: Device>(
 fn kv_elements(config: &ModelConfig, tokens: usize) -> usize {
     config
         .attention_layers()
-        .map(|layer| 2 * layer.heads.kv_width() * layer.window.map_or(tokens, |window| tokens.min(window as usize)))
+        .map(|layer| {
+            2 * layer.heads.kv_width() * layer.window.map_or(tokens, |window| tokens.min(window.tokens() as usize))
+        })
         .sum()
 }
 

@@ -1,6 +1,7 @@
 //! The lane's messages round-trip, and damaged ones are rejected.
 
 use distkv_kv::exchange::QueryDtype;
+use distkv_kv::heads::Window;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use distkv_kv::step::TokenPart;
 use proptest::prelude::*;
@@ -52,7 +53,7 @@ fn hello() -> LaneHello {
         shape: KvShape { layers: 2, kv_heads: 2, head_dim: 64, block_tokens: 16, dtype: KvDtype::Bf16 },
         heads: 6,
         scale: 0.125,
-        layers: vec![keys(2, 64, 0), LayerKeys { window: Some(4096), ..keys(2, 64, 1) }],
+        layers: vec![keys(2, 64, 0), LayerKeys { window: Some(Window::Sliding(4096)), ..keys(2, 64, 1) }],
         latent: None,
         top_k: None,
         max_rows: 320,
@@ -99,7 +100,8 @@ fn a_hello_that_cannot_be_served_is_refused() {
         part(2, 0, 3),
         LaneHello { scale: f32::NAN, ..hello() },
         LaneHello { layers: Vec::new(), ..hello() },
-        LaneHello { layers: vec![LayerKeys { window: Some(0), ..keys(2, 64, 0) }], ..hello() },
+        LaneHello { layers: vec![LayerKeys { window: Some(Window::Sliding(0)), ..keys(2, 64, 0) }], ..hello() },
+        LaneHello { layers: vec![LayerKeys { window: Some(Window::Chunk(0)), ..keys(2, 64, 0) }], ..hello() },
         LaneHello { layers: vec![keys(2, 0, 0)], ..hello() },
         LaneHello { max_rows: 0, ..hello() },
         LaneHello { max_rows: u32::MAX, ..hello() },

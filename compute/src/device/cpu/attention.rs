@@ -19,7 +19,7 @@ use super::matmul::SendPtr;
 use super::shared_prefixes::Sharing;
 use super::simd::{Isa, dispatch};
 use super::threads::ThreadPool;
-use crate::device::{AttentionShape, AttnSeq};
+use crate::device::{AttentionShape, AttnSeq, Window};
 
 /// GQA group size from which decode rows also use the prefill kernel, which has one SIMD lane per query vector.
 const LARGE_GROUP: usize = 16;
@@ -31,7 +31,7 @@ pub(super) const PAD: usize = 16;
 /// Arguments for attention over all rows of `seqs`.
 pub(super) struct Attend<'a> {
     pub shape: &'a AttentionShape,
-    pub window: Option<u32>,
+    pub window: Option<Window>,
     pub layer: usize,
     pub pool: &'a KvPool,
     /// Rows of `q_stride` elements, query heads first.
@@ -301,9 +301,9 @@ impl Attention {
 
 /// Row `row` of `seq` as a sequence of its own, without the runs before its window and after its position. Also returns
 /// the number of tokens in its runs, up to that position.
-fn single_row(seq: &AttnSeq, row: u32, runs: &[KvRun], window: Option<u32>) -> (AttnSeq, usize) {
+fn single_row(seq: &AttnSeq, row: u32, runs: &[KvRun], window: Option<Window>) -> (AttnSeq, usize) {
     let (all, position) = (runs_of(seq, runs), seq.position + row);
-    let oldest = window.map_or(0, |window| (position + 1).saturating_sub(window));
+    let oldest = window.map_or(0, |window| window.start(position));
     let end = all.iter().rposition(|run| run.position <= position).map_or(0, |last| last + 1);
     let start = all[..end].iter().take_while(|run| run.position + run.tokens <= oldest).count();
     let tokens = all[start..end].iter().map(|run| run.tokens.min((position + 1).saturating_sub(run.position)) as usize);

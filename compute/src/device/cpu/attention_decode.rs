@@ -9,6 +9,7 @@ use distkv_kv::rblock::{KvDtype, KvRun};
 use super::attention::{PAD, Partials};
 use super::kv_view::{KvView, load, load_pair, paired, upcast, upcast_pairs};
 use super::simd::{Kernel, Simd, lanes};
+use crate::device::Window;
 
 /// Attention of all query heads of one row over a list of KV runs.
 pub(super) struct Decode<'a> {
@@ -20,7 +21,7 @@ pub(super) struct Decode<'a> {
     pub group: usize,
     /// Softmax scale times log2(e), so that the kernel can use `exp2`.
     pub scale: f32,
-    pub window: Option<u32>,
+    pub window: Option<Window>,
     pub runs: &'a [KvRun],
     /// Scratch of [`Decode::scratch`] elements.
     pub scratch: *mut f32,
@@ -165,7 +166,7 @@ impl Decode<'_> {
     fn visible(&self, run: &KvRun) -> (usize, usize) {
         let position = i64::from(self.position);
         let start = i64::from(run.position);
-        let low = self.window.map_or(0, |w| (position - i64::from(w) + 1 - start).max(0));
+        let low = self.window.map_or(0, |window| window.start(self.position).saturating_sub(run.position));
         let high = (position + 1 - start).clamp(0, i64::from(run.tokens));
         (low as usize, high as usize)
     }

@@ -11,6 +11,7 @@ use super::attention::{Partials, Stats};
 use super::gemm::micro;
 use super::kv_view::{KvView, upcast};
 use super::simd::{Kernel, PANEL, Simd};
+use crate::device::Window;
 
 /// Query vectors per work item.
 pub(super) const LANES: usize = 2 * PANEL;
@@ -38,7 +39,7 @@ pub(super) struct Prefill<'a> {
     pub group: usize,
     /// Softmax scale times log2(e), so that the kernel can use `exp2`.
     pub scale: f32,
-    pub window: Option<u32>,
+    pub window: Option<Window>,
     pub runs: &'a [KvRun],
     /// Scratch of [`Prefill::scratch`] elements.
     pub scratch: *mut f32,
@@ -69,12 +70,14 @@ struct Scratch {
     sum: *mut f32,
     /// Token position of each query vector, `[LANES]`.
     rows: *mut u32,
+    /// The number of positions that each query vector sees, `[LANES]`.
+    spans: *mut u32,
 }
 
 impl Prefill<'_> {
     /// Number of f32 scratch elements.
     pub fn scratch(padded: usize) -> usize {
-        2 * LANES * padded + 2 * TOKENS * padded + TOKENS * PANEL + 3 * LANES
+        2 * LANES * padded + 2 * TOKENS * padded + TOKENS * PANEL + 4 * LANES
     }
 
     fn buffers(&self, padded: usize) -> Scratch {
@@ -85,7 +88,13 @@ impl Prefill<'_> {
         let scores = values.wrapping_add(TOKENS * padded);
         let max = scores.wrapping_add(TOKENS * PANEL);
         let sum = max.wrapping_add(LANES);
-        Scratch { q, acc, keys, values, scores, max, sum, rows: sum.wrapping_add(LANES).cast() }
+        let rows = sum.wrapping_add(LANES).cast::<u32>();
+        Scratch { q, acc, keys, values, scores, max, sum, rows, spans: rows.wrapping_add(LANES) }
+    }
+
+    #[inline(always)]
+    fn window_start(&self, position: u32) -> u32 {
+        self.window.map_or(0, |window| window.start(position))
     }
 }
 
@@ -101,7 +110,7 @@ impl Kernel for Prefill<'_> {
         let last_row = self.position + ((self.lane + self.lanes - 1) / self.group) as u32;
         // Skip positions that no row can see. Tile boundaries depend only on positions, which keeps each row's result
         // bitwise reproducible.
-        let start = self.window.map_or(0, |w| (first_row + 1).saturating_sub(w)) / TOKENS as u32 * TOKENS as u32;
+        let start = self.window_start(first_row) / TOKENS as u32 * TOKENS as u32;
         // SAFETY: the pointer fields have their documented shapes, and scratch is sized by `scratch`.
         unsafe {
             self.begin(&buffers, padded);
@@ -173,7 +182,9 @@ impl Prefill<'_> {
                 }
                 *buffers.max.add(lane) = f32::NEG_INFINITY;
                 *buffers.sum.add(lane) = 0.0;
-                *buffers.rows.add(lane) = self.position + row as u32;
+                let position = self.position + row as u32;
+                *buffers.rows.add(lane) = position;
+                *buffers.spans.add(lane) = position + 1 - self.window_start(position);
             }
         }
     }
@@ -207,13 +218,12 @@ impl Prefill<'_> {
                 gemm::<S, V>(buffers.keys, padded, 1, q, d, count, buffers.scores, false);
                 let rows = buffers.rows.add(panel * PANEL);
                 let (first, last) = (*rows, *rows.add(PANEL - 1));
-                let masked = newest > first || self.window.is_some_and(|w| last.saturating_sub(oldest) >= w);
-                let span = S::splat_i(self.window.unwrap_or(1 << 31));
+                let masked = newest > first || oldest < self.window_start(last);
                 for v in 0..V {
                     let lane = panel * PANEL + v * S::LANES;
                     let scores = buffers.scores.add(v * S::LANES);
                     if masked {
-                        let rows = S::load_i(buffers.rows.add(lane));
+                        let (rows, span) = (S::load_i(buffers.rows.add(lane)), S::load_i(buffers.spans.add(lane)));
                         for t in 0..count {
                             let at = scores.add(t * PANEL);
                             let position = S::splat_i(positions[t]);

@@ -14,11 +14,12 @@ use super::step::SMALL_BATCH;
 use super::threads::ThreadPool;
 use super::*;
 use crate::device::AttentionShape;
+use crate::device::Window;
 
 /// Sequences with their KV in a pool that is otherwise filled with NaN.
 struct Case {
     shape: AttentionShape,
-    window: Option<u32>,
+    window: Option<Window>,
     pool: Arc<KvPool>,
     q: Vec<f32>,
     seqs: Vec<AttnSeq>,
@@ -33,7 +34,7 @@ struct Spec {
     head_dim: usize,
     block_tokens: usize,
     dtype: KvDtype,
-    window: Option<u32>,
+    window: Option<Window>,
     /// Per sequence: rows, preceding context length, and whether every third KV run is on another instance.
     seqs: Vec<(u32, u32, bool)>,
     /// Approximate magnitude of the largest scores.
@@ -51,7 +52,8 @@ fn specs() -> impl Strategy<Value = Spec> {
     let decode = prop::collection::vec((1u32..2, 0u32..900, any::<bool>()), 1..4);
     let seqs = prop_oneof![seqs, decode];
     let block = prop::sample::select(vec![16usize, 32, 256, 24]);
-    let window = prop::option::of(1u32..200);
+    let window =
+        prop::option::of(prop_oneof![(1u32..200).prop_map(Window::Sliding), (1u32..200).prop_map(Window::Chunk)]);
     let extreme = prop::sample::select(vec![1.0f32, 80.0]);
     (1usize..4, 1usize..17, head, block, dtype, window, seqs, extreme, 0u64..1 << 40).prop_map(
         |(kv_heads, group, head_dim, block_tokens, dtype, window, seqs, extreme, seed)| Spec {
@@ -301,7 +303,7 @@ fn assert_rows_match_plain_steps(case: &Case, threads: usize) {
         let all = case.run_with(isa, threads, &case.seqs, &case.runs, Some(case.rows));
         for (seq, offset) in case.seqs.iter().flat_map(|seq| (0..seq.rows).map(move |offset| (seq, offset))) {
             let (row, position) = (seq.row + offset, seq.position + offset);
-            let oldest = case.window.map_or(0, |window| position.saturating_sub(window));
+            let oldest = case.window.map_or(0, |window| position.saturating_sub(window.tokens()));
             let held = runs_of(seq, &case.runs).iter().filter(|run| run.position + run.tokens > oldest);
             let written = |run: &KvRun| KvRun { tokens: run.tokens.min(position + 1 - run.position), ..*run };
             let runs: Vec<_> = held.filter(|run| run.position <= position).map(written).collect();
@@ -324,7 +326,11 @@ proptest! {
     ) {
         // The rows are near a length at which the number of KV splits changes.
         let seqs = vec![(rows, 256 * splits - before, false), (2, 40, false)];
-        let (window, head_dim) = (spec.window.map(|window| window + wider), spec.head_dim.min(128));
+        let widen = |window| match window {
+            Window::Sliding(tokens) => Window::Sliding(tokens + wider),
+            Window::Chunk(tokens) => Window::Chunk(tokens + wider),
+        };
+        let (window, head_dim) = (spec.window.map(widen), spec.head_dim.min(128));
         assert_rows_match_plain_steps(&Spec { seqs, window, head_dim, ..spec }.case(), threads);
     }
 }
@@ -367,7 +373,7 @@ fn batch_invariant_with_remote_keys_inside_a_sliding_window() {
         head_dim: 2,
         block_tokens: 24,
         dtype: KvDtype::Bf16,
-        window: Some(60),
+        window: Some(Window::Sliding(60)),
         seqs: vec![(1, 0, false), (6, 86, true)],
         extreme: 1.0,
         seed: 2_350_693_193,

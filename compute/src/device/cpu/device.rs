@@ -15,7 +15,7 @@ use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
     AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm,
-    PartOrder, Pass, PositionEncoding, Result, StateLayer, StepInput,
+    PartOrder, Pass, PositionEncoding, Result, StateLayer, StepInput, Window,
 };
 
 impl CpuDevice {
@@ -195,6 +195,10 @@ impl LayerKernels for CpuDevice {
         rows::sigmoid_gate(&mut self.threads, gate, rows, x);
     }
 
+    fn weigh_by_best(&mut self, scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
+        rows::weigh_by_best(scores, x, rows, out);
+    }
+
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
         assert!(x.cols() == out.cols(), "source and destination differ in row width");
         let len = rows * x.cols();
@@ -287,7 +291,7 @@ impl MixerKernels for CpuDevice {
     fn attention(
         &mut self,
         shape: &AttentionShape,
-        window: Option<u32>,
+        window: Option<Window>,
         layer: KvLayer,
         pool: &KvPool,
         qkv: &Buffer,

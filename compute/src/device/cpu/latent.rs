@@ -94,7 +94,7 @@ pub(super) fn append(
             let (q, kv) =
                 unsafe { (q.range(r * q_width..(r + 1) * q_width), kv.range(r * kv_width..(r + 1) * kv_width)) };
             rows::norm_in_place(isa, &mut kv[..shape.rank], Norm { weight: &latent.norm, eps: latent.eps });
-            step.scale_queries(r, q);
+            step.scale_queries(rope, r, q);
             let to = is_stored
                 .then(|| view.block(&run).cast_mut().wrapping_add(slots[r].offset as usize * view.row_bytes()));
             // SAFETY: the slot was checked above, and belongs to this step.

@@ -9,7 +9,7 @@ use half::{bf16, f16};
 
 use super::quant::dequantize_row;
 use crate::device::tensor::RawTensor;
-use crate::device::{AttentionShape, AttnSeq};
+use crate::device::{AttentionShape, AttnSeq, Window};
 use crate::e4m3;
 
 /// Dequantizes `weight` to f32, `[rows, cols]`.
@@ -170,9 +170,9 @@ pub fn write_kv(
     }
 }
 
-/// Whether the query at position `row` attends to the key at `position` (causal mask and sliding window).
-pub fn is_visible(row: u32, position: u32, window: Option<u32>) -> bool {
-    position <= row && window.is_none_or(|w| row - position < w)
+/// Whether the query at position `row` attends to the key at `position` (causal mask and window).
+pub fn is_visible(row: u32, position: u32, window: Option<Window>) -> bool {
+    position <= row && window.is_none_or(|window| position >= window.start(row))
 }
 
 /// MicroAttention of one query head at position `row` over the KV in `runs`. Returns the log-sum-exp (natural log); if
@@ -182,7 +182,7 @@ pub fn attention_head(
     q: &[f32],
     shape: &AttentionShape,
     row: u32,
-    window: Option<u32>,
+    window: Option<Window>,
     layer: usize,
     pool: &KvPool,
     kv_head: usize,
@@ -217,7 +217,7 @@ pub fn attention_head(
 #[allow(clippy::too_many_arguments)]
 pub fn attention(
     shape: &AttentionShape,
-    window: Option<u32>,
+    window: Option<Window>,
     layer: usize,
     pool: &KvPool,
     q: &[f32],

@@ -79,6 +79,15 @@ pub(super) fn sigmoid_gate(threads: &mut ThreadPool, gate: &Buffer, rows: usize,
     });
 }
 
+/// See [`LayerKernels::weigh_by_best`](crate::device::LayerKernels::weigh_by_best).
+pub(super) fn weigh_by_best(scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
+    assert!(x.cols() == out.cols() && rows <= out.rows());
+    for (r, out) in out.as_mut_slice().chunks_exact_mut(x.cols()).take(rows).enumerate() {
+        let weight = sigmoid(scores.row(r).iter().copied().fold(f32::NEG_INFINITY, f32::max));
+        out.iter_mut().zip(x.row(r)).for_each(|(out, x)| *out = weight * x);
+    }
+}
+
 /// See [`LayerKernels::glu`](crate::device::LayerKernels::glu).
 pub(super) fn glu(threads: &mut ThreadPool, isa: Isa, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
     let cols = gate_up.cols() / gating.inputs();
@@ -206,7 +215,7 @@ pub(super) fn rope_append(
             };
             // SAFETY: as above; the destination KV block belongs to this step.
             unsafe { dispatch(isa, kernel) };
-            step.scale_queries(r, &mut row[..shape.q_width()]);
+            step.scale_queries(rope, r, &mut row[..shape.q_width()]);
         }
     });
 }

@@ -99,9 +99,10 @@ impl Step {
         Rotation { cos: &cos[range.clone()], sin: &sin[range], interleaved: rope.interleaved }
     }
 
-    /// Applies query scaling, if the model has it, to the `queries` of a row.
-    pub fn scale_queries(&self, row: usize, queries: &mut [f32]) {
-        let factor = self.encoding.query_scaling.map_or(1.0, |scaling| scaling.factor(self.slots()[row].position));
+    /// Applies query scaling, if layers with RoPE number `rope` have it, to the `queries` of a row.
+    pub fn scale_queries(&self, rope: usize, row: usize, queries: &mut [f32]) {
+        let factor =
+            self.encoding.query_scaling_with(rope).map_or(1.0, |scaling| scaling.factor(self.slots()[row].position));
         if factor != 1.0 {
             queries.iter_mut().for_each(|x| *x *= factor);
         }

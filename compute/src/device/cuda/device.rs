@@ -22,7 +22,7 @@ use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
     AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, PartOrder,
-    Pass, PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
+    Pass, PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime, Window,
 };
 
 /// The layer group of a hybrid model's recurrent state.
@@ -289,6 +289,11 @@ impl LayerKernels for CudaDevice {
         self.try_launch(|d| d.rows.sigmoid_gate(&d.stream, d.counts(), rows, gate, x));
     }
 
+    fn weigh_by_best(&mut self, scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.weigh_by_best(&d.stream, d.counts(), rows, scores, x, out));
+    }
+
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
         out.deferred_norm = None;
         self.try_launch(|d| d.rows.downcast(&d.stream, d.counts(), rows, x, out));
@@ -374,14 +379,14 @@ impl MixerKernels for CudaDevice {
             }
             d.rows.rope_append(&d.stream, &at, rows, shape, d.ropes.table(rope)?, norms, kv, pool.shape(), qkv)?;
             let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, shape.q_width(), scaling, qkv);
-            d.ropes.query_scaling().map_or(Ok(()), scale)
+            d.ropes.query_scaling(rope).map_or(Ok(()), scale)
         });
     }
 
     fn attention(
         &mut self,
         shape: &AttentionShape,
-        window: Option<u32>,
+        window: Option<Window>,
         layer: KvLayer,
         pool: &KvPool,
         qkv: &Buffer,
@@ -440,7 +445,7 @@ impl MixerKernels for CudaDevice {
             let (address, (at, _)) = (d.layer(pool, &latent.shape.absorbed(), layer)?, d.step.group(layer.group)?);
             d.latent.append(&d.stream, &at, rows, latent, d.ropes.table(rope)?, (address, pool.shape()), q, kv)?;
             let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, q.cols(), scaling, q);
-            d.ropes.query_scaling().map_or(Ok(()), scale)
+            d.ropes.query_scaling(rope).map_or(Ok(()), scale)
         });
     }
 

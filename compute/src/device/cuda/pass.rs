@@ -58,7 +58,7 @@ impl CudaDevice {
         // Query scaling rules out the short-context kernel, which applies RoPE to queries without storing them.
         let scaled = positions
             .query_scaling
-            .is_some_and(|scaling| self.info.max_position + self.info.max_seq_rows > scaling.interval as usize);
+            .is_some_and(|scaling| self.info.max_position + self.info.max_seq_rows > scaling.unscaled());
         let shares = self
             .attention
             .short_split(padded, &self.info)

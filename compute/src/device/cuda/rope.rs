@@ -68,8 +68,8 @@ impl RopeTables {
         Ok(Resident { pairs, table: GpuMemory::new(&self.context, self.max_rows * bytes.len(), "RoPE tables")? })
     }
 
-    pub fn query_scaling(&self) -> Option<QueryScaling> {
-        self.encoding.query_scaling
+    pub fn query_scaling(&self, rope: usize) -> Option<QueryScaling> {
+        self.encoding.query_scaling_with(rope)
     }
 
     /// Computes cos and sin for the step's positions.

@@ -34,6 +34,7 @@ pub struct RowKernels {
     downcast: Kernel,
     gelu_mul: Kernel,
     sigmoid_gate: Kernel,
+    weigh_by_best: Kernel,
     copy_slice: Kernel,
     place_slice: Kernel,
     reorder_parts: Kernel,
@@ -65,6 +66,7 @@ impl RowKernels {
             downcast: kernels.typed("narrow", 0)?,
             gelu_mul: kernels.typed("gate_by", 0)?,
             sigmoid_gate: kernels.typed("sigmoid_gate", 0)?,
+            weigh_by_best: kernels.typed("weigh_by_best", 0)?,
             copy_slice: kernels.plain("copy_slice", 0)?,
             place_slice: kernels.plain("place_slice", 0)?,
             reorder_parts: kernels.plain("reorder_parts", 0)?,
@@ -298,6 +300,31 @@ impl RowKernels {
         unsafe { self.sigmoid_gate.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
     }
 
+    /// See [`LayerKernels::weigh_by_best`](crate::device::LayerKernels::weigh_by_best).
+    pub fn weigh_by_best(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        rows: usize,
+        scores: &Buffer,
+        x: &Buffer,
+        out: &Buffer,
+    ) -> Result<()> {
+        let is_typed = scores.is_f32() && !x.is_f32() && !out.is_f32() && x.deferred_norm.is_none();
+        assert!(is_typed && x.cols() == out.cols(), "weighing by a score: shape or dtype mismatch");
+        assert!([scores, x, out].iter().all(|it| rows <= it.rows()), "weighing by a score: too many rows");
+        let arguments = api::WeighByBest {
+            scores: scores.address(),
+            x: x.address(),
+            out: out.address(),
+            rows: counts,
+            cols: x.cols() as u32,
+            experts: scores.cols() as u32,
+        };
+        // SAFETY: sizes were checked.
+        unsafe { self.weigh_by_best.launch_pdl(stream, Grid::new(rows, 256), &arguments) }
+    }
+
     /// See [`LayerKernels::copy_slice`](crate::device::LayerKernels::copy_slice).
     pub fn copy_slice(
         &self,
@@ -450,6 +477,8 @@ impl RowKernels {
             cols: width as u32,
             every: scaling.interval,
             by: scaling.beta,
+            origin: scaling.origin(),
+            reserved: 0,
         };
         // SAFETY: sizes were checked.
         unsafe { self.scale_queries.launch_pdl(stream, elementwise_grid(rows, width), &arguments) }

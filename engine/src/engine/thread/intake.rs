@@ -113,7 +113,7 @@ impl<B: Backend> Engine<B> {
             return Err(RequestError::Internal("only an encoder takes several inputs in one request".into()));
         }
         let Request { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
-        let vocab = self.worker.backend.own().model.config().vocab;
+        let vocab = self.worker.backend.own().model.config().input_vocab();
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
             return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));
         }
@@ -189,8 +189,9 @@ impl<B: Backend> Engine<B> {
 
     pub(super) fn on_ring_message(&mut self, mut message: Message) {
         // The scheduler declines an invitation whose prompt is incomplete.
-        let vocab = self.worker.backend.own().model.config().vocab;
-        let is_unknown = |token: &u32| *token as usize >= vocab;
+        let model = self.worker.backend.own().model.config();
+        let (vocab, input_vocab) = (model.vocab, model.input_vocab());
+        let is_unknown = |token: &u32| *token as usize >= input_vocab;
         let is_draining = self.worker.shared.draining.load(Ordering::Acquire);
         match &mut message.body {
             Body::Tokens(tokens) if is_draining || tokens.iter().any(is_unknown) => tokens.clear(),

@@ -10,7 +10,7 @@ use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
     AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentBuffers, LatentOf,
-    Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
+    Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput, Window,
 };
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::index::IndexLayer;
@@ -188,6 +188,8 @@ impl<D: Probed> LayerKernels for Probe<D> {
         fn softcap(x: &mut Self::Buffer [write], rows: usize, limit: f32) => Elementwise(x);
         fn add_normed(x: &Self::Buffer [read], rows: usize, norm: Norm<'_, D::Vector>, out: &mut Self::Buffer [write])
             => Norm(out);
+        fn weigh_by_best(scores: &Self::Buffer [read], x: &Self::Buffer [read], rows: usize,
+            out: &mut Self::Buffer [write]) => Elementwise(out);
         fn sigmoid_gate(gate: &Self::Buffer [read], rows: usize, x: &mut Self::Buffer [write]) => Elementwise(x);
     }
 }
@@ -236,7 +238,7 @@ impl<D: Probed> MixerKernels for Probe<D> {
     fn attention(
         &mut self,
         shape: &AttentionShape,
-        window: Option<u32>,
+        window: Option<Window>,
         layer: KvLayer,
         pool: &KvPool,
         qkv: &Self::Buffer,

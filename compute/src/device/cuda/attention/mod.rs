@@ -12,3 +12,12 @@ pub mod qk_norm;
 pub mod shared_prefixes;
 pub mod short;
 pub mod tiles;
+
+use super::api::CHUNKED;
+use crate::device::Window;
+
+/// A window as the kernels take it; see [`CHUNKED`]. No position is large enough to notice the limit on its length.
+fn window_argument(window: Option<Window>) -> u32 {
+    let flag = if matches!(window, Some(Window::Chunk(_))) { CHUNKED } else { 0 };
+    window.map_or(0, |window| window.tokens().min(CHUNKED - 1) | flag)
+}

@@ -29,7 +29,7 @@ use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::cuda::rope::RopeTable;
 use crate::device::cuda::step::{Addresses, StepInfo};
-use crate::device::{AttentionShape, DeviceError, Result};
+use crate::device::{AttentionShape, DeviceError, Result, Window};
 
 /// Columns (query rows times GQA group size) of the narrow decode kernel.
 const NARROW: usize = 8;
@@ -205,7 +205,7 @@ impl Attention {
         at: &Addresses,
         info: &StepInfo,
         rows: usize,
-        window: Option<u32>,
+        window: Option<Window>,
         layer: usize,
         io: AttentionIo,
     ) -> Result<()> {
@@ -216,7 +216,7 @@ impl Attention {
         let shape = set.shape;
         let AttentionIo { q, q_stride, o, lse } = io;
         let q_stride = q_stride as u32;
-        let window = window.unwrap_or(0);
+        let window = super::window_argument(window);
         match &mut set.kernels {
             Backend::Tiled(_) => {}
             Backend::Latent(latent) => {
@@ -374,7 +374,7 @@ impl Attention {
         stream: &Stream,
         at: &Addresses,
         rows: usize,
-        window: Option<u32>,
+        window: Option<Window>,
         layer: usize,
         step: ShortStep,
         rope: RopeTable,

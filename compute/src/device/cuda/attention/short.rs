@@ -12,7 +12,7 @@ use crate::device::cuda::driver::{Properties, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::cuda::rope::RopeTable;
 use crate::device::cuda::step::{Addresses, StepInfo};
-use crate::device::{AttentionShape, HeadNorms, Result};
+use crate::device::{AttentionShape, HeadNorms, Result, Window};
 
 /// Supported head dimensions.
 const HEAD_DIMS: [usize; 2] = [64, 128];
@@ -133,7 +133,7 @@ impl ShortDecode {
         at: &Addresses,
         rows: usize,
         shape: &AttentionShape,
-        window: Option<u32>,
+        window: Option<Window>,
         ShortStep { split: shares, norms, .. }: ShortStep,
         rope: RopeTable,
         (kv, pool): (u64, &KvShape),
@@ -163,7 +163,7 @@ impl ShortDecode {
             block_tokens: pool.block_tokens,
             pairs: rope.pairs,
             interleaved: rope.interleaved.into(),
-            window: window.unwrap_or(0),
+            window: super::window_argument(window),
             eps: norms.eps,
             scale: shape.scale,
             tokens: shares.tokens as u32,

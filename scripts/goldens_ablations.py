@@ -1,0 +1,94 @@
+#!/usr/bin/env python3
+"""Makes tests/golden/ablations.json: what transformers computes for a golden model with one mechanism switched off.
+
+A test requires that these logits differ from the golden ones, which shows that the golden exercises the mechanism.
+Uses the environment and the weights of goldens.py.
+"""
+
+import json
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, Final
+
+goldens: Any = import_module("goldens")
+goldens.enter_environment()
+torch: Any = import_module("torch")
+
+Config = dict[str, Any]
+# Builds a changed model from a configuration and a seed.
+Ablation = Callable[[Config, int], Any]
+
+
+def configured(**fields: object) -> Ablation:
+    return lambda config, seed: goldens.build_model(config | fields, seed)
+
+
+def patched(class_name: str, change: Callable[[Any], None]) -> Ablation:
+    """Applies `change` to each module of a class."""
+
+    def build(config: Config, seed: int) -> Any:
+        model = goldens.build_model(config, seed)
+        modules = [module for module in model.modules() if type(module).__name__ == class_name]
+        assert modules, f"the model has no {class_name}"
+        for module in modules:
+            change(module)
+        return model
+
+    return build
+
+
+def without_further_tokens(model: Any) -> None:
+    model.model.embed_tokens.weight.data[model.config.output_vocab_size :] = 0
+
+
+def weigh_outputs(moe: Any) -> None:
+    def forward(hidden: Any) -> tuple[Any, Any]:
+        hidden = hidden.reshape(-1, moe.hidden_dim)
+        scores, logits = moe.router(hidden)
+        outputs = moe.experts(hidden.repeat(moe.num_experts, 1)).view(moe.num_experts, *hidden.shape)
+        return moe.shared_expert(hidden) + (outputs * scores.T[..., None]).sum(0), logits
+
+    moe.forward = forward
+
+
+def with_sliding_windows(config: Config, seed: int) -> Any:
+    model = goldens.build_model(config, seed)
+
+    def slide(_: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        positions = torch.arange(args[0].shape[1])
+        distance = positions[:, None] - positions
+        is_visible = (distance >= 0) & (distance < config["attention_chunk_size"])
+        return args, kwargs | {"attention_mask": torch.where(is_visible, 0.0, -torch.inf)[None, None]}
+
+    for layer, kind in zip(model.model.layers, model.config.layer_types, strict=True):
+        if kind == "chunked_attention":
+            layer.register_forward_pre_hook(slide, with_kwargs=True)
+    return model
+
+
+LLAMA4: Final = {
+    "chunks": configured(attention_chunk_size=None),
+    "chunks that do not slide": with_sliding_windows,
+    "layers without RoPE": patched("Llama4TextAttention", lambda attention: setattr(attention, "use_rope", True)),
+    "query scaling": configured(attn_temperature_tuning=False),
+    "weights on the experts' input": patched("Llama4TextMoe", weigh_outputs),
+}
+ABLATIONS: Final[dict[str, dict[str, Ablation]]] = {
+    "apertus1.5": {"tokens that only prompts have": patched("Apertus1p5TextForCausalLM", without_further_tokens)},
+    "llama4-maverick": LLAMA4 | {"dense layers": configured(interleave_moe_layer_step=1)},
+    "llama4-scout": LLAMA4 | {"QK-norm": configured(use_qk_norm=False), "RoPE scaling": configured(rope_scaling=None)},
+}
+
+
+def last_logits(name: str) -> dict[str, list[float]]:
+    golden = json.loads((goldens.GOLDEN / "models" / f"{name}.json").read_text())
+    ids, found = torch.tensor([golden["prompt"] + golden["greedy"]]), {}
+    for mechanism, build in ABLATIONS[name].items():
+        with torch.no_grad():
+            logits = build(golden["config"], golden["seed"])(ids, use_cache=False).logits[0, -1]
+        found[mechanism] = [round(logit, 4) for logit in logits.tolist()]
+    return found
+
+
+if __name__ == "__main__":
+    goldens.write(goldens.GOLDEN / "ablations.json", {name: last_logits(name) for name in ABLATIONS})
