@@ -272,6 +272,8 @@ struct LatentExpansion {
 
 constexpr uint32_t INDEX_MAX_HEADS = 64;
 constexpr uint32_t INDEX_MAX_DIM = 128;
+constexpr uint32_t INDEX_WIDE_HEADS = 32; // the limits of `index_select_wide`
+constexpr uint32_t INDEX_WIDE_DIM = 256;
 constexpr uint32_t INDEX_MAX_TOP_K = 2048;
 constexpr uint32_t INDEX_THREADS = 256;
 constexpr uint32_t INDEX_SHARED = 49424; // bytes of dynamic shared memory of `index_select`
@@ -290,6 +292,8 @@ struct IndexKeys {
     uint32_t parts;
     uint32_t dim;          // elements per key, a multiple of 16
     uint32_t fp8;          // 1: keys are e4m3 with a scale; 0: T
+    uint32_t pooling;      // tokens per key
+    uint32_t plane_bytes;
 };
 
 // Kernel `index_append_<T>`: rotates the queries in place, and appends the rotated key.
@@ -306,12 +310,37 @@ struct IndexAppend {
     uint32_t reserved;    // 0
 };
 
-// Kernel `index_select_<T>`: scores and selects. With several splits it leaves candidates, and `index_merge` follows. That
-// kernel also merges the selections of ranks.
+// Kernels `index_remember_<T>` and `index_pool_<T>`, launched in this order. The first stores what later tokens of a row's
+// group need, and the second the key of each group that the step completes.
+struct IndexPool {
+    IndexKeys keys;
+    const void *k;        // T [rows, dim]
+    const float *norm;    // [dim]
+    const float *table;   // output of `rope_table`
+    const Slot *slots;    // [rows]; `block` is the index block
+    const uint32_t *rows; // active rows
+    uint32_t pairs;       // as in RopeAppend
+    uint32_t interleaved; // as in RopeAppend
+    float eps;
+    uint32_t reserved;    // 0
+};
+
+// Kernel `index_expand`: turns a selection of groups into a selection of tokens.
+struct IndexExpand {
+    const float *groups;  // [rows, 2 * top_k]
+    float *selection;     // [rows, 2 * ((top_k + 1) * pooling - 1)]
+    const Slot *slots;    // [rows]
+    const uint32_t *rows; // active rows
+    uint32_t top_k;
+    uint32_t pooling;
+};
+
+// Kernel `index_select_<T>` or `index_select_wide_<T>`: scores and selects. With several splits it leaves candidates, and
+// `index_merge` follows. That kernel also merges the selections of ranks.
 struct IndexSelect {
     IndexKeys keys;
     const void *q;        // T [rows, heads, dim]
-    const float *weights; // [rows, heads]
+    const float *weights; // [rows, heads]; or null for 1
     const float *all;     // `index_merge` of ranks: [rows, parts, 2 * top_k]; otherwise null
     float *selection;     // [rows, 2 * top_k]
     uint64_t *candidates; // [rows, splits, top_k]; used if splits > 1
@@ -325,7 +354,7 @@ struct IndexSelect {
 };
 
 // Kernel `selected_pages`: describes the selected tokens that are in the pool as a step with one sequence per row and one
-// page per token, for the latent kernels with block_tokens = 1.
+// page per token, for attention kernels with block_tokens = 1.
 struct SelectedPages {
     const float *selection; // [rows, 2 * top_k]
     const Step *step;       // [1]
@@ -353,7 +382,7 @@ constexpr uint32_t DELTA_PREPARE_SHARED = 51456; // bytes of dynamic shared memo
 constexpr uint32_t DELTA_SCAN_SHARED = 86016;    // and of `delta_chunk_scan`
 
 // Kernels `delta_convolve_<T>`, `delta_recur_<T>`, `delta_chunk_prepare_<T>`, `delta_chunk_scan_<T>` and `delta_norm_<T>`,
-// launched in this order; for Mamba-2 the last is `mamba_norm_<T>`.
+// launched in this order; the last may be `delta_norm_sigmoid_<T>`, and for Mamba-2 is `mamba_norm_<T>`.
 // `DeltaShape` in compute/src/device/mixers.rs defines the state, which kernels address in *lines*
 // of value_dim floats. C, the number of convolved channels, is 2 * key_heads * key_dim + value_heads * value_dim.
 struct GatedDelta {
@@ -387,6 +416,125 @@ struct GatedDelta {
     float eps;              // of the output norm
     float length_eps;       // added to the squared length of a query or key
     uint32_t chunked_from;  // fewest rows of a sequence in the chunked form, whose head sizes are multiples of 8
+};
+
+// --- Several residual streams ---
+//
+// compute/src/device/streams.rs describes the kernels. A row of `streams` is f32 [count, cols].
+
+// Kernel `streams_norm_<T>`, with a thread block for each row and stream.
+struct StreamsNorm {
+    const float *streams;
+    const float *weight;  // [count, cols]
+    void *out;            // T [rows, count, cols]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    float eps;
+};
+
+// Kernel `scaled_silu_<T>`.
+struct ScaledSilu {
+    void *x;              // T [rows, cols]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    float factor;
+};
+
+// Kernel `streams_mix_<T>`.
+struct StreamsMix {
+    const void *gates;    // T [rows, count, cols]
+    const void *normed;   // T [rows, count, cols]
+    void *out;            // T [rows, cols]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t count;
+};
+
+constexpr uint32_t ALL_STREAMS = 0xffffffff;
+
+// Kernel `streams_write`.
+struct StreamsWrite {
+    const float *x;       // [rows, cols]
+    const float *gates;   // [rows, count]; or null for the weight 1
+    float *streams;
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t count;
+    uint32_t chosen;      // the stream that is written, or ALL_STREAMS
+    uint32_t adds;        // 0: x replaces the stream
+};
+
+// --- Hashed n-gram embeddings ---
+//
+// compute/src/device/ngrams.rs describes the kernels and the state.
+
+constexpr uint32_t NGRAM_MAX_TOKENS = 4;
+constexpr uint32_t NGRAM_MAX_HEADS = 64;
+constexpr uint32_t NGRAM_THREADS = 256;
+constexpr uint32_t NGRAM_F32 = 0; // the types of a table's elements
+constexpr uint32_t NGRAM_F16 = 1;
+constexpr uint32_t NGRAM_BF16 = 2;
+constexpr uint32_t NGRAM_FP8 = 3;
+
+// A layer's lines in the sequences' recurrent states. The fields are as in GatedDelta.
+struct StateLines {
+    float *pool;
+    const Step *step;
+    const Seq *seqs;
+    const Page *pages;
+    uint64_t layer_stride;
+    uint32_t pool_layers;
+    uint32_t page_floats;
+    uint32_t first_line;
+    uint32_t blocks;
+    uint32_t value_dim;
+    uint32_t reserved; // 0
+};
+
+// Kernels `ngram_lookup`, with a thread block for each row and head, and then `ngram_remember`, with a thread for each
+// sequence, which advances the tokens in its state.
+struct NgramLookup {
+    StateLines state;
+    const uint32_t *tokens; // [rows]; see SAMPLED_TOKEN
+    const uint32_t *chosen; // the previous step's sampled tokens
+    const void *table;      // [end_row - first_row, dim], in host memory
+    float *out;             // [rows, heads, dim]
+    uint64_t first_row;
+    uint64_t end_row;
+    uint64_t multipliers[NGRAM_MAX_TOKENS];
+    uint32_t head_rows[NGRAM_MAX_HEADS];
+    uint32_t length;        // of the longest n-gram
+    uint32_t heads;
+    uint32_t dim;
+    uint32_t boundary;
+    uint32_t element;       // NGRAM_F32 and so on
+    float scale;
+};
+
+// Kernel `ngram_gate_<T>`, with a thread block for each row and stream.
+struct NgramGate {
+    const void *keys;         // T [rows, count, cols]
+    const void *value;        // T [rows, cols]
+    float *streams;           // [rows, count, cols]
+    void *gated;              // T [rows, count, cols]
+    const float *key_norm;    // [count, cols], like the next two
+    const float *stream_norm;
+    const float *gated_norm;
+    const uint32_t *rows;     // active rows
+    uint32_t cols;
+    float eps;
+};
+
+// Kernel `ngram_convolve_<T>`, with sequences along x, and a thread for each channel along y.
+struct NgramConvolve {
+    StateLines state;
+    const void *gated;    // T [rows, channels]
+    const float *weights; // [taps, channels]
+    float *streams;       // [rows, channels]
+    uint32_t channels;
+    uint32_t taps;
+    uint32_t dilation;
+    uint32_t reserved;    // 0
 };
 
 // --- Row-wise kernels ---

@@ -88,6 +88,8 @@ def weights(name, shape, seed):
 
 
 EMBEDDING = 0.5
+EOS_OF_NGRAMS = 7
+NGRAM_SHARDS = 4
 
 # ----------------------------------------------------------------- the models
 
@@ -131,6 +133,8 @@ def model_configs():
             "apertus1p5_text": "Apertus1p5Text",
             "llama4_text": "Llama4",
             "nemotron_h": "NemotronH",
+            "qwen4_text": "Qwen4",
+            "qwen4_exp_text": "Qwen4Exp",
         }
         common = dict(
             architectures=[names[kind] + "ForCausalLM"],
@@ -212,7 +216,26 @@ def model_configs():
         attn_scale=0.3,
         rope_theta=500000.0,
     )
+    streams = hybrid | mrope | dict(indexer_n_heads=16, indexer_kv_heads=1, indexer_head_dim=32, hc_lowrank=32)
     return {
+        "qwen4": config("qwen4_text", **streams, hc_count=2, indexer_budget=24, indexer_compress_ratio=2),
+        "qwen4-exp": config(
+            "qwen4_exp_text",
+            **streams,
+            **shared_expert,
+            hc_count=4,
+            indexer_budget=12,
+            indexer_compress_ratio=4,
+            output_gate_type="sigmoid",
+            ple_layer_ids=[1, 3],
+            ple_embed_dim=96,
+            heads_per_ngram=2,
+            ngram_vocab_size_base=100,
+            make_ngram_vocab_size_divisible_by=16,
+            split_ngram_parts=NGRAM_SHARDS,
+            # The prompt has this token, which ends n-grams, and the continuation does not.
+            eos_token_id=EOS_OF_NGRAMS,
+        ),
         "apertus1.5": config(
             "apertus1p5_text",
             hidden_act="xielu",
@@ -634,6 +657,9 @@ def stored(kind, name, shape, seed):
     if kind in ("granitemoe", "granitemoehybrid"):
         name = name.replace("experts.gate_up_proj", "input_linear.weight").replace("router.", "router.layer.")
         name = name.replace("experts.down_proj", "output_linear.weight")
+    if name.endswith("ngram_embedding.weight"):
+        shards = [name.replace(".weight", f".shard_{shard}.weight") for shard in range(NGRAM_SHARDS)]
+        return np.concatenate([weights(shard, (shape[0] // NGRAM_SHARDS, shape[1]), seed) for shard in shards])
     stacked = (".experts.gate_up_proj", ".experts.up_proj", ".experts.down_proj")
     if kind in ("gpt_oss", "gemma4_text") or not name.endswith(stacked):
         return weights(name, shape, seed)
@@ -660,6 +686,9 @@ def golden_model(config, seed):
 
     model = build_model(config, seed)
     prompt = [int(splitmix64(seed * 1000003 + i)) % config["vocab_size"] for i in range(PROMPT_TOKENS)]
+    eos = config["eos_token_id"]
+    if "ple_layer_ids" in config:
+        prompt[PROMPT_TOKENS // 2 - 1] = prompt[-2] = eos
     ids = list(prompt)
     margins = []
     with torch.no_grad():
@@ -677,7 +706,7 @@ def golden_model(config, seed):
                 return None, margins[-1]
         last = model(torch.tensor([ids]), use_cache=False).logits[0, -1]
     greedy = ids[PROMPT_TOKENS:]
-    if len(set(greedy)) < DISTINCT:
+    if len(set(greedy)) < DISTINCT or eos in greedy:
         return None, min(margins)
     sample = next(n for n, _ in model.named_parameters() if any(part in n for part in SAMPLED))
     tensor = weights(sample, tuple(dict(model.named_parameters())[sample].shape), seed)

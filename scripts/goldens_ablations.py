@@ -73,8 +73,42 @@ LLAMA4: Final = {
     "query scaling": configured(attn_temperature_tuning=False),
     "weights on the experts' input": patched("Llama4TextMoe", weigh_outputs),
 }
+
+
+def zeroed(*suffixes: str) -> Ablation:
+    def build(config: Config, seed: int) -> Any:
+        model = goldens.build_model(config, seed)
+        weights = [weight for name, weight in model.named_parameters() if name.endswith(suffixes)]
+        assert weights, f"the model has none of {suffixes}"
+        for weight in weights:
+            weight.data.zero_()
+        return model
+
+    return build
+
+
+QWEN4: Final = {
+    "selection": configured(indexer_budget=256),
+    "gates on a block's input": zeroed("input_mix_weight_up.weight"),
+    "gates on a block's output": zeroed("block_inject_weight.weight"),
+}
 ABLATIONS: Final[dict[str, dict[str, Ablation]]] = {
     "apertus1.5": {"tokens that only prompts have": patched("Apertus1p5TextForCausalLM", without_further_tokens)},
+    "qwen4": QWEN4
+    | {
+        "groups of two tokens": configured(indexer_compress_ratio=4),
+        "norm of the index keys": zeroed("k_layernorm.weight"),
+    },
+    "qwen4-exp": QWEN4
+    | {
+        "groups of four tokens": configured(indexer_compress_ratio=2),
+        "sigmoid output gate": configured(output_gate_type="silu"),
+        "n-grams": configured(ple_layer_ids=[]),
+        "seed of the n-grams' hash": configured(seed=1),
+        "token that ends n-grams": configured(eos_token_id=8),
+        "gate of the n-grams": zeroed("ple.key_proj.weight"),
+        "convolution of the n-grams": zeroed("ple.conv1d.weight"),
+    },
     "llama4-maverick": LLAMA4 | {"dense layers": configured(interleave_moe_layer_step=1)},
     "llama4-scout": LLAMA4 | {"QK-norm": configured(use_qk_norm=False), "RoPE scaling": configured(rope_scaling=None)},
 }

@@ -13,6 +13,9 @@ position i. Row 0 is like any other, as in SGLang; vLLM zeroes its embedding for
 appends a row with the previous step's greedy token and its hidden state after the head's final norm. In a sparse model,
 the head's own indexer selects the keys at every step.
 
+Qwen4's head takes the residual streams before they are mixed, and passes on its own. As in vLLM, their norm spans all
+streams; `MtpModel` normalizes each.
+
 Gemma 4's head is `Gemma4AssistantForCausalLM`, which is called as transformers' candidate generator calls it, but with
 the logits of all tokens instead of those of the likeliest clusters. In a sliding window, it gets the keys that the model
 gives a token at the same position; the generator passes one or two more, depending on the previous step.
@@ -55,6 +58,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
     "qwen3-next": {},
     "qwen3.5": QWEN3_5,
     "qwen3.5-moe": QWEN3_5,
+    "qwen4-exp": QWEN3_5,
     "nemotron3": {**NEXTN, "mtp_hybrid_override_pattern": "*E"},
 }
 # The query heads of each model's assistant. Small assistants have fewer than their models.
@@ -66,6 +70,8 @@ class Head(NamedTuple):
     modules: dict[str, Any]
     # Maps the tokens and the hidden states of all rows to the hidden states after the head's final norm.
     run: Callable[[Any, Any], Any]
+    # Turns hidden states into the input of the LM head.
+    read: Callable[[Any], Any] = lambda hidden: hidden
 
 
 def one_block_head(model: Any) -> Head:
@@ -92,6 +98,35 @@ def one_block_head(model: Any) -> Head:
         block = f"model.layers.{config.num_hidden_layers}"
         names = [f"{block}.enorm", f"{block}.hnorm", f"{block}.eh_proj", block, f"{block}.shared_head.norm"]
     return Head(dict(zip(names, [layer.enorm, layer.hnorm, layer.eh_proj, layer.mtp_block, layer.post_norm])), run)
+
+
+def stream_head(model: Any) -> Head:
+    """The head of Qwen4, whose hidden states are the residual streams."""
+    main_config, config = model.config, copy.deepcopy(model.config)
+    config.num_mtp_layers, config.mtp_layer_types, config.ple_layer_ids = 1, ["indexed_attention"], []
+    model.config = config
+    mtp = modeling_layers.MtpModel(model, 1).eval()
+    model.config = main_config
+    layer = mtp.layers[0]
+    layer.hnorm.group_size = None
+    mixer, layer.hyper_connection_mixer = layer.hyper_connection_mixer, torch.nn.Identity()
+
+    def run(tokens: Any, hidden: Any) -> Any:
+        return mtp.forward_layer(0, hidden, positions(tokens, config), None, input_ids=tokens)
+
+    names = ["pre_fc_norm_embedding", "pre_fc_norm_hidden", "fc_embedding", "fc_hidden", "layers.0"]
+    modules = [layer.enorm, layer.hnorm, layer.e_proj, layer.h_proj, layer.mtp_block]
+    named = {f"mtp.{name}": module for name, module in zip(names, modules, strict=True)}
+    return Head(named | {"mtp.hyper_connection_mixer": mixer}, run, mixer)
+
+
+def hidden_states(model: Any, tokens: list[int]) -> Any:
+    """After the final norm, or with several residual streams, before they are mixed."""
+    inputs = []
+    mixer = getattr(model.model, "hyper_connection_mixer", torch.nn.Identity())
+    with mixer.register_forward_pre_hook(lambda _module, args: inputs.append(args[0])):
+        last = model.model(torch.tensor([tokens]), use_cache=False).last_hidden_state
+    return inputs[0] if inputs else last
 
 
 def positions(tokens: Any, config: Any) -> Any:
@@ -144,11 +179,11 @@ def fill(head: Head, kind: str, seed: int) -> list[str]:
 
 def draft(model: Any, head: Head, prompt: list[int]) -> Any:
     """The logits of each draft step after `prompt`. Every step computes all rows, so that no cache is involved."""
-    hidden = model.model(torch.tensor([prompt[:-1]]), use_cache=False).last_hidden_state
+    hidden = hidden_states(model, prompt[:-1])
     tokens, steps = prompt[1:], []
     for _ in range(STEPS):
         last = head.run(torch.tensor([tokens]), hidden)[:, -1:]
-        steps.append(model.lm_head(last)[0, 0])
+        steps.append(model.lm_head(head.read(last))[0, 0])
         tokens, hidden = [*tokens, int(steps[-1].argmax())], torch.cat([hidden, last], dim=1)
     return torch.stack(steps)
 
@@ -226,7 +261,7 @@ def make(name: str) -> None:
         assistant, tensors = build_assistant(head_config, seed + 1)
         drafts = partial(draft_with_assistant, model, assistant)
     else:
-        head = nemotron_head(model) if config["model_type"] == "nemotron_h" else one_block_head(model)
+        head = {"nemotron_h": nemotron_head, "qwen4_exp_text": stream_head}.get(config["model_type"], one_block_head)(model)
         head_config, tensors = MODELS[name], fill(head, config["model_type"], seed)
         drafts = partial(draft, model, head)
     check_model(name, model, golden)

@@ -45,7 +45,7 @@ TOKENS = {
     "gemma3": (["<image_soft_token>", "<start_of_image>", "<end_of_image>"], "<start_of_image>"),
     "gemma4": (["<|image|>", "<|image>", "<image|>"], "<|image|>"),
     "mistral3": (["[IMG]", "[IMG_BREAK]", "[IMG_END]"], "[IMG]"),
-} | dict.fromkeys(["qwen3_5", "qwen3_vl", "qwen3_vl_moe"], (QWEN_TOKENS, "<|vision_start|><|image_pad|><|vision_end|>"))
+} | dict.fromkeys(["qwen3_5", "qwen3_vl", "qwen3_vl_moe", "qwen4_exp"], (QWEN_TOKENS, "<|vision_start|><|image_pad|><|vision_end|>"))
 PLACEHOLDER = 256 + len(TOY_SPECIALS)
 
 
@@ -120,6 +120,7 @@ def models() -> dict[str, tuple[dict[str, Any], dict[str, Any]]]:
             halves | {"size": {"longest_edge": 60}, "max_image_size": {"longest_edge": 24}, "resample": 1},
         ),
         "qwen3.5": qwen("qwen3_5", "Qwen3_5", texts["qwen3.5"], deepstack_visual_indexes=[]),
+        "qwen4-exp": qwen("qwen4_exp", "Qwen4Exp", texts["qwen4-exp"], deepstack_visual_indexes=[]),
         "qwen3-vl": qwen("qwen3_vl", "Qwen3VL", qwen3_vl("qwen3", "qwen3_vl_text"), deepstack_visual_indexes=[0, 1]),
         "qwen3-vl-moe": qwen(
             "qwen3_vl_moe", "Qwen3VLMoe", qwen3_vl("qwen3-moe", "qwen3_vl_moe_text"), deepstack_visual_indexes=[1]
@@ -193,7 +194,8 @@ def build(config: dict[str, Any], seed: int) -> Any:
     fields = json.loads(json.dumps({key: value for key, value in config.items() if key != "model_type"}))
     parsed = hf.AutoConfig.for_model(config["model_type"], **fields)
     model = hf.AutoModelForImageTextToText.from_config(parsed, attn_implementation="eager", dtype=torch.float32)
-    for name, tensor in model.state_dict().items():
+    # The integers are the constants of a hash.
+    for name, tensor in filter(lambda item: item[1].is_floating_point(), model.state_dict().items()):
         text, shape = text_name(name), tuple(tensor.shape)
         if text is None:
             values = tower_weights(tower_name(name), shape, seed)
@@ -267,7 +269,7 @@ def make_models() -> None:
 
 def make_mmproj(llama_cpp: Path) -> None:
     for name, (config, settings) in models().items():
-        if name in ("qwen3.5", "qwen3-vl-moe", "gemma4"):
+        if name in ("qwen3.5", "qwen4-exp", "qwen3-vl-moe", "gemma4"):
             continue
         processor = processor_of(config["model_type"], settings)
         with tempfile.TemporaryDirectory() as folder:

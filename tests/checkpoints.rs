@@ -1,4 +1,5 @@
-//! Checkpoints that store a golden model in another way: with KV cache scales, with stacked experts, or beside a tower.
+//! Checkpoints that store a golden model in another way: with KV cache scales, stacked experts or an FP8 table,
+//! or beside a tower.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,13 +8,14 @@ use distkv_compute::device::tensor::DType;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
-use distkv_model::{kv_scales, synth, vision};
+use distkv_model::{hf, kv_scales, synth, vision};
+use safetensors::Dtype;
 use serde_json::{Value, json};
 
 use crate::common::cluster::{Setup, tokens};
 use crate::common::golden::GoldenModel;
 use crate::common::server::Server;
-use crate::common::tensors::{self, Tensors};
+use crate::common::tensors::{self, Stored, Tensors};
 
 fn golden(name: &str) -> GoldenModel {
     GoldenModel::all().into_iter().find(|model| model.name == name).unwrap()
@@ -178,5 +180,106 @@ fn a_prompt_may_have_tokens_that_the_lm_head_lacks() {
     ] {
         let reply = complete(body);
         assert!(reply["error"]["message"].as_str().is_some_and(|it| it.contains(problem)), "{reply}");
+    }
+}
+
+const NGRAMS: &str = "model.language_model.layers.0.ple.ple_embedding";
+
+/// Stores `qwen4-exp` with the names, the stacked experts and the `config.json` of Qwen3.8-Flash-Next.
+fn as_qwen3_8(dir: &Path, changes: Value, edit: impl FnOnce(&mut Stored)) -> Result<ModelFiles, String> {
+    let model = golden("qwen4-exp");
+    drop(model.open(dir, DType::F32));
+    tensors::edit(dir, |tensors| {
+        tensors::stack_experts(tensors);
+        rename(tensors, |name| name.replacen("model.", "model.language_model.", 1));
+    });
+    tensors::edit_stored(dir, edit);
+    let mut config = json!({
+        "model_type": "qwen4_exp", "architectures": ["Qwen4ExpForConditionalGeneration"], "language_model_only": false,
+        "text_config": model.config
+    });
+    config["text_config"].as_object_mut().unwrap().remove("architectures");
+    config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    std::fs::write(dir.join("config.json"), config.to_string()).unwrap();
+    load::open(dir).map_err(|error| error.to_string())
+}
+
+#[test]
+fn the_stored_constants_of_an_n_gram_hash_must_follow_from_the_configuration() {
+    let with = |multipliers: [i64; 3], head_rows: [i64; 4]| {
+        let dir = tempfile::tempdir().unwrap();
+        let files = as_qwen3_8(dir.path(), json!({}), |tensors| {
+            let offsets = [0, 101, 204, 311];
+            for (name, values) in [
+                ("layer_multipliers", &multipliers[..]),
+                ("ngram_heads_vocab_sizes", &head_rows),
+                ("ngram_heads_offsets", &offsets),
+            ] {
+                let bytes = bytemuck::cast_slice(values).to_vec();
+                tensors.insert(format!("{NGRAMS}.{name}"), (Dtype::I64, vec![values.len()], bytes));
+            }
+        })?;
+        let model = golden("qwen4-exp");
+        Ok::<_, String>(difference_to_golden(&model, &logits(&model, &files, KvDtype::F32)))
+    };
+    // As transformers computes them.
+    let (multipliers, head_rows) = ([25912437101140037, 21043097849633001, 26491075874708125], [101, 103, 107, 109]);
+    assert!(with(multipliers, head_rows).unwrap() <= 1e-3);
+    for error in [with([1, 3, 5], head_rows), with(multipliers, [101, 103, 107, 113])].map(Result::unwrap_err) {
+        assert!(error.contains("the configuration gives other values"), "{error}");
+    }
+}
+
+#[test]
+fn an_fp8_n_gram_table_with_one_scale_equals_its_dequantized_copy() {
+    const SCALE: f32 = 0.375;
+    let quantization = json!({"quantization_config": {
+        "quant_method": "fp8", "activation_scheme": "dynamic", "weight_block_size": [128, 128], "act_per_tensor": false,
+        "weight_per_tensor": false, "modules_to_convert": ["ple.ple_embedding.ngram_embedding"]
+    }});
+    // Normal numbers of both signs.
+    let code = |at: usize| (0x20 + at * 7 % 29 + at % 3 / 2 * 0x80) as u8;
+    let value = |code: u8| {
+        let magnitude = f32::from(8 + (code & 7)) * 2f32.powi(i32::from(code >> 3 & 15) - 10);
+        SCALE * if code < 0x80 { magnitude } else { -magnitude }
+    };
+    let [fp8, copy] = [true, false].map(|is_fp8| {
+        let dir = tempfile::tempdir().unwrap();
+        let files = as_qwen3_8(dir.path(), if is_fp8 { quantization.clone() } else { json!({}) }, |tensors| {
+            let shards = tensors.iter_mut().filter(|(name, _)| name.starts_with(NGRAMS) && name.contains(".shard_"));
+            for (first, (_, (dtype, shape, bytes))) in shards.enumerate() {
+                let codes = (first..).take(shape.iter().product()).map(code);
+                (*dtype, *bytes) = match is_fp8 {
+                    true => (Dtype::F8_E4M3, codes.collect()),
+                    false => (Dtype::F32, codes.map(value).flat_map(f32::to_le_bytes).collect()),
+                };
+            }
+            let scale = (Dtype::BF16, vec![1], SCALE.to_le_bytes()[2..].to_vec());
+            tensors.extend(is_fp8.then(|| (format!("{NGRAMS}.ngram_embedding.weight_scale"), scale)));
+        });
+        logits(&golden("qwen4-exp"), &files.unwrap(), KvDtype::F32)
+    });
+    assert_eq!(fp8, copy);
+    assert!(difference_to_golden(&golden("qwen4-exp"), &fp8) > 0.01, "the table has no effect");
+}
+
+#[test]
+fn qwen4_configurations_that_cannot_be_computed_are_refused() {
+    for (field, value, problem) in [
+        ("indexer_compress_ratio", json!(3), "3 is not 2, 4 or 8"),
+        ("indexer_budget", json!(14), "14 is not a multiple of 4"),
+        ("indexer_head_dim", json!(48), "48 is not a multiple of 16 from 8 to 32"),
+        ("indexer_kv_heads", json!(2), ""),
+        ("output_gate_type", json!("tanh"), ""),
+        ("ple_layer_ids", json!([2]), "2 is not the number of a delta net layer"),
+        ("ple_layer_ids", json!([0]), "0 is not the number of a delta net layer"),
+        ("ple_embed_dim", json!(98), "98 is not a multiple of the 4 n-gram heads"),
+        ("ngram_size", json!(1), ""),
+        ("eos_token_id", Value::Null, ""),
+    ] {
+        let mut config = golden("qwen4-exp").config;
+        config[field] = value;
+        let error = hf::parse(&config, None).map(drop).expect_err(field).to_string();
+        assert!(error.contains(field) && error.contains(problem), "{field}: {error}");
     }
 }

@@ -30,8 +30,13 @@ fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: boo
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
     (setup.chunk, setup.split_steps) = (48, split_steps);
     let cluster = setup.start(&files);
-    let found = tokens(cluster.submit(model.prompt.clone(), model.greedy.len(), true));
+    // A prompt with a token that the LM head lacks has no logprobs, so its positions are computed by its prefixes.
+    let has_logprobs = model.prompt.iter().all(|token| (*token as usize) < files.config.vocab);
+    let found = tokens(cluster.submit(model.prompt.clone(), model.greedy.len(), has_logprobs));
     assert_eq!(found, model.greedy, "{} on {nodes:?}: greedy tokens", model.name);
+    for position in model.positions.iter().filter(|position| !has_logprobs && **position + 1 < model.prompt.len()) {
+        tokens(cluster.submit(model.prompt[..=*position].to_vec(), 1, false));
+    }
     let logits = cluster.logits.lock().unwrap();
     for (i, position) in model.positions.iter().enumerate() {
         // The last golden position is that of the last greedy token, whose logits the engine never computes.

@@ -18,6 +18,7 @@ mod images;
 mod ingress;
 mod invariant_bits;
 mod launch;
+mod layer_hooks;
 mod loading;
 mod lost_device;
 mod manual;

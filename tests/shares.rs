@@ -286,7 +286,9 @@ fn every_family_gives_the_logits_of_one_device_with_tokens_or_queries_divided() 
             let found = difference(&partition, &*weights, &want);
             assert!(found <= ROUNDING, "{} with {token_ranks}: the logits differ by {found}", model.name);
         }
-        undivided.extend(sizes.is_empty().then_some(model.name));
+        let has_pooled_keys = config.index_shape().is_some_and(|index| index.pooling > 1);
+        assert!(!has_pooled_keys || sizes.is_empty(), "{}", model.name);
+        undivided.extend((sizes.is_empty() && !has_pooled_keys).then_some(model.name));
     }
     assert!(undivided.len() <= 8, "{undivided:?}");
 }
@@ -511,9 +513,19 @@ fn a_share_counts_only_its_own_weights() {
 
     let fit = |fraction: f64, max_tensor| {
         let bytes = (weights.total_bytes() as f64 * fraction) as u64;
-        layouts_that_fit(&config, &*weights, bytes, max_tensor).iter().map(Layout::to_string).collect::<Vec<_>>()
+        layouts_that_fit(&config, &*weights, (bytes, false), max_tensor)
+            .iter()
+            .map(Layout::to_string)
+            .collect::<Vec<_>>()
     };
     assert_eq!(fit(1.0, 2), ["1 × 1", "2 × 1"]);
     assert_eq!(fit(0.45, 4), ["1 × 3", "4 × 1", "2 × 2"]);
     assert!(fit(0.01, 4).is_empty());
+}
+
+#[test]
+fn a_table_of_n_grams_takes_no_memory_of_a_gpu() {
+    let (_dir, ModelFiles { config, weights, .. }) = golden("qwen4-exp", json!({"ngram_vocab_size_base": 20_000}));
+    let fewest = |is_gpu| layouts_that_fit(&config, &*weights, (weights.total_bytes() / 3, is_gpu), 4)[0];
+    assert!(fewest(true) == Layout::SINGLE && fewest(false).ranks() >= 4);
 }

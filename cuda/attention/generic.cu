@@ -6,6 +6,7 @@
 
 #include "api.h"
 #include "driver/e4m3.cuh"
+#include "driver/sequences.cuh"
 #include "attention/paged_kv.cuh"
 #include "attention/partial.cuh"
 
@@ -27,11 +28,7 @@ template <typename T, typename K> __device__ void attention_plain(const Attentio
     if (row >= p.step->rows || head >= p.heads) {
         return;
     }
-    uint32_t index = 0;
-    while (row >= p.seqs[index].row + p.seqs[index].rows) {
-        index++;
-    }
-    const Seq seq = p.seqs[index];
+    const Seq seq = sequence_of(p.step, p.seqs, row);
     const uint32_t query_position = seq.position + (row - seq.row), kv_head = head / (p.heads / p.kv_heads);
     const T *q = static_cast<const T *>(p.qkv) + uint64_t(row) * p.q_stride + head * p.head_dim;
     const K *kv = static_cast<const K *>(p.kv);

@@ -3,49 +3,17 @@
 // Scores never reach global memory. A thread block streams its keys through a buffer of *candidates*, which it sorts and
 // cuts to the best top_k whenever it is full; the worst of those is then the threshold for later keys. A candidate
 // orders by score and then by position, so the selection is exact, and does not depend on how the keys are split.
+#include "attention/index_keys.cuh"
 #include "driver/e4m3.cuh"
 #include "driver/mma.cuh"
-#include "driver/rows.cuh"
+#include "driver/sequences.cuh"
 
 namespace distkv {
 namespace indexer {
 
-constexpr uint32_t CAPACITY = 2 * INDEX_MAX_TOP_K, STEPS = INDEX_MAX_DIM / 16, HEAD_TILES = INDEX_MAX_HEADS / 16;
+constexpr uint32_t CAPACITY = 2 * INDEX_MAX_TOP_K;
 // Fewest keys per split, in units of top_k. A shorter split would pass on most of its keys.
 constexpr uint32_t MIN_SPLIT = 4;
-
-// --- Addresses; see kv/src/index.rs ---
-
-__device__ __forceinline__ bool holds(const IndexKeys &p, uint32_t position) { return position / p.tokens % p.parts == p.part; }
-
-__device__ __forceinline__ uint32_t keys_before(const IndexKeys &p, uint32_t position) {
-    const uint32_t all = p.tokens * p.parts, first = p.part * p.tokens;
-    return position / all * p.tokens + min(max(position % all, first) - first, p.tokens);
-}
-
-__device__ __forceinline__ uint32_t position_of(const IndexKeys &p, uint32_t key) {
-    return (key / p.tokens * p.parts + p.part) * p.tokens + key % p.tokens;
-}
-
-// The tile with `key` in this index block.
-__device__ __forceinline__ uint8_t *tile_of(const IndexKeys &p, uint32_t block, uint32_t key) {
-    const uint32_t tile = p.first_tile + key / p.tokens % p.span;
-    const uint64_t page = tile / p.page_tiles * p.layer_stride + uint64_t(block) * p.layer_bytes;
-    return static_cast<uint8_t *>(p.pool) + page + tile % p.page_tiles * p.tile_bytes;
-}
-
-__device__ __forceinline__ float *scale_of(const IndexKeys &p, uint8_t *tile, uint32_t key) {
-    return reinterpret_cast<float *>(tile + p.tokens * p.dim) + key % p.tokens;
-}
-
-__device__ __forceinline__ Seq sequence_of(const Step *step, const Seq *seqs, uint32_t row) {
-    uint32_t low = 0, high = step->seqs;
-    while (high - low > 1) {
-        const uint32_t middle = (low + high) / 2;
-        (seqs[middle].row <= row ? low : high) = middle;
-    }
-    return seqs[low];
-}
 
 // --- The best candidates ---
 
@@ -145,14 +113,16 @@ struct alignas(16) Fragment {
     uint32_t words[4];
 };
 
-struct Scoring {
+// For heads of up to 16 * STEPS elements. The longer they are, the fewer fit.
+template <uint32_t STEPS> struct Scoring {
     Best best;
-    Fragment queries[HEAD_TILES][STEPS][32];
+    Fragment queries[INDEX_MAX_HEADS / 16 * (INDEX_MAX_DIM / 16) / STEPS][STEPS][32];
     float weights[INDEX_MAX_HEADS];
 };
-static_assert(sizeof(Scoring) == INDEX_SHARED, "the host sets the size");
+static_assert(sizeof(Scoring<INDEX_MAX_DIM / 16>) == INDEX_SHARED, "the host sets the size");
+static_assert(INDEX_WIDE_HEADS * INDEX_WIDE_DIM == INDEX_MAX_HEADS * INDEX_MAX_DIM, "both forms have that size");
 
-template <class T> __device__ __forceinline__ void load_queries(const IndexSelect &p, uint32_t row, Scoring &s) {
+template <class T, uint32_t STEPS> __device__ __forceinline__ void load_queries(const IndexSelect &p, uint32_t row, Scoring<STEPS> &s) {
     const uint32_t steps = p.keys.dim / 16, tiles = (p.heads + 15) / 16;
     for (uint32_t i = threadIdx.x; i < tiles * steps * 32; i += INDEX_THREADS) {
         const uint32_t lane = i % 32, step = i / 32 % steps, tile = i / 32 / steps;
@@ -164,13 +134,13 @@ template <class T> __device__ __forceinline__ void load_queries(const IndexSelec
         s.queries[tile][step][lane] = {{upper.x, lower.x, upper.y, lower.y}};
     }
     if (threadIdx.x < INDEX_MAX_HEADS) {
-        s.weights[threadIdx.x] = threadIdx.x < p.heads ? p.weights[uint64_t(row) * p.heads + threadIdx.x] : 0.0f;
+        s.weights[threadIdx.x] = threadIdx.x >= p.heads ? 0.0f : p.weights == nullptr ? 1.0f : p.weights[uint64_t(row) * p.heads + threadIdx.x];
     }
 }
 
 // A warp scores the 32 keys from `first`, as far as they precede `end`, and each lane returns one as a candidate.
-template <class T>
-__device__ __forceinline__ uint64_t score_keys(const IndexSelect &p, const Scoring &s, const Seq &seq, uint32_t first, uint32_t end) {
+template <class T, uint32_t STEPS>
+__device__ __forceinline__ uint64_t score_keys(const IndexSelect &p, const Scoring<STEPS> &s, const Seq &seq, uint32_t first, uint32_t end) {
     const IndexKeys &keys = p.keys;
     const uint32_t lane = threadIdx.x % 32, steps = keys.dim / 16;
     const auto tile_with = [&](uint32_t key) { return tile_of(keys, p.pages[seq.page + key / keys.tokens / keys.span].block, key); };
@@ -315,16 +285,16 @@ template <class T> __device__ __forceinline__ void index_append(const IndexAppen
     }
 }
 
-template <class T> __device__ __forceinline__ void index_select(const IndexSelect &p) {
+template <class T, uint32_t STEPS = INDEX_MAX_DIM / 16> __device__ __forceinline__ void index_select(const IndexSelect &p) {
     using namespace indexer;
     extern __shared__ __align__(16) uint8_t memory[];
-    Scoring &s = *reinterpret_cast<Scoring *>(memory);
+    Scoring<STEPS> &s = *reinterpret_cast<Scoring<STEPS> *>(memory);
     const uint32_t row = blockIdx.x;
     if (row >= begin_kernel(&p.step->rows)) {
         return;
     }
     const Seq seq = sequence_of(p.step, p.seqs, row);
-    const uint32_t position = seq.position + row - seq.row, keys = keys_before(p.keys, position + 1);
+    const uint32_t of_all_ranks = (seq.position + row - seq.row + 1) / p.keys.pooling, keys = keys_before(p.keys, of_all_ranks);
     const uint32_t begin = blockIdx.y * split_keys(p, keys), end = min(begin + split_keys(p, keys), keys);
     if (begin >= keys && p.splits > 1) {
         return;
@@ -334,7 +304,7 @@ template <class T> __device__ __forceinline__ void index_select(const IndexSelec
     for (uint32_t first = begin; first < end; first += INDEX_THREADS) {
         const uint32_t own = first + threadIdx.x / 32 * 32;
         uint64_t item = 0;
-        if (position < p.top_k) {
+        if (of_all_ranks <= p.top_k) {
             item = first + threadIdx.x < end ? candidate(0.0f, position_of(p.keys, first + threadIdx.x)) : 0;
         } else if (own < end) {
             item = score_keys<T>(p, s, seq, own, end);
@@ -350,6 +320,8 @@ template <class T> __device__ __forceinline__ void index_select(const IndexSelec
     }
 }
 
+template <class T> __device__ __forceinline__ void index_select_wide(const IndexSelect &p) { index_select<T, INDEX_WIDE_DIM / 16>(p); }
+
 // Selects among the candidates of a row's splits or, if `all` is set, among the selections of all ranks.
 __device__ __forceinline__ void index_merge(const IndexSelect &p) {
     using namespace indexer;
@@ -359,7 +331,7 @@ __device__ __forceinline__ void index_merge(const IndexSelect &p) {
         return;
     }
     const Seq seq = sequence_of(p.step, p.seqs, row);
-    const uint32_t keys = keys_before(p.keys, seq.position + row - seq.row + 1);
+    const uint32_t keys = keys_before(p.keys, (seq.position + row - seq.row + 1) / p.keys.pooling);
     const uint32_t total = p.top_k * (p.all != nullptr ? p.keys.parts : (keys + split_keys(p, keys) - 1) / split_keys(p, keys));
     best.clear();
     for (uint32_t first = 0; first < total; first += INDEX_THREADS) {
@@ -386,7 +358,7 @@ __device__ __forceinline__ void selected_pages(const SelectedPages &p) {
     if (row >= rows) {
         return;
     }
-    const Seq seq = indexer::sequence_of(p.step, p.seqs, row);
+    const Seq seq = sequence_of(p.step, p.seqs, row);
     uint32_t count = 0;
     for (uint32_t first = 0; first < p.top_k; first += INDEX_THREADS) {
         const uint32_t i = first + threadIdx.x, entry = i < p.top_k ? uint32_t(p.selection[(uint64_t(row) * 2 + 1) * p.top_k + i]) : 0;
@@ -415,6 +387,7 @@ __device__ __forceinline__ void selected_pages(const SelectedPages &p) {
 // Grid of all kernels: rows along x. `index_select` has the splits along y.
 DISTKV_KERNELS(index_append, IndexAppend, distkv::INDEX_THREADS)
 DISTKV_KERNELS(index_select, IndexSelect, distkv::INDEX_THREADS)
+DISTKV_KERNELS(index_select_wide, IndexSelect, distkv::INDEX_THREADS)
 extern "C" __global__ void __launch_bounds__(distkv::INDEX_THREADS) index_merge(const __grid_constant__ distkv::IndexSelect p) {
     distkv::index_merge(p);
 }

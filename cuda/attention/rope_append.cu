@@ -101,8 +101,8 @@ __device__ __forceinline__ void load_pairs(const T *from, const Pairs<W> &at, fl
 }
 
 // `lanes` warp lanes process a head, each N * W rotary pairs, and reuse their cos and sin for every head. Thread blocks
-// along y share a row's heads.
-template <uint32_t W, uint32_t N, class T>
+// along y share a row's heads. With BY_TOKEN, a block has all heads of a token before the next token's.
+template <uint32_t W, uint32_t N, class T, bool BY_TOKEN>
 __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t lanes) {
     // Lets the attention kernel start loading keys of earlier steps. No kernel writes the `Step`, so the row count can
     // be read before `pdl_wait`.
@@ -171,8 +171,12 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
             if (head >= keys) {
                 const bool value = head >= values;
                 const uint32_t kv_head = head - (value ? values : keys);
-                pool_offset = uint64_t(slot.offset) * d +
-                        kv_offset(slot.block * p.block_stride, value, kv_head, p.kv_heads, p.block_tokens, d);
+                if (BY_TOKEN) {
+                    pool_offset = kv_offset(slot.block * p.block_tokens + slot.offset, value, kv_head, p.kv_heads, 1, d);
+                } else {
+                    pool_offset = uint64_t(slot.offset) * d +
+                            kv_offset(slot.block * p.block_stride, value, kv_head, p.kv_heads, p.block_tokens, d);
+                }
                 to = static_cast<T *>(p.pool) + pool_offset;
             }
 #pragma unroll
@@ -200,7 +204,7 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
     }
 }
 
-template <class T>
+template <class T, bool BY_TOKEN = false>
 __device__ __forceinline__ void rope_append(const RopeAppend &p) {
     const bool wide = p.head_dim % (2 * VEC) == 0 && p.pairs % VEC == 0 && is_aligned(p.qkv) && is_aligned(p.pool) &&
                       is_aligned(p.table) && is_aligned(p.bias) && is_aligned(p.q_norm) && is_aligned(p.k_norm) &&
@@ -208,11 +212,14 @@ __device__ __forceinline__ void rope_append(const RopeAppend &p) {
     if (wide) {
         // 16 elements per lane, with the lane count rounded up to a power of two.
         const uint32_t need = p.head_dim / (2 * VEC);
-        rope_append_heads<VEC, 1, T>(p, need <= 1 ? 1 : 1u << (32 - __clz(need - 1)));
+        rope_append_heads<VEC, 1, T, BY_TOKEN>(p, need <= 1 ? 1 : 1u << (32 - __clz(need - 1)));
     } else {
-        rope_append_heads<1, 4, T>(p, 32);
+        rope_append_heads<1, 4, T, BY_TOKEN>(p, 32);
     }
 }
+
+// For a layer that fills its pool layer.
+template <class T> __device__ __forceinline__ void rope_append_by_token(const RopeAppend &p) { rope_append<T, true>(p); }
 
 // A thread block takes a row's queries, or with blockIdx.y = 1 its keys.
 template <class T>
@@ -322,6 +329,7 @@ extern "C" __global__ void __launch_bounds__(256) rope_table(const __grid_consta
 }
 // Grid: rows along x, a row's heads along y.
 DISTKV_KERNELS(rope_append, RopeAppend, 256)
+DISTKV_KERNELS(rope_append_by_token, RopeAppend, 256)
 // Grid: rows along x; queries and keys along y.
 DISTKV_KERNELS(qk_norm, QkNorm, 1024)
 DISTKV_KERNELS(qk_mean_squares, QkNorm, 1024)

@@ -256,7 +256,7 @@ template <class T> __device__ __forceinline__ void delta_recur(const GatedDelta 
 }
 
 // out = rms_norm(out) * silu(z), with one warp per row and head.
-template <class T> __device__ __forceinline__ void delta_norm(const GatedDelta &p) {
+template <class T, bool SILU = true> __device__ __forceinline__ void delta_norm(const GatedDelta &p) {
     const uint32_t rows = begin_kernel(&p.step->rows), index = blockIdx.x * (DELTA_THREADS / 32) + threadIdx.x / 32;
     const uint32_t row = index / p.value_heads, head = index % p.value_heads, channels = channels_of(p);
     if (row >= rows) {
@@ -276,11 +276,13 @@ template <class T> __device__ __forceinline__ void delta_norm(const GatedDelta &
         load(p.norm + c, weight);
 #pragma unroll
         for (uint32_t e = 0; e < 4; e++) {
-            x[e] *= factor * weight[e] * gate[e] * sigmoid(gate[e]);
+            x[e] *= factor * weight[e] * (SILU ? gate[e] : 1.0f) * sigmoid(gate[e]);
         }
         store(out + c, x);
     }
 }
+
+template <class T> __device__ __forceinline__ void delta_norm_sigmoid(const GatedDelta &p) { delta_norm<T, false>(p); }
 
 // out = rms_norm((out + skip * v) * silu(z)), with one thread block per row and key head.
 template <class T> __device__ __forceinline__ void mamba_norm(const GatedDelta &p) {
@@ -325,5 +327,6 @@ DISTKV_KERNELS(delta_convolve, GatedDelta, distkv::DELTA_THREADS)
 DISTKV_KERNELS(delta_recur, GatedDelta, distkv::DELTA_THREADS, 3)
 // Grid: one warp per row and value head.
 DISTKV_KERNELS(delta_norm, GatedDelta, distkv::DELTA_THREADS)
+DISTKV_KERNELS(delta_norm_sigmoid, GatedDelta, distkv::DELTA_THREADS)
 // Grid: rows along x, key heads along y.
 DISTKV_KERNELS(mamba_norm, GatedDelta, distkv::DELTA_THREADS)

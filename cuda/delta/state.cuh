@@ -10,15 +10,16 @@ __device__ __forceinline__ uint32_t channels_of(const GatedDelta &p) {
     return 2 * p.key_heads * p.key_dim + p.value_heads * p.value_dim;
 }
 
-// The address of one of this layer's lines, in the state whose blocks begin at page `first_page`.
-__device__ __forceinline__ float *state_line(const GatedDelta &p, uint32_t first_page, uint32_t line) {
+// The address of one of this layer's lines, in the state whose blocks begin at page `first_page`. P is
+// GatedDelta or StateLines.
+template <class P> __device__ __forceinline__ float *state_line(const P &p, uint32_t first_page, uint32_t line) {
     const uint32_t page_lines = p.page_floats / p.value_dim, at = p.first_line + line, page = at / page_lines;
     const uint64_t block = p.pages[first_page + page / p.pool_layers].block;
     return p.pool + page % p.pool_layers * p.layer_stride + block * p.page_floats + at % page_lines * p.value_dim;
 }
 
 // The first page of the state that `seq` continues from, unless its position is 0.
-__device__ __forceinline__ uint32_t source_page(const GatedDelta &p, const Seq &seq) {
+template <class P> __device__ __forceinline__ uint32_t source_page(const P &p, const Seq &seq) {
     const bool has_checkpoint = seq.pages > p.blocks && p.pages[seq.page + p.blocks].position == seq.position;
     return seq.page + (has_checkpoint ? p.blocks : 0);
 }

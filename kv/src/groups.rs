@@ -10,12 +10,15 @@
 //! The recurrent layers of a hybrid model have one state of fixed size, an array of f32 that is laid over as many local
 //! rBlocks as it needs. Each of these blocks is named and cached as a group of its own.
 //!
-//! The [index keys](super::index) of sparse attention are group 1. They stay in the local pool for the whole context.
+//! The [index keys](super::index) of sparse attention are group 1, or follow the state. They stay in the local pool for
+//! the whole context.
 
 pub mod slices;
 
+use std::ops::Range;
+
 use super::heads::{AttentionShape, LayerAttention, Window};
-use super::index::IndexKeys;
+use super::index::{IndexGroup, IndexKeys};
 use super::rblock::{KvDtype, KvRun, KvShape};
 use super::step::{GroupInput, RowSlot, StepInput};
 
@@ -71,6 +74,11 @@ pub enum LocalGroups {
     Index {
         span: usize,
     },
+    /// Both, for a hybrid model with sparse attention.
+    StateAndIndex {
+        blocks: usize,
+        span: usize,
+    },
 }
 
 impl Default for LocalGroups {
@@ -86,11 +94,37 @@ impl From<Windows> for LocalGroups {
 }
 
 impl LocalGroups {
+    /// For a model with a `state` of so many blocks, or with index blocks of this `span`. Such a model has no `windows`.
+    pub fn new(windows: Windows, state: Option<usize>, span: Option<usize>) -> Self {
+        match (state, span) {
+            (None, None) => Self::Windows(windows),
+            (Some(blocks), None) => Self::State(blocks),
+            (None, Some(span)) => Self::Index { span },
+            (Some(blocks), Some(span)) => Self::StateAndIndex { blocks, span },
+        }
+    }
+
+    /// The blocks of a recurrent state, if there is one.
+    pub fn state_blocks(&self) -> Option<usize> {
+        match *self {
+            Self::State(blocks) | Self::StateAndIndex { blocks, .. } => Some(blocks),
+            Self::Windows(_) | Self::Index { .. } => None,
+        }
+    }
+
+    pub fn index(&self) -> Option<IndexGroup> {
+        match *self {
+            Self::Index { span } | Self::StateAndIndex { span, .. } => Some(IndexGroup { number: self.inputs(), span }),
+            Self::Windows(_) | Self::State(_) => None,
+        }
+    }
+
     pub fn count(&self) -> usize {
         match *self {
             Self::Windows(windows) => windows.groups,
             Self::State(blocks) => blocks,
             Self::Index { .. } => 1,
+            Self::StateAndIndex { blocks, .. } => blocks + 1,
         }
     }
 
@@ -99,6 +133,7 @@ impl LocalGroups {
         match self {
             Self::Windows(windows) => windows.groups,
             Self::State(_) | Self::Index { .. } => 1,
+            Self::StateAndIndex { .. } => 2,
         }
     }
 
@@ -109,6 +144,7 @@ impl LocalGroups {
             Self::Windows(windows) => windows.groups * length.min(windows.decode_blocks(block_tokens)),
             Self::State(blocks) => 2 * blocks,
             Self::Index { span } => length.div_ceil(span),
+            Self::StateAndIndex { blocks, span } => length.div_ceil(span).saturating_add(2 * blocks),
         }
     }
 
@@ -118,6 +154,9 @@ impl LocalGroups {
             Self::Windows(windows) => windows.longest(blocks, block_tokens),
             Self::State(_) => blocks.saturating_sub(self.min_blocks(blocks, block_tokens)),
             Self::Index { span } => blocks - blocks.div_ceil(span + 1),
+            Self::StateAndIndex { blocks: state, span } => {
+                Self::Index { span }.longest(blocks.saturating_sub(2 * state), block_tokens)
+            }
         }
     }
 
@@ -125,6 +164,7 @@ impl LocalGroups {
     pub fn scheduled_blocks(&self, full: usize, sequences: usize) -> usize {
         match *self {
             Self::Index { span } => full + full.div_ceil(span),
+            Self::StateAndIndex { blocks, span } => full + full.div_ceil(span) + sequences * blocks,
             _ => self.pool_blocks(full, sequences),
         }
     }
@@ -136,6 +176,7 @@ impl LocalGroups {
             Self::Windows(windows) => full * (1 + windows.groups),
             Self::State(blocks) => full + sequences * blocks,
             Self::Index { .. } => 2 * full,
+            Self::StateAndIndex { blocks, .. } => 2 * (full + sequences * blocks),
         }
     }
 
@@ -145,6 +186,7 @@ impl LocalGroups {
             Self::Windows(windows) => pool / (1 + windows.groups),
             Self::State(blocks) => pool.saturating_sub(sequences * blocks),
             Self::Index { .. } => pool / 2,
+            Self::StateAndIndex { blocks, .. } => (pool / 2).saturating_sub(sequences * blocks),
         }
     }
 
@@ -156,23 +198,24 @@ impl LocalGroups {
         pool: u32,
         sequences: impl Iterator<Item = u32>,
     ) -> Vec<GroupInput> {
-        let count = self.count() as u32;
-        if let Self::State(_) = self {
-            let mut input = GroupInput::default();
+        let state = self.state_blocks().map(|blocks| {
+            let (mut input, count) = (GroupInput::default(), blocks as u32);
             for (seq, number) in step.seqs.iter().zip(sequences) {
                 input.add_state(*seq, pool - (number + 1) * count..pool - number * count, std::iter::empty());
             }
-            return vec![input];
-        }
-        if let Self::Index { span } = *self {
+            input
+        });
+        let index = self.index().map(|IndexGroup { span, .. }| {
             let mut input = GroupInput::default();
             for seq in step.seqs {
                 let firsts = step.runs[seq.run as usize..][..seq.runs as usize].iter().step_by(span);
                 let tokens = firsts.clone().nth(1).map_or(u32::MAX, |run| run.position);
                 input.add_index(*seq, firsts.map(|run| run.block + pool / 2), tokens, 0);
             }
-            return vec![input];
-        }
+            input
+        });
+        let Self::Windows(windows) = self else { return state.into_iter().chain(index).collect() };
+        let count = windows.groups as u32;
         let group = |shift: u32| GroupInput {
             slots: step.slots.iter().map(|slot| RowSlot { block: slot.block + shift, ..*slot }).collect(),
             seqs: step.seqs.to_vec(),
@@ -191,9 +234,8 @@ pub struct LayerGroups {
     /// See [`KvShape::layers`].
     pool_layers: usize,
     windows: Windows,
-    /// Size of a sequence's recurrent state in all layers.
-    state_bytes: usize,
-    /// Size of one of its rows.
+    /// For each recurrent layer, its rows of a sequence's state.
+    state_rows: Vec<usize>,
     state_row_bytes: usize,
     index: Option<IndexKeys>,
 }
@@ -236,7 +278,7 @@ impl LayerGroups {
             tokens: windowed().filter_map(|(layer, _)| layer.window).map(Window::tokens).max().unwrap_or(0) as usize,
         };
         let layers = assigned.into_iter().map(|(layer, kv)| (Some(layer), kv)).collect();
-        Self { layers, widest, pool_layers, windows, state_bytes: 0, state_row_bytes: 0, index: None }
+        Self { layers, widest, pool_layers, windows, state_rows: Vec::new(), state_row_bytes: 0, index: None }
     }
 
     /// Puts all layers in group 0, each in a pool layer of its own. Those with their own KV must come first.
@@ -253,7 +295,7 @@ impl LayerGroups {
             widest,
             pool_layers,
             windows: Windows::default(),
-            state_bytes: 0,
+            state_rows: Vec::new(),
             state_row_bytes: 0,
             index: None,
         }
@@ -275,15 +317,24 @@ impl LayerGroups {
             widest: widest(&layers.iter().flatten().copied().collect::<Vec<_>>()),
             pool_layers: counts[0],
             windows: Windows::default(),
-            state_bytes: counts[1] * state_bytes,
+            state_rows: vec![state_bytes / state_row_bytes; counts[1]],
             state_row_bytes,
             index: None,
         }
     }
 
+    /// Adds `rows` to the state of the recurrent `layer`.
+    pub fn extend_state(&mut self, layer: usize, rows: usize) {
+        self.state_rows[self.layers[layer].1.index] += rows;
+    }
+
     /// For a model with sparse attention, whose layers have no windows.
-    pub fn sparse(layers: &[LayerAttention], index: IndexKeys) -> Self {
-        Self { index: Some(index), ..Self::single(layers) }
+    pub fn with_index(self, index: Option<IndexKeys>) -> Self {
+        Self { index, ..self }
+    }
+
+    pub fn index_keys(&self) -> Option<IndexKeys> {
+        self.index
     }
 
     pub fn shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
@@ -300,17 +351,23 @@ impl LayerGroups {
         self.windows
     }
 
+    /// Size of a sequence's recurrent state in all layers.
     pub fn state_bytes(&self) -> usize {
-        self.state_bytes
+        self.state_rows.iter().sum::<usize>() * self.state_row_bytes
+    }
+
+    /// The rows of a state that belong to the recurrent `layer`.
+    pub fn state_rows(&self, layer: usize) -> Range<usize> {
+        let index = self.kv(layer).index;
+        let first = self.state_rows[..index].iter().sum();
+        first..first + self.state_rows[index]
     }
 
     /// The local groups in a pool of this [`shape`](Self::shape).
     pub fn local(&self, shape: &KvShape) -> LocalGroups {
-        match (self.index, self.state_bytes) {
-            (Some(index), _) => LocalGroups::Index { span: index.span(shape) },
-            (None, 0) => LocalGroups::Windows(self.windows),
-            (None, bytes) => LocalGroups::State(state_blocks(shape, bytes, self.state_row_bytes)),
-        }
+        let state =
+            (!self.state_rows.is_empty()).then(|| state_blocks(shape, self.state_bytes(), self.state_row_bytes));
+        LocalGroups::new(self.windows, state, self.index.map(|index| index.span(shape)))
     }
 
     pub fn kv(&self, layer: usize) -> KvLayer {

@@ -4,6 +4,11 @@
 //! latents, so one *index block* has the keys of several consecutive rBlocks, its *span*, for all layers with an indexer.
 //! The keys of one rBlock and layer form a *tile*: `[block_tokens, dim]`, followed in FP8 by one f32 scale per key. Tiles
 //! are ordered by layer and then by rBlock, and none crosses the end of a pool layer.
+//!
+//! With *pooling*, one key stands for a group of consecutive tokens, and is computed when the last of them arrives. A tile
+//! then consists of *planes*, which each have the form above with one entry per group: first the keys, then one plane
+//! for each token of a group but the last, with that token's own key, and then the RoPE factors of its first token. So any
+//! token can be computed again, as speculation requires.
 
 use super::rblock::{KvDtype, KvShape};
 use super::step::TokenPart;
@@ -15,27 +20,50 @@ pub struct IndexKeys {
     pub layers: usize,
     /// Elements per key.
     pub dim: usize,
+    /// Tokens per key.
+    pub pooling: usize,
 }
 
 impl IndexKeys {
     /// The most rBlocks whose keys fit into one block of a pool of this shape.
     pub fn span(&self, pool: &KvShape) -> usize {
-        pool.layers as usize * (pool.layer_bytes() / tile_bytes(pool, self.dim)) / self.layers
+        (pool.layers as usize * (pool.layer_bytes() / self.tile_bytes(pool)) / self.layers).max(1)
+    }
+
+    /// False if a pool of this shape has blocks that are too small, or that would cut a group.
+    pub fn fit(&self, pool: &KvShape) -> bool {
+        (pool.block_tokens as usize).is_multiple_of(self.pooling) && self.tile_bytes(pool) <= pool.layer_bytes()
+    }
+
+    fn plane_bytes(&self, pool: &KvShape) -> usize {
+        let scale = if pool.dtype == KvDtype::Fp8 { size_of::<f32>() } else { 0 };
+        let keys = (pool.block_tokens as usize).div_ceil(self.pooling);
+        (keys * (self.dim * pool.dtype.size() + scale)).next_multiple_of(16)
+    }
+
+    fn tile_bytes(&self, pool: &KvShape) -> usize {
+        self.plane_bytes(pool) * if self.pooling > 1 { 1 + self.pooling } else { 1 }
     }
 }
 
-fn tile_bytes(pool: &KvShape, dim: usize) -> usize {
-    let scale = if pool.dtype == KvDtype::Fp8 { size_of::<f32>() } else { 0 };
-    (pool.block_tokens as usize * (dim * pool.dtype.size() + scale)).next_multiple_of(16)
+/// Where a step has the index blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexGroup {
+    /// Among the step's [groups](super::step::StepInput::groups).
+    pub number: usize,
+    pub span: usize,
 }
 
-/// The index keys of one layer in one rank's pool.
+/// The index keys of one layer in one rank's pool. With pooling, its tokens and positions count groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexLayer {
+    /// See [`IndexGroup::number`].
+    pub group: usize,
     /// The layer's first tile in an index block.
     pub first_tile: usize,
     pub span: usize,
     pub tile_bytes: usize,
+    pub plane_bytes: usize,
     /// Tiles in one pool layer of a block.
     pub page_tiles: usize,
     /// Keys per tile.
@@ -50,11 +78,13 @@ impl IndexLayer {
     /// # Panics
     ///
     /// If its tiles do not fit into a block.
-    pub fn new(pool: &KvShape, dim: usize, index: usize, span: usize, part: TokenPart) -> Self {
-        let (tile_bytes, tokens) = (tile_bytes(pool, dim), pool.block_tokens as usize);
+    pub fn new(pool: &KvShape, keys: IndexKeys, index: usize, group: IndexGroup, part: TokenPart) -> Self {
+        let (IndexGroup { number: group, span }, tokens) = (group, pool.block_tokens as usize / keys.pooling);
+        let (tile_bytes, plane_bytes) = (keys.tile_bytes(pool), keys.plane_bytes(pool));
         let page_tiles = pool.layer_bytes() / tile_bytes;
-        assert!(span > 0 && (index + 1) * span <= pool.layers as usize * page_tiles, "index keys fit into their block");
-        Self { first_tile: index * span, span, tile_bytes, page_tiles, tokens, part }
+        let fits = keys.fit(pool) && span > 0 && (index + 1) * span <= pool.layers as usize * page_tiles;
+        assert!(fits, "index keys fit into their block");
+        Self { group, first_tile: index * span, span, tile_bytes, plane_bytes, page_tiles, tokens, part }
     }
 
     /// The tokens of an rBlock on all ranks.
@@ -97,10 +127,21 @@ mod tests {
         KvShape { layers, kv_heads: 1, head_dim: 288, block_tokens, dtype }
     }
 
+    fn keys(layers: usize, pooling: usize) -> IndexKeys {
+        IndexKeys { layers, dim: 128, pooling }
+    }
+
+    #[test]
+    fn a_pooled_tile_has_a_plane_for_its_keys_and_one_for_each_token_of_a_group() {
+        let qwen = KvShape { layers: 12, kv_heads: 2, head_dim: 256, block_tokens: 16, dtype: KvDtype::Bf16 };
+        assert_eq!((keys(12, 4).tile_bytes(&qwen), keys(12, 4).span(&qwen)), (5 * 4 * 256, 6));
+        assert!(keys(12, 4).fit(&qwen) && !keys(12, 4).fit(&KvShape { block_tokens: 6, ..qwen }));
+    }
+
     #[test]
     fn an_index_block_spans_several_blocks() {
-        let (v32, glm) = (IndexKeys { layers: 61, dim: 128 }, IndexKeys { layers: 21, dim: 128 });
-        assert_eq!(tile_bytes(&latents(61, 16, KvDtype::Fp8), 128), 16 * 132);
+        let (v32, glm) = (keys(61, 1), keys(21, 1));
+        assert_eq!(v32.tile_bytes(&latents(61, 16, KvDtype::Fp8)), 16 * 132);
         assert_eq!([KvDtype::Fp8, KvDtype::Bf16].map(|dtype| v32.span(&latents(61, 16, dtype))), [4, 4]);
         assert_eq!(glm.span(&latents(78, 16, KvDtype::Fp8)), 14);
     }
@@ -111,9 +152,10 @@ mod tests {
             (layers, shared, log_ranks) in (1usize..9, 0u32..9, 0u32..5),
             dtype in prop::sample::select(vec![KvDtype::Fp8, KvDtype::Bf16, KvDtype::F32]),
         ) {
-            let (count, keys) = (1 << log_ranks, IndexKeys { layers, dim: 128 });
+            let (count, keys) = (1 << log_ranks, keys(layers, 1));
             let shape = latents(layers as u32 + shared, 16 / count, dtype);
-            let of = |layer, index| IndexLayer::new(&shape, 128, layer, keys.span(&shape), TokenPart { index, count });
+            let group = IndexGroup { number: 1, span: keys.span(&shape) };
+            let of = |layer, index| IndexLayer::new(&shape, keys, layer, group, TokenPart { index, count });
             let mut used = BTreeSet::new();
             for layer in (0..layers).map(|layer| of(layer, 0)) {
                 for (block, page, offset) in (0..2 * layer.span).map(|number| layer.locate(number)) {

@@ -132,8 +132,8 @@ impl KvPool {
         self.view(shape, self.store.clone())
     }
 
-    /// A view of a pool of latents in which every token is a block of its own. Only kernels may use it, because the table
-    /// is the same. `None` if there are too many tokens to number.
+    /// A view of a sparse model's pool in which every token is a block of its own; such a model stores a token's heads
+    /// together. Only kernels may use it, because the table is the same. `None` if there are too many tokens to number.
     pub fn by_token(&self) -> Option<Self> {
         let blocks = self.blocks.checked_mul(self.shape.block_tokens)?;
         Some(Self { blocks, ..self.view(KvShape { block_tokens: 1, ..self.shape }, self.store.clone()) })

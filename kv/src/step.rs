@@ -285,8 +285,8 @@ pub struct StepInput<'a> {
     pub eager: bool,
     /// Rows whose logits are wanted, ascending.
     pub logit_rows: &'a [u32],
-    /// The [local groups](super::groups::LocalGroups): one input per sliding-window group, or one for the recurrent state
-    /// or the index keys.
+    /// The [local groups](super::groups::LocalGroups): one input per sliding-window group, or one each for the recurrent
+    /// state and the index keys.
     pub local_groups: &'a [GroupInput],
     pub images: &'a StepImages,
     /// The slot of each row's LoRA adapter, or [`NO_ADAPTER`]. Empty if no row has one.

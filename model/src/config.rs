@@ -1,9 +1,12 @@
 //! A model's configuration, independent of the file format and resolved to the values that the transformer needs. The
 //! parsers (`hf`, `gguf`) reject unknown fields that could change the computation.
 
+use std::ops::Range;
+
 use distkv_compute::device::experts::{Gating, Routing};
 use distkv_compute::device::{
-    AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, PositionEncoding, QueryScaling, Rope, Window,
+    AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, NgramHash, NgramState, PositionEncoding,
+    QueryScaling, Rope, StateLayer, Window,
 };
 use distkv_kv::groups::LayerGroups;
 use distkv_kv::groups::slices::Slice;
@@ -65,6 +68,8 @@ pub enum Family {
     /// Granite 3 (MoE).
     GraniteMoe,
     Llama4,
+    /// Qwen3.8-Flash-Next and Qwen4.
+    Qwen4,
     /// This and the following families are [encoders](crate::encoder).
     Bert,
     Roberta,
@@ -119,6 +124,7 @@ impl Mixer {
     pub fn indexer(&self) -> Option<IndexShape> {
         match *self {
             Self::Latent { sparse: Some(Sparse { index, is_shared: false }), .. } => Some(index),
+            Self::Attention(kind) => kind.index,
             _ => None,
         }
     }
@@ -139,10 +145,13 @@ pub struct AttentionKind {
     pub norm_spans_heads: bool,
     /// Each query and key head goes through an RMSNorm without weights.
     pub weightless_norm: bool,
+    /// The layer attends only to the keys that an indexer of this shape selects.
+    pub index: Option<IndexShape>,
 }
 
 impl AttentionKind {
-    pub const PLAIN: Self = Self { rope: true, gated: false, norm_spans_heads: false, weightless_norm: false };
+    pub const PLAIN: Self =
+        Self { rope: true, gated: false, norm_spans_heads: false, weightless_norm: false, index: None };
 }
 
 /// A layer stores its keys and values divided by these powers of two, so that they fit the range of FP8.
@@ -182,6 +191,44 @@ pub struct TokenInputs {
     pub width: usize,
     /// Rows of the embedding table (`vocab_size_per_layer_input`).
     pub vocab: usize,
+}
+
+/// Several residual streams; see [`StreamKernels`](distkv_compute::device::StreamKernels).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Streams {
+    pub count: usize,
+    /// The size of the bottleneck from which a block computes how to mix them.
+    pub rank: usize,
+}
+
+/// Hashed n-gram embeddings; see [`NgramKernels`](distkv_compute::device::NgramKernels).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ngrams {
+    pub hash: NgramHash,
+    /// Elements per row of the table.
+    pub dim: usize,
+    /// The table's rows, including padding.
+    pub rows: usize,
+    /// The table is stored in tensors of this many rows. The last may have fewer.
+    pub shard_rows: usize,
+    /// Length of the convolution.
+    pub taps: usize,
+}
+
+impl Ngrams {
+    pub fn shards(&self) -> usize {
+        self.rows.div_ceil(self.shard_rows)
+    }
+
+    /// The rows of these `shards`.
+    pub fn rows_of(&self, shards: Range<usize>) -> Range<usize> {
+        (shards.start * self.shard_rows).min(self.rows)..(shards.end * self.shard_rows).min(self.rows)
+    }
+
+    /// The elements of all heads.
+    pub fn width(&self) -> usize {
+        self.hash.head_rows.len() * self.dim
+    }
 }
 
 /// The layers in which the tokens of an image attend to each other in both directions.
@@ -233,6 +280,12 @@ pub struct Extras {
     pub norm_offset: f32,
     /// Epsilon of the norm within a recurrent layer, if it differs from [`ModelConfig::norm_eps`].
     pub recurrent_norm_eps: Option<f32>,
+    /// See [`DeltaNet::sigmoid_gate`](distkv_compute::device::DeltaNet::sigmoid_gate).
+    pub sigmoid_recurrent_gate: bool,
+    /// Set if there are several residual streams.
+    pub streams: Option<Streams>,
+    /// One entry for each layer, or none. Only a recurrent layer of a model with `streams` can have n-grams.
+    pub ngrams: Vec<Option<Ngrams>>,
     /// RoPE of the sliding-window layers, if it differs from that of the full-attention layers.
     pub local_rope: Option<Rope>,
     /// LongRoPE's original context length and its short-context RoPE, which all layers use if no sequence can be
@@ -277,6 +330,9 @@ impl Default for Extras {
             chunks_attention: false,
             norm_offset: 0.0,
             recurrent_norm_eps: None,
+            sigmoid_recurrent_gate: false,
+            streams: None,
+            ngrams: Vec::new(),
             local_rope: None,
             short_rope: None,
             query_scaling: None,
@@ -340,6 +396,22 @@ impl ModelConfig {
         self.extras.input_vocab.unwrap_or(self.vocab)
     }
 
+    /// The elements of a row of all residual streams.
+    pub fn stream_width(&self) -> usize {
+        self.hidden * self.extras.streams.map_or(1, |streams| streams.count)
+    }
+
+    pub fn ngrams(&self, layer: usize) -> Option<&Ngrams> {
+        self.extras.ngrams.get(layer)?.as_ref()
+    }
+
+    /// What the n-grams of `layer` add to its recurrent state. Their place in the state is left at 0.
+    pub fn ngram_state(&self, layer: usize) -> Option<NgramState> {
+        let (ngrams, row_len) = (self.ngrams(layer)?, self.delta_shape()?.value_dim);
+        let (layer, channels) = (StateLayer { first_row: 0, blocks: 0 }, self.stream_width());
+        Some(NgramState { layer, row_len, channels, taps: ngrams.taps, dilation: ngrams.hash.tokens() })
+    }
+
     pub fn has_head(&self) -> bool {
         self.extras.head.is_some()
     }
@@ -385,6 +457,9 @@ impl ModelConfig {
         if !config.extras.feed_forwards.is_empty() {
             self.mixture.as_ref()?;
             config.extras.feed_forwards.push(FeedForwardKind::Experts);
+        }
+        if !config.extras.ngrams.is_empty() {
+            config.extras.ngrams.push(None);
         }
         config.extras.head = Some(Head::Layer);
         Some(config)
@@ -461,6 +536,17 @@ impl ModelConfig {
         self.mixers.iter().find_map(Mixer::indexer)
     }
 
+    /// Makes the indexers select about this many tokens.
+    pub fn select_tokens(&mut self, tokens: usize) {
+        for mixer in &mut self.mixers {
+            if let Mixer::Latent { sparse: Some(Sparse { index, .. }), .. }
+            | Mixer::Attention(AttentionKind { index: Some(index), .. }) = mixer
+            {
+                index.top_k = tokens / index.pooling;
+            }
+        }
+    }
+
     /// The distinct RoPEs of the layers, and the index of each layer's among them.
     pub fn position_encoding(&self) -> (PositionEncoding, Vec<usize>) {
         let (mut ropes, none) = (Vec::new(), Rope { inv_freq: Vec::new(), ..self.rope });
@@ -528,16 +614,22 @@ impl ModelConfig {
     }
 
     pub fn layer_groups(&self) -> LayerGroups {
+        let indexers = self.mixers.iter().filter_map(Mixer::indexer).count();
+        let index =
+            self.index_shape().map(|IndexShape { dim, pooling, .. }| IndexKeys { layers: indexers, dim, pooling });
         if let Some(shape) = self.delta_shape() {
             let layers: Vec<_> = self.attention_by_layer().collect();
-            return LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>(), shape.row_bytes());
+            let mut groups = LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>(), shape.row_bytes());
+            for layer in 0..self.layers {
+                self.ngram_state(layer).into_iter().for_each(|state| groups.extend_state(layer, state.rows()));
+            }
+            return groups.with_index(index);
         }
         let layers: Vec<_> = self.attention_layers().collect();
-        if let Some(shape) = self.index_shape() {
-            let indexers = self.mixers.iter().filter_map(Mixer::indexer).count();
-            return LayerGroups::sparse(&layers, IndexKeys { layers: indexers, dim: shape.dim });
+        match self.extras.keeps_all_kv || index.is_some() {
+            true => LayerGroups::single(&layers).with_index(index),
+            false => LayerGroups::new(&layers),
         }
-        if self.extras.keeps_all_kv { LayerGroups::single(&layers) } else { LayerGroups::new(&layers) }
     }
 
     /// What a cooperative prefill passes on, in a pool of this shape.

@@ -4,10 +4,13 @@
 use distkv_compute::device::disk::ReadError;
 use distkv_compute::device::experts::{ExpertGroups, Gating, Routing};
 use distkv_compute::device::tensor::{RawTensor, Scales};
-use distkv_compute::device::{AttentionShape, DeltaShape, IndexShape, LatentShape, QueryScaling, Rope, UpdateRule};
+use distkv_compute::device::{
+    AttentionShape, DeltaShape, IndexShape, LatentShape, NgramHash, QueryScaling, Rope, UpdateRule,
+};
 
 use crate::config::{
-    AttentionKind, Extras, Family, FeedForwardKind, KvScales, Mixer, Mixture, ModelConfig, Sparse, TokenInputs,
+    AttentionKind, Extras, Family, FeedForwardKind, KvScales, Mixer, Mixture, ModelConfig, Ngrams, Sparse, Streams,
+    TokenInputs,
 };
 use crate::params::possible_params;
 use crate::share::Share;
@@ -44,6 +47,12 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
     let has_norm = |mixer: &Mixer| matches!(mixer, Mixer::Attention(AttentionKind { weightless_norm: true, .. }));
     if config.mixers.iter().any(has_norm) {
         "weightless norms".feed(&mut hasher);
+    }
+    if let Some(streams) = config.extras.streams {
+        "streams".feed(&mut hasher);
+        (streams, config.extras.sigmoid_recurrent_gate).feed(&mut hasher);
+        config.index_shape().map(|index| (index, index.pooling)).feed(&mut hasher);
+        config.extras.ngrams.feed(&mut hasher);
     }
     if config.has_head() {
         "prediction head".feed(&mut hasher);
@@ -133,6 +142,7 @@ feed_numbers! {
     bool: |value| value.into();
     u8: |value| value.into();
     u32: |value| value.into();
+    u64: |value| value;
     usize: |value| value as u64;
     f32: |value| value.to_bits().into();
     Gating: |gating| match gating {
@@ -186,6 +196,7 @@ feed_numbers! {
         Family::ModernBert => 35,
         Family::EmbeddingGemma => 36,
         Family::Llama4 => 37,
+        Family::Qwen4 => 38,
     };
 }
 
@@ -198,7 +209,7 @@ feed_structs! {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
         wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv;
         rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, head, numbers_blocks, input_vocab,
-        chunks_attention
+        chunks_attention, sigmoid_recurrent_gate, streams, ngrams
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
     Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent, weighs_inputs }
@@ -206,10 +217,13 @@ feed_structs! {
     Rope { inv_freq, magnitude, interleaved }
     QueryScaling { beta, interval; replaces_rope }
     TokenInputs { width, vocab }
-    AttentionKind { rope, gated, norm_spans_heads; weightless_norm }
+    AttentionKind { rope, gated, norm_spans_heads; weightless_norm, index }
     LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale }
     DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads; rule }
-    IndexShape { heads, dim, top_k, interleaved }
+    IndexShape { heads, dim, top_k, interleaved; pooling }
+    Streams { count, rank }
+    Ngrams { hash, dim, rows, taps; shard_rows }
+    NgramHash { multipliers, head_rows, boundary }
     Sparse { index, is_shared }
     ExpertGroups { count, chosen, by_top_two }
     KvScales { key, value }

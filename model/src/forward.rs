@@ -4,7 +4,7 @@ mod assistant;
 mod head;
 
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{self, Device, PositionEncoding, StepImages, StepInput};
+use distkv_compute::device::{self, Device, PositionEncoding, StepImages, StepInput, StreamWrite};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
@@ -16,6 +16,7 @@ use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::MixerPass;
 use super::per_layer_inputs::PerLayerInputs;
 use super::share::{Collectives, GatheredLogits, StageRanks};
+use super::streams::StreamReader;
 use super::weights::Param;
 use crate::hook::LayerHook;
 
@@ -42,6 +43,8 @@ pub(super) struct Weights<D: Device> {
     hidden: usize,
     /// Only the last stage has it.
     final_norm: Option<NormWeights<D>>,
+    /// It follows that norm if there are several residual streams.
+    final_reader: Option<StreamReader<D>>,
     /// Only the last stage has it, and not if it is tied to `embedding` on this rank.
     lm_head: Option<D::Matrix>,
     /// See [`adapters`](distkv_compute::device::adapters). Only the last stage has it.
@@ -73,6 +76,10 @@ impl<D: Device> Weights<D> {
             first_layer: share.layers.start,
             hidden: config.hidden,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
+            final_reader: match is_last {
+                true => StreamReader::load(loader, [Param::FinalReadDown, Param::FinalReadUp])?,
+                false => None,
+            },
             inputs: PerLayerInputs::load(loader)?,
             head_site: is_last.then(|| loader.head_site()),
             logit_cap: config.extras.logit_cap,
@@ -81,15 +88,18 @@ impl<D: Device> Weights<D> {
 
     /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are
     /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A
-    /// stage that is not the last passes on all rows, and a prediction head needs them all.
+    /// stage that is not the last passes on all rows, and a prediction head needs them all. It is not implemented for
+    /// several residual streams.
     pub fn gathers_early(&self, rows: usize, logits: usize, step: &StepInput<'_>) -> bool {
         let adds_images = self.image_level(self.layers.len() - 1, step.images).is_some();
-        logits < rows && self.inputs.is_none() && !adds_images && self.is_last_stage() && self.head.is_none()
+        let is_plain = self.inputs.is_none() && self.head.is_none() && self.final_reader.is_none();
+        logits < rows && is_plain && !adds_images && self.is_last_stage()
     }
 
     /// Drops all matrices. No step may run on what remains.
     pub fn clear(&mut self) {
         (self.embedding, self.inputs, self.lm_head, self.head) = (None, None, None, None);
+        self.final_reader = None;
         self.layers.clear();
     }
 
@@ -121,6 +131,8 @@ pub(super) fn expect_collectives<'a, D: Device>(
 /// Activations that are not needed while a layer waits for creditors, so the halves of a split step share them.
 pub(super) struct Scratch<D: Device> {
     pub normed: D::Buffer,
+    /// With several residual streams: a block's output, in f32.
+    pub block: Option<D::Buffer>,
     pub layers: Buffers<D>,
     /// The residual stream of the rows that produce logits.
     pub selected: D::Buffer,
@@ -132,6 +144,7 @@ pub(super) struct Scratch<D: Device> {
 
 /// The activations that a step's rows keep while a layer waits for creditors.
 pub(super) struct RowState<D: Device> {
+    /// All residual streams.
     pub residual: D::Buffer,
     layers: Buffers<D>,
     /// The selected experts, by layer. Empty unless they are [recorded](crate::transformer::Transformer::record_routing).
@@ -139,8 +152,8 @@ pub(super) struct RowState<D: Device> {
 }
 
 impl<D: Device> RowState<D> {
-    pub fn new(device: &mut D, plan: &BufferPlan, hidden: usize, rows: usize) -> device::Result<Self> {
-        Ok(Self { layers: plan.allocate(device, rows)?, residual: device.buffer_f32(rows, hidden)?, picks: Vec::new() })
+    pub fn new(device: &mut D, plan: &BufferPlan, width: usize, rows: usize) -> device::Result<Self> {
+        Ok(Self { layers: plan.allocate(device, rows)?, residual: device.buffer_f32(rows, width)?, picks: Vec::new() })
     }
 
     pub fn reserve_picks(&mut self, device: &mut D, config: &ModelConfig, rows: usize) -> device::Result<()> {
@@ -170,25 +183,44 @@ impl<D: Device> Forward<'_, D> {
     /// Everything before the first layer's mixer. A later stage has already received its residual stream.
     pub fn embed(&mut self, rows: usize, state: &mut RowState<D>) {
         let Self { weights, device, images, scratch, collectives, .. } = self;
-        let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks: None };
-        let Some(embedding) = weights.embedding.as_ref().filter(|_| weights.is_first_stage) else {
-            return weights.layers[0].mixer_input().read(*device, stream);
-        };
-        match weights.tensor_rank {
-            None => device.embed(embedding, stream.residual),
-            Some(_) => device.embed_part(embedding, weights.first_token, stream.residual),
+        if let Some(embedding) = weights.embedding.as_ref().filter(|_| weights.is_first_stage) {
+            let residual = scratch.block.as_mut().unwrap_or(&mut state.residual);
+            match weights.tensor_rank {
+                None => device.embed(embedding, residual),
+                Some(_) => device.embed_part(embedding, weights.first_token, residual),
+            }
+            all_reduce(&mut weights.stage_ranks(collectives), device, residual, rows);
+            if weights.embedding_scale != 1.0 {
+                device.scale(residual, rows, weights.embedding_scale);
+            }
+            if !images.rows.is_empty() {
+                device.place_images(images, 0, residual);
+            }
+            if let Some(inputs) = &weights.inputs {
+                let stream = &mut Stream { rows, residual, normed: &mut scratch.normed, ranks: None };
+                inputs.prepare(*device, stream, &mut scratch.layers, &mut state.layers);
+            }
+            if let Some(embedded) = &scratch.block {
+                device.write_streams(embedded, rows, StreamWrite::Fill, &mut state.residual);
+            }
         }
-        all_reduce(&mut weights.stage_ranks(collectives), device, stream.residual, rows);
-        if weights.embedding_scale != 1.0 {
-            device.scale(stream.residual, rows, weights.embedding_scale);
+        if self.scratch.block.is_none() {
+            self.enter_layer(&self.weights.layers[0], rows, &mut state.residual, &mut state.layers);
         }
-        if !images.rows.is_empty() {
-            device.place_images(images, 0, stream.residual);
+    }
+
+    /// Prepares the input of a layer's mixer.
+    fn enter_layer(&mut self, layer: &Layer<D>, rows: usize, residual: &mut D::Buffer, kept: &mut Buffers<D>) {
+        let Self { weights, device, pool, local_groups, scratch, collectives, .. } = self;
+        let stream =
+            &mut Stream { rows, residual, normed: &mut scratch.normed, ranks: weights.stage_ranks(collectives) };
+        if let Some(ngrams) = &layer.ngrams {
+            ngrams.run(*device, (pool, *local_groups), stream, &mut scratch.layers);
         }
-        if let Some(inputs) = &weights.inputs {
-            inputs.prepare(*device, stream, &mut scratch.layers, &mut state.layers);
+        match &layer.connections {
+            Some([connection, _]) => connection.read(*device, stream, &mut scratch.layers, kept),
+            None => layer.mixer_input().read(*device, stream),
         }
-        weights.layers[0].mixer_input().read(*device, stream);
     }
 
     /// What a mixer works with.
@@ -205,10 +237,14 @@ impl<D: Device> Forward<'_, D> {
 
     /// Runs a layer until it needs the creditors' partials.
     pub fn start_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let mixer = &self.weights.layers[index].mixer;
+        let layer = &self.weights.layers[index];
+        hook.layer_begins(index);
+        // Only now has the state of its n-grams arrived.
+        if layer.connections.is_some() {
+            self.enter_layer(layer, rows, &mut state.residual, &mut state.layers);
+        }
         let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
-        pass.hook.layer_begins(index);
-        mixer.start(&mut pass, ranks.as_mut(), &scratch.normed, &mut scratch.layers, &mut state.layers);
+        layer.mixer.start(&mut pass, ranks.as_mut(), &scratch.normed, &mut scratch.layers, &mut state.layers);
     }
 
     /// Merges the creditors' partials, and runs everything up to the next layer's mixer.
@@ -219,9 +255,13 @@ impl<D: Device> Forward<'_, D> {
         let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
         let MixerPass { device, .. } = pass;
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
-        layer.output.add(device, mixed, stream, layer.feed_forward_input());
+        if scratch.block.is_none() {
+            layer.output.add(device, state.layers.get([mixed])[0], stream, layer.feed_forward_input());
+        }
         let buffers = [&mut scratch.layers, &mut state.layers];
-        if let Some(level) = weights.image_level(index, images) {
+        if let Some(block) = &mut scratch.block {
+            layer.finish_on_streams(device, mixed, (stream, block), buffers);
+        } else if let Some(level) = weights.image_level(index, images) {
             feed_forward(device, layer, stream, buffers, None);
             device.place_images(images, level, stream.residual);
             next.into_iter().for_each(|next| next.read(device, stream));
@@ -245,7 +285,10 @@ impl<D: Device> Forward<'_, D> {
             layer.feed_forward_input().into_iter().for_each(|input| input.read(*device, stream));
             feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], None);
         }
-        device.rms_norm(stream.residual, count, final_norm.view(), stream.normed);
+        match &weights.final_reader {
+            Some(reader) => reader.read(*device, final_norm, stream, &mut scratch.layers),
+            None => device.rms_norm(stream.residual, count, final_norm.view(), stream.normed),
+        }
         self.compute_logits(count);
     }
 

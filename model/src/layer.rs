@@ -2,12 +2,15 @@
 
 use distkv_compute::device::Device;
 
+use super::buffers::{Buffers, Slot};
 use super::feed_forward::FeedForward;
 use super::linear::Linear;
 use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::Mixer;
+use super::ngrams::NgramBlock;
 use super::per_layer_inputs::PerLayerInputBlock;
 use super::share::StageRanks;
+use super::streams::Connection;
 use super::weights::{LayerParam as P, Param};
 
 pub(super) struct Layer<D: Device> {
@@ -20,6 +23,9 @@ pub(super) struct Layer<D: Device> {
     pub per_layer_input: Option<PerLayerInputBlock<D>>,
     /// Multiplier of the layer's output.
     pub scale: Option<f32>,
+    /// With several residual streams, these take the place of the norms of the mixer and of the feed-forward block.
+    pub connections: Option<[Connection<D>; 2]>,
+    pub ngrams: Option<NgramBlock<D>>,
 }
 
 impl<D: Device> Layer<D> {
@@ -27,15 +33,42 @@ impl<D: Device> Layer<D> {
     pub fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(index, param);
         let output = if loader.has(at(P::DeltaOut)) { P::DeltaOut } else { P::O };
+        let of_mixer =
+            Connection::load(loader, [P::AttentionNorm, P::MixerReadDown, P::MixerReadUp, P::MixerWrite].map(at))?;
+        let of_mlp = Connection::load(loader, [P::MlpNorm, P::MlpReadDown, P::MlpReadUp, P::MlpWrite].map(at))?;
+        let connections = of_mixer.zip(of_mlp).map(<[_; 2]>::from);
+        let norm = |loader: &mut Loader<'_, D>, param| match connections {
+            Some(_) => Ok(None),
+            None => loader.optional_norm(at(param)),
+        };
         Ok(Self {
-            mixer_norm: loader.optional_norm(at(P::AttentionNorm))?,
+            mixer_norm: norm(loader, P::AttentionNorm)?,
             mixer: Mixer::load(loader, index, rope)?,
             output: Projection::load(loader, [output, P::OBias].map(at), Some(at(P::AttentionPostNorm)))?,
-            feed_forward_norm: loader.optional_norm(at(P::MlpNorm))?,
+            feed_forward_norm: norm(loader, P::MlpNorm)?,
             feed_forward: FeedForward::load(loader, index)?,
             per_layer_input: PerLayerInputBlock::load(loader, index)?,
             scale: loader.has(at(P::Scale)).then(|| loader.scalar(at(P::Scale))).transpose()?,
+            ngrams: NgramBlock::load(loader, index)?,
+            connections,
         })
+    }
+
+    /// With several residual streams: runs the layer from the output projection of its mixer on. `mixed` is that
+    /// projection's input among the `kept` buffers, and `output` takes each block's output.
+    pub fn finish_on_streams(
+        &self,
+        device: &mut D,
+        mixed: Slot,
+        (streams, output): (&mut Stream<'_, D>, &mut D::Buffer),
+        [scratch, kept]: [&mut Buffers<D>; 2],
+    ) {
+        let [of_mixer, of_mlp] = self.connections.as_ref().expect("the model has several streams");
+        streams.run_block(device, output, |device, block| self.output.add(device, kept.get([mixed])[0], block, None));
+        of_mixer.write(device, output, streams, kept);
+        of_mlp.read(device, streams, scratch, kept);
+        streams.run_block(device, output, |device, block| self.feed_forward.run(device, block, scratch, kept, None));
+        of_mlp.write(device, output, streams, kept);
     }
 
     pub fn mixer_input(&self) -> Input<'_, D> {
@@ -60,6 +93,14 @@ pub(super) struct Stream<'a, D: Device> {
 }
 
 impl<D: Device> Stream<'_, D> {
+    /// Calls `run` with a stream of zeros in `output`, in place of the residual streams.
+    fn run_block(&mut self, device: &mut D, output: &mut D::Buffer, run: impl FnOnce(&mut D, &mut Stream<'_, D>)) {
+        device.scale(output, self.rows, 0.0);
+        let ranks =
+            self.ranks.as_mut().map(|it| StageRanks { collectives: &mut *it.collectives, tensor_rank: it.tensor_rank });
+        run(device, &mut Stream { rows: self.rows, residual: output, normed: self.normed, ranks });
+    }
+
     /// Calls `add`, which adds this rank's partial sum to the residual stream, and adds those of the other ranks.
     pub fn add_partial(&mut self, device: &mut D, add: impl FnOnce(&mut D, &mut Self)) {
         if discards_residual(&self.ranks) {

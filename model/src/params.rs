@@ -6,7 +6,7 @@ use distkv_compute::device::UpdateRule;
 use distkv_compute::device::disk::Stored;
 use distkv_compute::device::tensor::RawTensor;
 
-use crate::config::{AttentionKind, Mixer, ModelConfig, Ungated};
+use crate::config::{AttentionKind, Mixer, ModelConfig, Ngrams, Streams, Ungated};
 use crate::mapping::Mapping;
 use crate::safetensors::{Naming, Packing};
 use crate::weights::{LayerParam, Param};
@@ -129,16 +129,56 @@ const LATER_PARAMS: &[LayerParam] = &[
     LayerParam::XieluEps,
 ];
 
+/// The parameters of a layer that only a model with several residual streams can have.
+const STREAM_PARAMS: &[LayerParam] = &[
+    LayerParam::IndexQueryNorm,
+    LayerParam::MixerReadDown,
+    LayerParam::MixerReadUp,
+    LayerParam::MixerWrite,
+    LayerParam::MlpReadDown,
+    LayerParam::MlpReadUp,
+    LayerParam::MlpWrite,
+    LayerParam::NgramKeys,
+    LayerParam::NgramValue,
+    LayerParam::NgramKeyNorm,
+    LayerParam::NgramStreamNorm,
+    LayerParam::NgramConvNorm,
+    LayerParam::NgramConv,
+];
+
 /// What a prediction head has besides an ordinary layer.
 pub const HEAD_PARAMS: [LayerParam; 4] =
     [LayerParam::HeadEmbeddingNorm, LayerParam::HeadHiddenNorm, LayerParam::HeadProjection, LayerParam::HeadNorm];
+
+/// The same for a model with several residual streams.
+const STREAM_HEAD_PARAMS: [LayerParam; 7] = [
+    LayerParam::HeadEmbeddingNorm,
+    LayerParam::HeadHiddenNorm,
+    LayerParam::HeadProjection,
+    LayerParam::HeadNorm,
+    LayerParam::HeadStreamProjection,
+    LayerParam::HeadReadDown,
+    LayerParam::HeadReadUp,
+];
 
 /// What an assistant has besides its layers. They count as parameters of its first layer.
 const ASSISTANT_PARAMS: [LayerParam; 4] =
     [LayerParam::HeadProjection, LayerParam::HeadNorm, LayerParam::HeadOutput, LayerParam::HeadLogits];
 
-pub(crate) fn head_params(config: &ModelConfig) -> [LayerParam; 4] {
-    if config.assistant().is_some() { ASSISTANT_PARAMS } else { HEAD_PARAMS }
+pub(crate) fn head_params(config: &ModelConfig) -> &'static [LayerParam] {
+    match (config.assistant(), config.extras.streams) {
+        (Some(_), _) => &ASSISTANT_PARAMS,
+        (None, Some(_)) => &STREAM_HEAD_PARAMS,
+        (None, None) => &HEAD_PARAMS,
+    }
+}
+
+fn stream_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_ {
+    let of_layer = move |layer| {
+        let shards = (0..config.ngrams(layer).map_or(0, Ngrams::shards) as u32).map(LayerParam::NgramShard);
+        STREAM_PARAMS.iter().copied().chain(shards).map(move |param| Param::Layer(layer, param))
+    };
+    [Param::FinalReadDown, Param::FinalReadUp].into_iter().chain((0..config.layers).flat_map(of_layer))
 }
 
 fn expert_params(expert: u32) -> [LayerParam; 6] {
@@ -159,17 +199,25 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
         .into_iter()
         .chain(layers)
         .chain(LATER_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
-        .chain(config.head_layer().into_iter().flat_map(|layer| head_params(config).map(|p| Param::Layer(layer, p))))
+        .chain(
+            config
+                .head_layer()
+                .into_iter()
+                .flat_map(|layer| head_params(config).iter().map(move |&p| Param::Layer(layer, p))),
+        )
+        .chain(config.extras.streams.into_iter().flat_map(|_| stream_params(config)))
 }
 
 impl OptionalParams {
     /// Returns `(rows, cols)` of `param`, or `None` if the model has no such parameter. A vector has one row.
     pub fn shape(&self, config: &ModelConfig, param: Param) -> Option<(usize, usize)> {
         let hidden = config.hidden;
-        let inputs = config.extras.token_inputs;
+        let (inputs, width) = (config.extras.token_inputs, config.stream_width());
         let (layer, param) = match param {
             Param::Embedding => return Some((config.input_vocab(), hidden)),
-            Param::FinalNorm => return Some((1, hidden)),
+            Param::FinalNorm => return Some((1, width)),
+            Param::FinalReadDown => return config.extras.streams.map(|streams| (streams.rank, width)),
+            Param::FinalReadUp => return config.extras.streams.map(|streams| (width, streams.rank)),
             Param::LmHead => return (!config.tied_embeddings).then_some((config.vocab, hidden)),
             Param::TokenInputs => return inputs.map(|inputs| (inputs.vocab, config.model_layers() * inputs.width)),
             Param::ContextInputs => return inputs.map(|inputs| (config.model_layers() * inputs.width, hidden)),
@@ -178,6 +226,9 @@ impl OptionalParams {
         };
         if layer >= config.layers {
             return None;
+        }
+        if let Some(shape) = config.extras.streams.and_then(|streams| stream_shape(config, streams, layer, param)) {
+            return Some(shape);
         }
         let (hidden, ffn) = (config.layer_hidden(layer), config.dense_ffn(layer));
         let inputs = inputs.filter(|_| layer < config.model_layers());
@@ -232,7 +283,7 @@ impl OptionalParams {
         use LayerParam as P;
         let hidden = config.layer_hidden(layer);
         match config.mixers[layer] {
-            Mixer::Attention(AttentionKind { gated, norm_spans_heads, .. }) => {
+            Mixer::Attention(AttentionKind { gated, norm_spans_heads, index, .. }) => {
                 let heads = config.layer_attention(layer).heads;
                 let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
                 let norm = |width| self.qk_norm.then_some((1, if norm_spans_heads { width } else { heads.head_dim }));
@@ -246,6 +297,9 @@ impl OptionalParams {
                     P::O => Some((hidden, q)),
                     P::OBias if self.o_bias => Some((1, hidden)),
                     P::Sinks if self.sinks => Some((1, heads.heads)),
+                    P::IndexQ => index.map(|index| (index.heads * index.dim, hidden)),
+                    P::IndexK => index.map(|index| (index.dim, hidden)),
+                    P::IndexNorm | P::IndexQueryNorm => index.map(|index| (1, index.dim)),
                     _ => None,
                 }
             }
@@ -297,6 +351,28 @@ impl OptionalParams {
     pub(crate) fn stored<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
         let is_assistant = |param| matches!(param, Param::Layer(layer, _) if layer >= config.model_layers());
         self.all(config).filter(move |(param, _)| config.assistant().is_none() || is_assistant(*param))
+    }
+}
+
+/// The shape of a parameter, if it follows from the model's several residual streams.
+fn stream_shape(config: &ModelConfig, streams: Streams, layer: usize, param: LayerParam) -> Option<(usize, usize)> {
+    use LayerParam as P;
+    let (hidden, width, ngrams) = (config.hidden, config.stream_width(), config.ngrams(layer));
+    if STREAM_HEAD_PARAMS.contains(&param) && config.head_layer() != Some(layer) {
+        return None;
+    }
+    match param {
+        P::AttentionNorm | P::MlpNorm | P::HeadHiddenNorm | P::HeadNorm => Some((1, width)),
+        P::MixerReadDown | P::MlpReadDown | P::HeadReadDown => Some((streams.rank, width)),
+        P::MixerReadUp | P::MlpReadUp | P::HeadReadUp => Some((width, streams.rank)),
+        P::MixerWrite | P::MlpWrite => Some((streams.count, width)),
+        P::HeadProjection | P::HeadStreamProjection => Some((hidden, hidden)),
+        P::NgramShard(shard) => ngrams.map(|it| (it.rows_of(shard as usize..shard as usize + 1).len(), it.dim)),
+        P::NgramKeys => ngrams.map(|it| (width, it.width())),
+        P::NgramValue => ngrams.map(|it| (hidden, it.width())),
+        P::NgramKeyNorm | P::NgramStreamNorm | P::NgramConvNorm => ngrams.map(|_| (1, width)),
+        P::NgramConv => ngrams.map(|it| (width, it.taps)),
+        _ => None,
     }
 }
 

@@ -101,8 +101,9 @@ impl<D: Device> Transformer<D> {
         let logit_rows = if share.is_last_stage() { max_logits } else { 0 };
         let scratch = Scratch {
             normed: device.buffer(max_rows, config.hidden)?,
+            block: config.extras.streams.map(|_| device.buffer_f32(max_rows, config.hidden)).transpose()?,
             layers: scratch.allocate(device, max_rows)?,
-            selected: device.buffer_f32(logit_rows, config.hidden)?,
+            selected: device.buffer_f32(logit_rows, config.stream_width())?,
             logits: device.buffer_f32(logit_rows, share.vocab.len())?,
             all_logits: match D::SAMPLES_ON_DEVICE && share.is_last_stage() && share.tensor_rank().is_some() {
                 true => Some(GatheredLogits::new(device, share, logit_rows)?),
@@ -110,7 +111,7 @@ impl<D: Device> Transformer<D> {
             },
             head: None,
         };
-        let state = RowState::new(device, &kept, config.hidden, max_rows)?;
+        let state = RowState::new(device, &kept, config.stream_width(), max_rows)?;
         Ok(Self {
             share: share.clone(),
             groups,
@@ -134,7 +135,7 @@ impl<D: Device> Transformer<D> {
     /// Allocates the activations that [`forward_in_halves`](Self::forward_in_halves) needs.
     pub fn reserve_halves(&mut self, device: &mut D) -> Result<(), LoadError> {
         let (config, rows) = (&self.share.config, self.max_rows.div_ceil(2));
-        let mut half = RowState::new(device, &self.kept, config.hidden, rows)?;
+        let mut half = RowState::new(device, &self.kept, config.stream_width(), rows)?;
         if self.records_routing() {
             half.reserve_picks(device, config, rows)?;
         }
@@ -360,10 +361,8 @@ impl<D: Device> Transformer<D> {
     ) -> device::Result<()> {
         // Other ranks' tokens would be embedded as zeros.
         let own = |&token: &u32| (self.share.embedded.start + token as usize % self.share.embedded.len()) as u32;
-        let (tokens, mut alone) = (
-            step.tokens.iter().map(own).collect::<Vec<_>>(),
-            Alone::new(self.share.config.hidden, self.share.tensor_ranks()),
-        );
+        let (tokens, mut alone) =
+            (step.tokens.iter().map(own).collect::<Vec<_>>(), Alone::new(self.share.tensor_ranks()));
         self.enqueue(device, pool, &StepInput { tokens: &tokens, ..*step }, hook, Some(&mut alone))?;
         // A replayed CUDA graph makes no calls, and has the collectives of the step that captured it.
         if alone.traffic.total() > 0 {

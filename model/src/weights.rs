@@ -24,6 +24,10 @@ pub enum Param {
     ContextInputs,
     /// RMSNorm of the `ContextInputs` projection, applied to each layer's slice `[width]` (Gemma 4).
     InputsNorm,
+    /// With several residual streams: the bottleneck through which the LM head reads them, `[rank, streams · hidden]` and
+    /// the reverse. All norms that read the streams are as wide as they are.
+    FinalReadDown,
+    FinalReadUp,
     /// A parameter of the layer with this index.
     Layer(usize, LayerParam),
 }
@@ -115,9 +119,28 @@ pub enum LayerParam {
     IndexQ,
     IndexK,
     IndexWeights,
-    /// LayerNorm of the index key.
+    /// The norm of the index key. With pooling, it is an RMSNorm, and the queries have one too.
     IndexNorm,
     IndexNormBias,
+    IndexQueryNorm,
+    /// With several residual streams: how the mixer and the feed-forward block read them, as in [`Param::FinalReadDown`],
+    /// and the gates of their outputs, `[streams, streams · hidden]`.
+    MixerReadDown,
+    MixerReadUp,
+    MixerWrite,
+    MlpReadDown,
+    MlpReadUp,
+    MlpWrite,
+    /// A part of the table of [n-grams](crate::config::Ngrams).
+    NgramShard(u32),
+    /// Their projections, the norms of the keys, the streams and the convolution's input, and its weights
+    /// `[channels, taps]`.
+    NgramKeys,
+    NgramValue,
+    NgramKeyNorm,
+    NgramStreamNorm,
+    NgramConvNorm,
+    NgramConv,
     /// Projections to and from the [latent space](crate::config::Mixture::latent) of the routed experts.
     ExpertsIn,
     ExpertsOut,
@@ -133,6 +156,11 @@ pub enum LayerParam {
     HeadProjection,
     /// Its RMSNorm before the LM head.
     HeadNorm,
+    /// With several residual streams, `HeadProjection` is for the embedding alone, and this one for each stream. The LM head
+    /// reads the head's streams through the next two.
+    HeadStreamProjection,
+    HeadReadDown,
+    HeadReadUp,
     /// An [assistant](crate::config::Assistant)'s projection back to the model's hidden size.
     HeadOutput,
     /// Its own LM head.
@@ -166,7 +194,7 @@ impl LayerParam {
         }
     }
 
-    /// The same parameter of the layer's first expert.
+    /// The same parameter of the layer's first expert, or the first shard of its table.
     pub fn of_first_expert(self) -> Self {
         match self {
             Self::ExpertGate(_) => Self::ExpertGate(0),
@@ -175,6 +203,7 @@ impl LayerParam {
             Self::ExpertGateBias(_) => Self::ExpertGateBias(0),
             Self::ExpertUpBias(_) => Self::ExpertUpBias(0),
             Self::ExpertDownBias(_) => Self::ExpertDownBias(0),
+            Self::NgramShard(_) => Self::NgramShard(0),
             other => other,
         }
     }
@@ -189,20 +218,30 @@ impl LayerParam {
 }
 
 impl Param {
+    /// True for a parameter that stays in host memory on any device.
+    pub fn is_in_host_memory(self) -> bool {
+        matches!(self, Self::Layer(_, LayerParam::NgramShard(_)))
+    }
+
     /// Returns true for the weight matrix of a linear layer. Embeddings (tied or not) and routers do not count.
     pub fn is_linear(self) -> bool {
         use LayerParam as P;
         match self {
             Self::LmHead | Self::ContextInputs => true,
-            Self::Embedding | Self::FinalNorm | Self::TokenInputs | Self::InputsNorm => false,
+            Self::Embedding
+            | Self::FinalNorm
+            | Self::TokenInputs
+            | Self::InputsNorm
+            | Self::FinalReadDown
+            | Self::FinalReadUp => false,
             Self::Layer(_, param) => {
                 matches!(param, P::Q | P::K | P::V | P::O | P::Gate | P::Up | P::Down)
                     || matches!(param, P::QDown | P::KvDown | P::KvUp | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
                     || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
                     || matches!(param, P::MambaC | P::MambaB | P::MambaX | P::ExpertsIn | P::ExpertsOut)
                     || matches!(param, P::IndexQ | P::IndexK | P::IndexWeights)
-                    || matches!(param, P::InputGate | P::InputProjection)
-                    || matches!(param, P::HeadProjection | P::HeadOutput)
+                    || matches!(param, P::InputGate | P::InputProjection | P::NgramKeys | P::NgramValue)
+                    || matches!(param, P::HeadProjection | P::HeadOutput | P::HeadStreamProjection)
                     || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
             }
         }

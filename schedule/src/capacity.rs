@@ -2,7 +2,7 @@
 //!
 //! The limit is for a sequence that has all memory to itself:
 //!
-//! - Its windows, its index keys, or its recurrent state together with one checkpoint, must fit in the local pool.
+//! - Its windows, its index keys, and its recurrent state together with one checkpoint, must fit in the local pool.
 //! - Only pools that can lend to this instance's shape and ranks count. The control plane knows which.
 //! - Replicas count as free, because a sequence gives them up before it waits or ends.
 
@@ -40,6 +40,9 @@ impl Capacity {
                 LocalGroups::Windows(windows) => longest(self.reach()).min(left / windows.groups),
                 LocalGroups::Index { span } => longest(self.reach()).min(left * span),
                 LocalGroups::State(_) => 0,
+                LocalGroups::StateAndIndex { blocks, span } => {
+                    longest(self.reach()).min(left.saturating_sub(2 * blocks) * span)
+                }
             },
             None => 0,
         };
@@ -66,6 +69,7 @@ impl Capacity {
                     LocalGroups::Windows(_) => "sliding windows need",
                     LocalGroups::State(_) => "recurrent state needs",
                     LocalGroups::Index { .. } => "index keys need",
+                    LocalGroups::StateAndIndex { .. } => "recurrent state and index keys need",
                 };
                 TooLong(format!("its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}"))
             }

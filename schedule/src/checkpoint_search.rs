@@ -1,7 +1,7 @@
 //! Finds the checkpoint that goes with a cached prefix; see [`local`](super::local).
 //!
-//! A model with local groups continues from a prefix whose checkpoint is cached. Only with index keys may that prefix
-//! have gaps. If the longest prefix has no checkpoint, the sequence is looked up again with a shorter one.
+//! A model with local groups continues from a prefix whose checkpoint is cached. Only with index keys alone may that
+//! prefix have gaps. If the longest prefix has no checkpoint, the sequence is looked up again with a shorter one.
 
 use std::collections::VecDeque;
 
@@ -110,16 +110,20 @@ fn on_this_node(names: impl Iterator<Item = BlockName>, tiers: &Tiers) -> Vec<bo
 
 /// The length of the longest prefix of `names` whose checkpoint is in this node's tiers.
 fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usize {
-    let groups = s.blocks.local.groups();
-    if let LocalTable::Index(table) = &s.blocks.local {
-        return on_this_node(table.names(names), tiers).into_iter().take_while(|found| *found).count() * table.span();
+    let (groups, mut names) = (s.blocks.local.groups(), names);
+    if let LocalTable::Index(table) | LocalTable::Both(_, table) = &s.blocks.local {
+        let spans = on_this_node(table.names(names), tiers).into_iter().take_while(|found| *found).count();
+        names = &names[..spans * table.span()];
     }
-    if let LocalTable::State(state) = &s.blocks.local {
+    if let LocalTable::Index(_) = &s.blocks.local {
+        return names.len();
+    }
+    if let LocalTable::State(state) | LocalTable::Both(state, _) = &s.blocks.local {
         // A state has many blocks, so its first is looked up alone.
         let lengths: Vec<_> = (state.grid()..=names.len()).step_by(state.grid()).collect();
         let found = on_this_node(lengths.iter().map(|length| names[length - 1].in_group(1)), tiers);
         let is_whole =
-            |length: usize| !on_this_node(in_groups(&names[length - 1..length], groups), tiers).contains(&false);
+            |length: usize| !on_this_node(in_groups(&names[length - 1..length], state.size()), tiers).contains(&false);
         return lengths
             .into_iter()
             .zip(found)

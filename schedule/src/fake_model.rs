@@ -54,7 +54,7 @@ fn names(tokens: &[u32]) -> Vec<u64> {
 
 /// The blocks to add to a pool for the local groups of one sequence. No request has more than 50 blocks.
 fn local_blocks(groups: LocalGroups) -> usize {
-    groups.min_blocks(if matches!(groups, LocalGroups::Index { .. }) { 50 } else { usize::MAX }, SIZE)
+    groups.min_blocks(if groups.index().is_some() { 50 } else { usize::MAX }, SIZE)
 }
 
 /// The fake model's next token after `tokens`.
@@ -426,11 +426,11 @@ impl World {
 
     fn compute(&mut self, batch: &Batch, contexts: &[Context]) {
         assert!(batch.is_empty() || batch.local_groups.len() == self.groups.inputs());
-        match self.groups {
-            LocalGroups::Windows(windows) => self.attend_in_windows(batch, contexts, windows),
-            LocalGroups::State(size) => self.advance_states(batch, contexts, size),
-            LocalGroups::Index { span } => self.score_index_keys(batch, contexts, span),
+        if let LocalGroups::Windows(windows) = self.groups {
+            self.attend_in_windows(batch, contexts, windows);
         }
+        self.groups.state_blocks().into_iter().for_each(|size| self.advance_states(batch, contexts, size));
+        self.groups.index().into_iter().for_each(|group| self.score_index_keys(batch, contexts, group));
         self.attend(batch, contexts);
     }
 

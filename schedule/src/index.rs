@@ -1,7 +1,7 @@
 //! A sequence's [index blocks](distkv_kv::index), for sparse attention. They are always local.
 //!
 //! Every query scores all earlier index keys, so the checkpoint of a cached prefix consists of all its index blocks. Each
-//! has the name, in group 1, of the last block that it covers. A prefix is therefore reused in whole spans.
+//! has the name, in its group, of the last block that it covers. A prefix is therefore reused in whole spans.
 //!
 //! The index keys outlive a creditor. Gaps in the latents are recomputed against them, and store no index keys.
 
@@ -18,6 +18,8 @@ use super::turn_blocks::TurnBlocks;
 #[derive(Debug)]
 pub struct IndexTable {
     span: usize,
+    /// The group in the blocks' names.
+    group: usize,
     block_tokens: usize,
     blocks: Vec<BlockRef>,
     /// The leading index blocks that are full and, except on a helper, named. They must not be written again.
@@ -25,8 +27,8 @@ pub struct IndexTable {
 }
 
 impl IndexTable {
-    pub(super) fn new(span: usize, block_tokens: usize) -> Self {
-        Self { span, block_tokens, blocks: Vec::new(), named: 0 }
+    pub(super) fn new(span: usize, group: usize, block_tokens: usize) -> Self {
+        Self { span, group, block_tokens, blocks: Vec::new(), named: 0 }
     }
 
     pub(super) fn span(&self) -> usize {
@@ -49,13 +51,18 @@ impl IndexTable {
 
     /// The names of the full index blocks of the prefix `names`.
     pub(super) fn names<'a>(&self, names: &'a [BlockName]) -> impl Iterator<Item = BlockName> + use<'a> {
-        names.chunks_exact(self.span).map(|span| span[span.len() - 1].in_group(1))
+        let group = self.group;
+        names.chunks_exact(self.span).map(move |span| span[span.len() - 1].in_group(group))
+    }
+
+    pub(super) fn is_cached(&self, names: &[BlockName], cache: &PrefixCache) -> bool {
+        self.names(names).all(|name| cache.get(&name.hash).is_some())
     }
 
     /// Starts after the cached prefix `names`. Returns false, and holds nothing, unless the pool has all its index blocks.
     pub(super) fn pin(&mut self, names: &[BlockName], cache: &mut PrefixCache) -> bool {
         assert!(self.blocks.is_empty(), "the sequence has started already");
-        if !self.names(names).all(|name| cache.get(&name.hash).is_some()) {
+        if !self.is_cached(names, cache) {
             return false;
         }
         self.blocks = self.names(names).map(|name| cache.pin(&name.hash).expect("the block was just found")).collect();
@@ -70,11 +77,10 @@ impl IndexTable {
         (self.end() * self.block_tokens).clamp(tokens.start, tokens.end)
     }
 
-    pub(super) fn add_rows(&self, seq: AttnSeq, fills_gap: bool, inputs: &mut Vec<GroupInput>) {
+    pub(super) fn add_rows(&self, seq: AttnSeq, fills_gap: bool, input: &mut GroupInput) {
         let tokens = (self.span * self.block_tokens) as u32;
         let stored = if fills_gap { u32::MAX } else { self.named as u32 * tokens };
-        inputs.resize_with(1, GroupInput::default);
-        inputs[0].add_index(seq, self.blocks.iter().map(|block| block.index), tokens, stored);
+        input.add_index(seq, self.blocks.iter().map(|block| block.index), tokens, stored);
     }
 
     /// The device has finished the blocks that `names` covers: names the index blocks that are full.

@@ -51,3 +51,26 @@ fn every_step_scores_the_right_keys_despite_losses_and_preemption() {
     let preemptions: u64 = (0..30).map(|seed| competing_flows(seed, index(seed))).sum();
     assert!(recoveries > 100 && preemptions > 10, "{recoveries} recoveries, {preemptions} preemptions");
 }
+
+#[test]
+fn with_a_state_too_a_prefix_is_reused_where_both_have_a_checkpoint() {
+    let mut world = World::with_groups(1, 900, &[], 1, LocalGroups::StateAndIndex { blocks: 4, span: 3 });
+    let prompt = World::prompt(1, 2000);
+    run(&mut world, 1, &prompt, 2);
+    // Regular checkpoints are 18 blocks apart, and another precedes the end of the prompt.
+    for (id, (length, reused)) in (2..).zip([(200, 0), (700, 36 * 16), (1999, 120 * 16)]) {
+        assert_eq!(run(&mut world, id, &branch(&prompt, length, id), 2), reused);
+    }
+    world.finish(4, 0.0);
+}
+
+#[test]
+fn a_state_and_index_keys_stay_right_despite_losses_and_preemption() {
+    let both = |seed: u64| LocalGroups::StateAndIndex {
+        blocks: [1, 3, 16][seed as usize / 3 % 3],
+        span: [1, 3, 6][seed as usize / 9 % 3],
+    };
+    let recoveries: u64 = (0..300).map(|seed| one_seed(seed, both(seed)).0).sum();
+    let preemptions: u64 = (0..30).map(|seed| competing_flows(seed, both(seed))).sum();
+    assert!(recoveries > 100 && preemptions > 10, "{recoveries} recoveries, {preemptions} preemptions");
+}

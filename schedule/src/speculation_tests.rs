@@ -7,7 +7,9 @@ use super::fake_model::World;
 #[test]
 fn accepted_proposals_save_steps_in_every_kind_of_layer_group() {
     let windows = Windows { groups: 2, tokens: 40 };
-    for groups in [LocalGroups::default(), windows.into(), LocalGroups::State(3), LocalGroups::Index { span: 4 }] {
+    let both = LocalGroups::StateAndIndex { blocks: 3, span: 3 };
+    for groups in [LocalGroups::default(), windows.into(), LocalGroups::State(3), LocalGroups::Index { span: 4 }, both]
+    {
         let [plain, speculating] = [false, true].map(|speculates| {
             let mut world = World::with_groups(1, 100, &[], 1, groups);
             world.speculates = speculates;

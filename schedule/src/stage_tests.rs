@@ -66,6 +66,7 @@ fn groups(seed: u64) -> LocalGroups {
         0 => Windows { groups: 2, tokens: 40 }.into(),
         1 => LocalGroups::State([1, 3, 16][seed as usize / 4 % 3]),
         2 if seed % 8 == 2 => LocalGroups::Index { span: [1, 4, 14][seed as usize / 8 % 3] },
+        2 if seed % 16 == 6 => LocalGroups::StateAndIndex { blocks: 3, span: [1, 3][seed as usize / 16 % 2] },
         _ => LocalGroups::default(),
     }
 }

@@ -37,6 +37,8 @@ struct Held {
 pub struct StateTable {
     /// Blocks of one state.
     size: usize,
+    /// Checkpoints lie at multiples of this.
+    grid: usize,
     block_tokens: usize,
     prompt_tokens: usize,
     /// The blocks that the next step writes; empty before the first.
@@ -53,10 +55,22 @@ pub struct StateTable {
 }
 
 impl StateTable {
-    pub(super) fn new(size: usize, block_tokens: usize, prompt_tokens: usize) -> Self {
+    /// Checkpoints lie only at multiples of `alignment`.
+    pub(super) fn new(size: usize, alignment: usize, block_tokens: usize, prompt_tokens: usize) -> Self {
         let (current, successor, held, wanted) = Default::default();
-        let mut table =
-            Self { size, block_tokens, prompt_tokens, current, successor, held, completed: 0, wanted, moving: None };
+        let grid = (size / GRID_RATIO).next_power_of_two().next_multiple_of(alignment);
+        let mut table = Self {
+            size,
+            grid,
+            block_tokens,
+            prompt_tokens,
+            current,
+            successor,
+            held,
+            completed: 0,
+            wanted,
+            moving: None,
+        };
         table.add_checkpoint(prompt_tokens.saturating_sub(PROMPT_SUFFIX_TOKENS) / block_tokens);
         table
     }
@@ -84,12 +98,12 @@ impl StateTable {
     }
 
     pub(super) fn grid(&self) -> usize {
-        (self.size / GRID_RATIO).next_power_of_two()
+        self.grid
     }
 
     /// The distance between regular checkpoints.
     pub(super) fn interval(&self) -> usize {
-        (CHECKPOINT_RATIO * self.size).next_power_of_two()
+        (CHECKPOINT_RATIO * self.size).next_power_of_two().next_multiple_of(self.grid)
     }
 
     /// The last point of the grid up to `length`.
@@ -160,12 +174,11 @@ impl StateTable {
         true
     }
 
-    pub(super) fn add_rows(&self, seq: AttnSeq, inputs: &mut Vec<GroupInput>) {
-        inputs.resize_with(1, GroupInput::default);
+    pub(super) fn add_rows(&self, seq: AttnSeq, input: &mut GroupInput) {
         // A turn that starts later continues from the state that it receives.
         let checkpoint = self.checkpoint().filter(|held| held.tokens == seq.position as usize);
         let checkpoint = checkpoint.into_iter().flat_map(|held| &held.blocks);
-        inputs[0].add_state(seq, self.current.iter().map(|block| block.index), checkpoint.map(|block| block.index));
+        input.add_state(seq, self.current.iter().map(|block| block.index), checkpoint.map(|block| block.index));
     }
 
     /// True if the step in progress leaves the state before it intact, so that it can be repeated.

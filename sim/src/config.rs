@@ -279,14 +279,13 @@ impl Config {
         };
         let local_groups = match seed % 5 {
             2 if seed % 10 == 2 => LocalGroups::Index { span: [4, 1, 3][seed as usize / 10 % 3] },
+            2 if seed % 20 == 7 => LocalGroups::StateAndIndex { blocks: 2, span: [3, 1][seed as usize / 20 % 2] },
             3 => LocalGroups::State([2, 16, 1, 5][seed as usize / 5 % 4]),
             4 => Windows { groups: 1 + seed as usize / 5 % 3, tokens: 2 + seed as usize % 11 }.into(),
             _ => LocalGroups::default(),
         };
-        let unlendable = match local_groups {
-            LocalGroups::Index { span } => (2 * blocks as usize).div_ceil(span),
-            groups => groups.min_blocks(usize::MAX, cost.block_tokens as usize),
-        };
+        let length = if local_groups.index().is_some() { 2 * blocks as usize } else { usize::MAX };
+        let unlendable = local_groups.min_blocks(length, cost.block_tokens as usize);
         let setup = Setup {
             cost: CostModel { blocks: blocks + unlendable as u32, ..cost },
             local_groups,

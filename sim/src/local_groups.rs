@@ -32,6 +32,9 @@ impl Rows<'_> {
             LocalGroups::Windows(windows) => self.slide(memory, inputs, windows.tokens),
             LocalGroups::State(size) => self.recur(memory, &inputs[0], size),
             LocalGroups::Index { span } => self.index(memory, &inputs[0], span),
+            LocalGroups::StateAndIndex { blocks, span } => {
+                self.recur(memory, &inputs[0], blocks) & self.index(memory, &inputs[1], span)
+            }
         }
     }
 

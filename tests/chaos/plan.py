@@ -23,11 +23,13 @@ FAMILIES = {
 }
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
-TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
+TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5") | {"qwen4-exp": "qwen4-exp"}
 # The families that have a prediction head.
-HEADS = ["deepseek-v3", "nemotron3", *FAMILIES["hybrid"], *FAMILIES["sparse"]]
+HEADS = ["deepseek-v3", "nemotron3", "qwen4-exp", *FAMILIES["hybrid"], *FAMILIES["sparse"]]
 # It replaces Gemma 3 in some seeds, and always has an assistant as its head.
 GEMMA4 = "gemma4"
+# It replaces the hybrid and sparse families in some seeds, because it is both.
+QWEN4 = "qwen4-exp"
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear", "silent", "lossy"]
 SWAP_FAULTS = ["sleep", "break", "hang", "relist"]
 # There are fewer slots than adapters.
@@ -145,10 +147,12 @@ class Plan:
         images = seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"]
         if family == "gemma3" and not images and random.Random(f"assistant {seed}").random() < 0.7:
             family = GEMMA4
+        if family in FAMILIES["hybrid"] + FAMILIES["sparse"] and random.Random(f"both {seed}").random() < 0.2:
+            family = QWEN4
         if not has_stages(golden_config(family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]
         is_latent = family in FAMILIES["MLA"] + FAMILIES["sparse"]
-        divides_tokens = not is_latent and random.Random(f"tokens {seed}").random() < 0.25
+        divides_tokens = not is_latent and family != QWEN4 and random.Random(f"tokens {seed}").random() < 0.25
         if divides_tokens:
             layouts = ["-tp 2", "-tp 2", *layouts[:1]]
         head = family == GEMMA4 or family in HEADS and random.Random(f"head {seed}").random() < 0.6
@@ -345,7 +349,7 @@ def write_models(binary: str, family: str, work: Path, config: Json | None = Non
         text = config | {"hidden_size": 32, "num_hidden_layers": 2, "layer_types": config["layer_types"][:2]}
         assistant = {"model_type": "gemma4_assistant", "backbone_hidden_size": config["hidden_size"], "text_config": text}
         return model, synth("draft", assistant), vocab
-    if family not in FAMILIES["hybrid"] + FAMILIES["Mamba-2"] + FAMILIES["sparse"]:
+    if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], QWEN4]:
         # A model that drafts for itself has most of its proposals accepted.
         return model, model, vocab
     # A draft model cannot have recurrent state or index keys.

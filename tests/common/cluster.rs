@@ -18,7 +18,6 @@ use distkv_engine::qualify;
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_engine::updates::UpdateConfig;
 use distkv_fabric::ofi;
-use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::sampler::SamplingParams;
@@ -208,12 +207,13 @@ impl Setup {
         });
         let local_groups = files.config.layer_groups().local(&files.config.kv_shape(16, self.kv_dtype));
         let reach = self.tokens.iter().sum::<usize>() + self.host_tier;
-        let pool_tokens = match local_groups {
+        let pool_tokens = match local_groups.index() {
             // The index keys of the longest context take most of a small pool, so that its latents are borrowed.
-            LocalGroups::Index { span } => {
-                self.tokens[0].max(16 * (reach.min(files.config.max_positions).div_ceil(16 * span) + 2))
+            Some(index) => {
+                let blocks = reach.min(files.config.max_positions).div_ceil(16 * index.span) + 2;
+                self.tokens[0].max(16 * blocks) + 16 * local_groups.min_blocks(0, 16)
             }
-            groups => self.tokens[0] + 16 * groups.min_blocks(usize::MAX, 16),
+            None => self.tokens[0] + 16 * local_groups.min_blocks(usize::MAX, 16),
         };
         let parts = parts((!self.whole_device).then(|| bytes(pool_tokens)), tap);
         let name = config.trust.cluster.clone();
@@ -227,9 +227,9 @@ impl Setup {
             cluster.node.view().ledger().instances.iter().filter(|i| !i.me && i.row.is_some()).count() == members
         });
         // The engine learns about the lenders' capacity slightly later.
-        until("the engine to see all lendable memory", || match local_groups {
-            LocalGroups::Index { .. } => 16 * cluster.node.stats().blocks.reach >= reach - self.tokens[0] + pool_tokens,
-            _ => cluster.node.stats().reach_tokens >= reach,
+        until("the engine to see all lendable memory", || match local_groups.index() {
+            Some(_) => 16 * cluster.node.stats().blocks.reach >= reach - self.tokens[0] + pool_tokens,
+            None => cluster.node.stats().reach_tokens >= reach,
         });
         Ok(cluster)
     }

@@ -11,8 +11,9 @@ use distkv_compute::device::mailbox::LanePort;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf, Norm, PartOrder,
-    Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput, Window,
+    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf, NgramBuffers,
+    NgramState, NgramTable, Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
+    StreamWrite, Window,
 };
 use distkv_engine::node::device::EngineDevice;
 use distkv_engine::node::{Instance, ModelParts, NodeError};
@@ -164,8 +165,13 @@ impl SparseKernels for Hooked {
     forward! {
         fn reserve_index(rows: usize, shape: &IndexShape) -> Result<()>;
         fn index_append(shape: &IndexShape, rope: usize, layer: &IndexLayer, pool: &KvPool, q: &mut Buffer, k: &Buffer);
-        fn select_keys(shape: &IndexShape, layer: &IndexLayer, pool: &KvPool, q: &Buffer, weights: &Buffer,
+        fn select_keys(shape: &IndexShape, layer: &IndexLayer, pool: &KvPool, q: &Buffer, weights: Option<&Buffer>,
             selection: &mut Buffer);
+        fn append_pooled(shape: &IndexShape, rope: usize, norm: Norm<'_, Vector>, layer: &IndexLayer, pool: &KvPool,
+            k: &Buffer);
+        fn expand_selection(shape: &IndexShape, groups: &Buffer, selection: &mut Buffer);
+        fn append_by_token(shape: &AttentionShape, rope: usize, norms: Option<HeadNorms<'_, Vector>>, layer: KvLayer,
+            pool: &KvPool, qkv: &mut Buffer);
         fn merge_selections(layer: &IndexLayer, all: &Buffer, rows: usize, selection: &mut Buffer);
         fn attend_selected(shape: &AttentionShape, layer: KvLayer, pool: &KvPool, q: &Buffer, selection: &Buffer,
             o: &mut Buffer, lse: &mut Buffer);
@@ -203,6 +209,26 @@ impl Exchange for Hooked {
         fn send_queries(shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer);
         fn merge_partials(shape: &AttentionShape, creditor: InstanceId, layer: usize, o: &mut Buffer,
             lse: &mut Buffer);
+    }
+}
+
+impl StreamKernels for Hooked {
+    forward! {
+        fn norm_streams(streams: &Buffer, rows: usize, count: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
+        fn scaled_silu(x: &mut Buffer, rows: usize, factor: f32);
+        fn mix_streams(gates: &Buffer, normed: &Buffer, rows: usize, out: &mut Buffer);
+        fn write_streams(x: &Buffer, rows: usize, how: StreamWrite<'_, Buffer>, streams: &mut Buffer);
+    }
+}
+
+impl NgramKernels for Hooked {
+    type Table = NgramTable;
+
+    forward! {
+        fn load_table(table: NgramTable) -> Result<NgramTable>;
+        fn embed_ngrams(table: &NgramTable, state: &NgramState, pool: &KvPool, out: &mut Buffer);
+        fn gate_ngrams(rows: usize, norms: [Norm<'_, Vector>; 3], buffers: NgramBuffers<'_, Buffer>);
+        fn convolve_ngrams(weights: &Vector, state: &NgramState, pool: &KvPool, gated: &Buffer, streams: &mut Buffer);
     }
 }
 

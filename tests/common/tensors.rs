@@ -1,4 +1,4 @@
-//! Changes the tensors of a checkpoint that has one safetensors file, in f32.
+//! Changes the tensors of a checkpoint that has one safetensors file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 
-/// Shapes and values by name.
+/// Shapes and values by name, of a checkpoint in f32.
 pub type Tensors = BTreeMap<String, (Vec<usize>, Vec<f32>)>;
 
 pub fn edit(dir: &Path, change: impl FnOnce(&mut Tensors)) {
@@ -19,6 +19,23 @@ pub fn edit(dir: &Path, change: impl FnOnce(&mut Tensors)) {
         SafeTensors::deserialize(&bytes).unwrap().iter().map(|(name, tensor)| (name.into(), values(&tensor))).collect();
     change(&mut tensors);
     write(&path, &tensors);
+}
+
+/// Types, shapes and bytes by name.
+pub type Stored = BTreeMap<String, (Dtype, Vec<usize>, Vec<u8>)>;
+
+/// As [`edit`], for tensors of any type.
+pub fn edit_stored(dir: &Path, change: impl FnOnce(&mut Stored)) {
+    let path = dir.join("model.safetensors");
+    let bytes = std::fs::read(&path).unwrap();
+    let file = SafeTensors::deserialize(&bytes).unwrap();
+    let mut tensors: Stored =
+        file.iter().map(|(name, it)| (name.into(), (it.dtype(), it.shape().to_vec(), it.data().to_vec()))).collect();
+    change(&mut tensors);
+    let views = tensors
+        .iter()
+        .map(|(name, (dtype, shape, bytes))| (name, TensorView::new(*dtype, shape.clone(), bytes).unwrap()));
+    std::fs::write(path, safetensors::serialize(views, None).unwrap()).unwrap();
 }
 
 pub fn write(file: &Path, tensors: &Tensors) {

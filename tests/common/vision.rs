@@ -20,8 +20,8 @@ use super::cluster::{Cluster, Setup, greedy, tokens, until};
 use super::golden::difference;
 use super::tiers::Tier;
 
-pub const MODELS: [&str; 8] =
-    ["gemma3", "gemma4", "gemma4-e", "mistral3", "qwen3-vl", "qwen3-vl-moe", "qwen3.5", "smolvlm"];
+pub const MODELS: [&str; 9] =
+    ["gemma3", "gemma4", "gemma4-e", "mistral3", "qwen3-vl", "qwen3-vl-moe", "qwen3.5", "qwen4-exp", "smolvlm"];
 
 pub fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/vision").join(name)

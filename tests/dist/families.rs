@@ -12,7 +12,7 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 23] = [
+const MODELS: [&str; 25] = [
     "apertus",
     "apertus1.5",
     "deepseek-v2",
@@ -35,6 +35,8 @@ const MODELS: [&str; 23] = [
     "qwen3-next",
     "qwen3.5",
     "qwen3.5-moe",
+    "qwen4",
+    "qwen4-exp",
     "smollm3",
 ];
 

@@ -279,6 +279,7 @@ impl DeltaCase {
         let (random, shape, heads) = (&mut ChaCha8Rng::seed_from_u64(2), self.shape, self.shape.value_heads);
         let is_mamba = shape.rule == UpdateRule::Mamba2;
         let net = DeltaNet {
+            sigmoid_gate: false,
             shape,
             conv: vector(device, &noise(random, shape.taps * shape.channels(), 1.0))?,
             rate: vector(device, &(0..heads).map(|head| -0.002 * 8f32.powi(head as i32 % 4)).collect::<Vec<_>>())?,
@@ -317,7 +318,7 @@ impl DeltaCase {
     /// Returns the largest error of a row against the CPU and, if the chunked form applies, its error against the other.
     fn check(&self, settings: &Settings, dtype: KvDtype) -> Result<(f64, Option<f64>), String> {
         let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 144, block_tokens: BLOCK_TOKENS as u32, dtype };
-        let layer = StateLayer { index: 1, blocks: self.shape.state_blocks(&kv, 2) };
+        let layer = StateLayer { first_row: self.shape.state_rows(), blocks: self.shape.state_blocks(&kv, 2) };
         let blocks = self.sequences() * layer.blocks.max(kv.blocks_for(self.long + Self::TOKENS_AFTER_LONG));
         let (_log, mut on_gpu) = (LaunchLog::start(), None);
         let was_chunked = || launch_log::take().iter().any(|name| name.starts_with("delta_chunk_scan"));

@@ -162,10 +162,10 @@ pub fn condition(files: &mut ModelFiles) {
         None if config.family == Family::Phi3 => 1.0,
         None => 4.0,
     };
+    config.select_tokens(SELECTED_KEYS);
     let mut latent_scale = None;
     for mixer in &mut config.mixers {
-        if let Mixer::Latent { shape, sparse, .. } = mixer {
-            sparse.iter_mut().for_each(|sparse| sparse.index.top_k = SELECTED_KEYS);
+        if let Mixer::Latent { shape, .. } = mixer {
             shape.scale = *latent_scale.insert(1.0 / (variance * (shape.qk_dim() as f32).sqrt()));
         }
     }
@@ -175,7 +175,7 @@ pub fn condition(files: &mut ModelFiles) {
         heads.scale = latent_scale.unwrap_or(1.0 / (variance * (head_dim as f32).sqrt()));
     }
     if let Some(index) = config.index_shape() {
-        let zeros = vec![0; index.heads * config.hidden * size_of::<f32>()];
+        let zeros = vec![0; index.heads * index.dim * config.hidden * size_of::<f32>()];
         files.weights = Arc::new(TiedIndexer { model: files.weights.clone(), zeros });
     }
 }
@@ -183,7 +183,7 @@ pub fn condition(files: &mut ModelFiles) {
 /// The keys that a conditioned indexer selects. They end within an rBlock, and before the prompts of the checks.
 const SELECTED_KEYS: usize = 56;
 
-/// A model whose indexers give their heads the weight 0.
+/// A model whose indexers give their heads the weight 0, or have no such weights and zeros as their queries.
 struct TiedIndexer {
     model: Arc<dyn WeightSource>,
     zeros: Vec<u8>,
@@ -193,7 +193,12 @@ impl WeightSource for TiedIndexer {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
         let tensor = self.model.get(param)?;
         let zeros = || RawTensor { bytes: &self.zeros[..tensor.bytes.len()], stored: None, ..tensor };
-        Some(if let Param::Layer(_, LayerParam::IndexWeights) = param { zeros() } else { tensor })
+        let has_weights = |layer| self.model.get(Param::Layer(layer, LayerParam::IndexWeights)).is_some();
+        Some(match param {
+            Param::Layer(_, LayerParam::IndexWeights) => zeros(),
+            Param::Layer(layer, LayerParam::IndexQ) if !has_weights(layer) => zeros(),
+            _ => tensor,
+        })
     }
 
     fn total_bytes(&self) -> u64 {

@@ -246,7 +246,7 @@ impl Reference {
         let logits = self.forward(&pool, &sequence, 0..end, 0..0)?;
         // The last quarter of the prompt's full rBlocks, or one: sliding windows reach no others.
         // A conditioned indexer selects only the first keys.
-        let selected = self.model.config().index_shape().map_or(last, |index| index.top_k);
+        let selected = self.model.config().index_shape().map_or(last, |index| index.top_k * index.pooling);
         let blocks = last.min(selected) / BLOCK_TOKENS;
         let lost = blocks.saturating_sub((blocks / 4).max(1))..blocks;
         let control = self.forward(&pool, &sequence, last..end, lost)?;

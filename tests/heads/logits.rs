@@ -32,7 +32,7 @@ const DEPTH: usize = 3;
 /// The largest difference of a logit, as a fraction of their range.
 const LIMIT: f32 = 1e-3;
 /// One model for each kind of layer.
-const KINDS: [&str; 6] = ["glm4-moe", "qwen3.5", "deepseek-v3", "glm5", "nemotron3", "gemma4-e"];
+const KINDS: [&str; 7] = ["glm4-moe", "qwen3.5", "qwen4-exp", "deepseek-v3", "glm5", "nemotron3", "gemma4-e"];
 
 #[derive(Deserialize)]
 struct Golden {

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use crate::common::golden::GoldenModel;
 use crate::common::tensors;
 
-const MODELS: [&str; 9] = [
+const MODELS: [&str; 10] = [
     "deepseek-v3",
     "deepseek-v3.2",
     "glm4-moe",
@@ -28,6 +28,7 @@ const MODELS: [&str; 9] = [
     "qwen3-next",
     "qwen3.5",
     "qwen3.5-moe",
+    "qwen4-exp",
 ];
 /// The only tokens that a [narrow] model and its head are likely to choose.
 const LIKELY: Range<u32> = 100..106;

@@ -1,4 +1,4 @@
-//! Hybrid models, latent and sparse attention, OLMo, Apertus and Llama 4.
+//! Hybrid models, latent and sparse attention, OLMo, Apertus, Llama 4 and Qwen4.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -68,6 +68,11 @@ fn chunked_attention_and_a_narrow_lm_head_match_the_reference() {
 }
 
 #[test]
+fn streams_n_grams_and_pooled_index_keys_match_the_reference() {
+    check(AMPERE, "goldens lent --models qwen4-exp");
+}
+
+#[test]
 fn kernels_are_self_tested_on_hopper_too() {
     let folder = tempfile::tempdir().unwrap();
     let model = olmo(folder.path());
@@ -98,6 +103,10 @@ mod long {
             ("glm5", &sparse),
             ("nemotron3", &mamba),
             ("llama4-scout", &["weigh_by_best"]),
+            (
+                "qwen4-exp",
+                &["streams_norm", "streams_mix", "ngram_lookup", "ngram_gate", "ngram_convolve", "index_pool"],
+            ),
         ] {
             let model = golden(folder.path(), name, json!({}));
             assert_covers(&model, &[]);
@@ -108,12 +117,12 @@ mod long {
     /// The GEMM chain computes the narrow gate projections.
     #[test]
     fn models_match_the_reference_on_hopper() {
-        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick");
+        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick,qwen4");
     }
 
     #[test]
     fn kv_can_reside_anywhere_and_steps_can_be_split() {
-        check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite,deepseek-v3.2,granite4-h");
+        check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite,deepseek-v3.2,granite4-h,qwen4-exp");
     }
 
     #[test]
@@ -126,6 +135,7 @@ mod long {
             "llama4-maverick",
             "nemotron-h",
             "nemotron3",
+            "qwen4-exp",
         ]) {
             check(AMPERE, &format!("prefix_hits bereft --models {model}"));
         }
@@ -133,6 +143,6 @@ mod long {
 
     #[test]
     fn f16_and_fp8_kv_match_the_reference() {
-        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4");
+        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp");
     }
 }

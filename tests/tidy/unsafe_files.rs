@@ -55,6 +55,9 @@ pub const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/latent.rs",                   // latents in the pool; threads write disjoint rows
     "compute/src/device/cpu/matrix.rs",                   // threads pack disjoint panels
     "compute/src/device/cpu/matmul.rs",                   // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/ngrams.rs",                   // states in the pool; threads write disjoint rows
+    "compute/src/device/cpu/pooled_index.rs",             // index keys in the pool
+    "compute/src/device/cpu/state.rs",                    // recurrent states in the pool
     "compute/src/device/cpu/reference.rs",                // casts pool bytes to keys and values
     "compute/src/device/cpu/row_groups.rs",               // threads write disjoint rows and columns
     "compute/src/device/cpu/row_kernels.rs",              // SIMD intrinsics
@@ -94,6 +97,8 @@ pub const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/driver/deferred_free.rs",    // queries CUDA streams that it does not own
     "compute/src/device/cpu/adapters.rs",                 // SIMD, and threads that write disjoint rows
     "compute/src/device/cuda/adapters.rs",                // kernel launches with raw pointers
+    "compute/src/device/cuda/ngrams.rs",                  // kernel launches with raw pointers
+    "compute/src/device/cuda/streams.rs",                 // kernel launches with raw pointers
     "compute/src/device/cuda/rope.rs",                    // kernel launches with raw pointers
     "compute/src/device/cuda/vision.rs",                  // kernel launches with raw pointers
     "compute/src/device/cuda/rows.rs",                    // kernel launches with raw pointers

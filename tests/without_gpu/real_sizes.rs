@@ -386,6 +386,24 @@ mod long {
         assert_plan_holds(&server, 96 << 10);
     }
 
+    /// The published table of n-grams would take 102 GB of this machine's memory.
+    #[test]
+    fn qwen3_8_flash_next_starts_as_planned_on_two_gpus() {
+        let host = with_nccl(Host::new("h200", 2, 250));
+        let model = hollow_with(&host, "qwen3.8-flash-next", None, json!({"ngram_vocab_size_base": 20_000}));
+        let server = Server::start(host.serve(&model, "-tp 2 --step-timeout-ms 0 --host-kv-memory 0"));
+        complete(&server.url, 9000).unwrap();
+        assert_plan_holds(&server, 12 << 10);
+    }
+
+    #[test]
+    fn a_table_of_n_grams_that_exceeds_the_host_is_refused_before_it_is_loaded() {
+        let host = with_nccl(Host::new("h200", 2, 60));
+        let output = host.serve(&hollow_model(&host, "qwen3.8-flash-next"), "-tp 2").output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains("the n-gram table needs 95."), "{said}");
+    }
+
     #[test]
     fn llama_3_70b_starts_as_planned_on_eight_gpus() {
         let host = with_nccl(Host::new("h100", 8, 250));

@@ -169,8 +169,8 @@ impl LaneHello {
         ensure((1..=MAX_HEADS).contains(&heads), "the number of query heads is out of range")?;
         ensure((1..=MAX_ROWS).contains(&self.max_rows), "the number of query rows is out of range")?;
         ensure(scale.is_finite() && scale > 0.0, "the attention scale is not a positive number")?;
-        let is_sparse_latent = |top_k| self.latent.is_some() && (1..=MAX_SELECTED as u32).contains(&top_k);
-        ensure(self.top_k.is_none_or(is_sparse_latent), "the number of selected keys is out of range")?;
+        let is_in_range = |top_k| (1..=MAX_SELECTED as u32).contains(&top_k);
+        ensure(self.top_k.is_none_or(is_in_range), "the number of selected keys is out of range")?;
         for &LayerKeys { kv_heads, head_dim, kv, window } in &self.layers {
             ensure(kv_heads > 0 && heads.is_multiple_of(kv_heads), "the KV heads do not divide the query heads")?;
             let packed = shape
@@ -178,6 +178,8 @@ impl LaneHello {
                 .filter(|_| (1..=MAX_HEAD_DIM).contains(&head_dim));
             ensure(packed.is_some_and(|(_, count)| kv / count < shape.layers), "a layer's keys do not fit the rBlock")?;
             ensure(window.is_none_or(|window| window.tokens() > 0), "a window is empty")?;
+            let fills_layer = (kv_heads, head_dim, window) == (shape.kv_heads, shape.head_dim, None);
+            ensure(self.top_k.is_none() || fills_layer, "selected keys do not fill a layer of the rBlock")?;
             let is_whole = (kv_heads, shape.kv_heads, head_dim) == (1, 1, shape.head_dim);
             let fits = |rank| is_whole && head_dim <= MAX_HEAD_DIM / 2 && (1..=2 * head_dim).contains(&rank);
             ensure(self.latent.is_none_or(fits), "the latent does not fit the rBlock")?;

@@ -170,6 +170,11 @@ impl DeltaShape {
         self.key_dim * self.value_width() + (self.taps - 1) * self.padded_channels()
     }
 
+    /// The [rows](Self::row_bytes) of a layer's state.
+    pub const fn state_rows(&self) -> usize {
+        self.state_len() / self.value_dim
+    }
+
     pub const fn key_head(&self, value_head: usize) -> usize {
         if self.tiled_heads { value_head % self.key_heads } else { value_head / (self.value_heads / self.key_heads) }
     }
@@ -193,7 +198,7 @@ impl DeltaShape {
 ///
 /// After the convolution and SiLU, `q` and `k` are scaled to unit length, and `q` by `key_dim^-½`. Each token then
 /// updates a head's matrix: `S ← α S`, `S ← S + β k (v − Sᵀ k)ᵀ`, with `α = exp(rate · softplus(a + time_bias))` and
-/// `β = sigmoid(b)`. The output is `rms_norm(Sᵀ q) · silu(z)`.
+/// `β = sigmoid(b)`. The output is `rms_norm(Sᵀ q) · silu(z)`, or has another [gate](Self::sigmoid_gate).
 ///
 /// Mamba-2 is the same without the scaling and without the correction `Sᵀ k`, and with `β = softplus(a + time_bias)`. Its
 /// output is `rms_norm((Sᵀ q + skip · v) · silu(z))`, where the norm spans the value heads of a key head.
@@ -211,6 +216,8 @@ pub struct DeltaNet<V> {
     pub time_bias: V,
     pub norm: V,
     pub eps: f32,
+    /// The delta rule's output has `sigmoid(z)` in place of `silu(z)`.
+    pub sigmoid_gate: bool,
 }
 
 impl<V> DeltaNet<V> {
@@ -221,10 +228,20 @@ impl<V> DeltaNet<V> {
 /// Where a recurrent layer's state is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateLayer {
-    /// Index among the recurrent layers.
-    pub index: usize,
+    /// The layer's first row in the state.
+    pub first_row: usize,
     /// Blocks of a sequence's state in all layers.
     pub blocks: usize,
+}
+
+impl StateLayer {
+    /// The layer group of the state.
+    pub const GROUP: usize = 1;
+
+    /// True if the blocks of a pool of this shape have `rows` rows of `row_len` elements for the layer.
+    pub fn fits(&self, pool: &KvShape, rows: usize, row_len: usize) -> bool {
+        self.first_row + rows <= pool.layer_bytes() / (row_len * size_of::<f32>()) * pool.layers as usize * self.blocks
+    }
 }
 
 /// The activations of [`MixerKernels::gated_delta`].

@@ -7,6 +7,8 @@
 //! | [`LayerKernels`] | the kernels that treat each row by itself: linear layers, norms, experts |
 //! | [`MixerKernels`] | the kernels that mix tokens through the pool: attention and recurrences |
 //! | [`SparseKernels`] | the indexer of sparse attention, and attention to the keys that it selects |
+//! | [`StreamKernels`] | the kernels of a model with several residual streams |
+//! | [`NgramKernels`] | the kernels of hashed n-gram embeddings |
 //! | [`ImageKernels`] | the kernels that only images need |
 //! | [`AdapterKernels`] | LoRA adapters: their slots, and the updates that they add to linear layers |
 //! | [`HeadKernels`] | the kernels that only a prediction head needs |
@@ -39,12 +41,14 @@ pub mod inbox;
 mod layers;
 pub mod mailbox;
 mod mixers;
+mod ngrams;
 pub mod nvtx;
 mod positions;
 mod sampling;
 mod sparse;
 mod steps;
 mod storage;
+mod streams;
 pub mod tensor;
 mod turns;
 
@@ -67,11 +71,13 @@ pub use mixers::{
     DeltaBuffers, DeltaNet, DeltaShape, HeadNorms, Latent, LatentBuffers, LatentOf, LatentShape, MixerKernels,
     StateLayer, UpdateRule,
 };
+pub use ngrams::{NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable};
 pub use positions::{PositionEncoding, QueryScaling, Rope};
 pub use sampling::{Logprobs, SampleRequest, SampledToken, Sampling};
-pub use sparse::{INDEX_GROUP, IndexShape, SparseKernels, selected_positions};
+pub use sparse::{IndexShape, SparseKernels, selected_positions};
 pub use steps::{Pass, StepTime, Steps};
 pub use storage::Storage;
+pub use streams::{StreamKernels, StreamWrite};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
@@ -120,7 +126,17 @@ pub type Result<T> = std::result::Result<T, DeviceError>;
 
 /// A CPU or a GPU that runs a model.
 pub trait Device:
-    Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + AdapterKernels + HeadKernels + Exchange + Sampling
+    Steps
+    + LayerKernels
+    + MixerKernels
+    + SparseKernels
+    + StreamKernels
+    + NgramKernels
+    + ImageKernels
+    + AdapterKernels
+    + HeadKernels
+    + Exchange
+    + Sampling
 {
 }
 
@@ -129,6 +145,8 @@ impl<
         + LayerKernels
         + MixerKernels
         + SparseKernels
+        + StreamKernels
+        + NgramKernels
         + ImageKernels
         + AdapterKernels
         + HeadKernels
@@ -141,7 +159,7 @@ impl<
 /// The traits of a [`Device`], for code that calls a particular one.
 pub mod prelude {
     pub use super::{
-        AdapterKernels, Exchange, HeadKernels, ImageKernels, LayerKernels, MixerKernels, Sampling, SparseKernels,
-        Steps, Storage,
+        AdapterKernels, Exchange, HeadKernels, ImageKernels, LayerKernels, MixerKernels, NgramKernels, Sampling,
+        SparseKernels, Steps, Storage, StreamKernels,
     };
 }

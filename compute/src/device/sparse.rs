@@ -6,15 +6,15 @@
 //! A *selection* is an f32 buffer `[2 · top_k]` per row: the scores, and then the positions plus 1 in ascending order.
 //! Unused entries are 0 in both parts. Positions are floats so that one buffer holds a whole
 //! selection. While a row has no more keys than it may select, their scores are not computed, and are 0.
+//!
+//! With [pooling](distkv_kv::index), a key stands for a group of tokens, and is the normalized mean of their keys at the
+//! position of the first. A row selects among the complete groups, and also attends to the tokens after the last of them.
 
 use distkv_kv::index::IndexLayer;
 use distkv_kv::pool::KvPool;
 use serde::{Deserialize, Serialize};
 
-use super::{AttentionShape, KvLayer, Result, Storage};
-
-/// The layer group of the index keys.
-pub const INDEX_GROUP: usize = 1;
+use super::{AttentionShape, HeadNorms, KvLayer, Norm, Result, Storage};
 
 /// The sizes of an indexer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +23,10 @@ pub struct IndexShape {
     pub heads: usize,
     /// Elements per head, a multiple of 16. RoPE rotates the first ones.
     pub dim: usize,
+    /// The keys that a row selects.
     pub top_k: usize,
+    /// Tokens per key.
+    pub pooling: usize,
     /// See [`Rope::interleaved`](super::Rope::interleaved); it may differ from the layer's attention.
     pub interleaved: bool,
 }
@@ -35,9 +38,14 @@ impl IndexShape {
     /// A selection holds positions up to this exactly.
     pub const MAX_POSITIONS: usize = 1 << f32::MANTISSA_DIGITS;
 
-    /// Elements per row of a selection.
+    /// The most tokens that a row attends to.
+    pub const fn selected_tokens(&self) -> usize {
+        (self.top_k + 1) * self.pooling - 1
+    }
+
+    /// Elements per row of a selection of tokens.
     pub const fn selection_width(&self) -> usize {
-        2 * self.top_k
+        2 * self.selected_tokens()
     }
 }
 
@@ -62,21 +70,48 @@ pub trait SparseKernels: Storage {
         k: &Self::Buffer,
     );
 
-    /// Selects among this rank's keys up to each row's position. `weights` is f32 `[heads]`.
+    /// The counterpart of [`index_append`](Self::index_append) with pooling, for the keys alone. Stores the key of each
+    /// group that the step completes.
+    fn append_pooled(
+        &mut self,
+        shape: &IndexShape,
+        rope: usize,
+        norm: Norm<'_, Self::Vector>,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        k: &Self::Buffer,
+    );
+
+    /// Selects among this rank's keys up to each row's position. `weights` is f32 `[heads]`; without it, all are 1.
     fn select_keys(
         &mut self,
         shape: &IndexShape,
         layer: &IndexLayer,
         pool: &KvPool,
         q: &Self::Buffer,
-        weights: &Self::Buffer,
+        weights: Option<&Self::Buffer>,
         selection: &mut Self::Buffer,
     );
 
     /// Selects among `all`, the selections of all ranks one after another, and keeps the tokens that this rank has.
     fn merge_selections(&mut self, layer: &IndexLayer, all: &Self::Buffer, rows: usize, selection: &mut Self::Buffer);
 
-    /// Like [`attention`](super::MixerKernels::attention) with latents, over the local keys in `selection`.
+    /// Turns a selection of `groups` into a selection of tokens.
+    fn expand_selection(&mut self, shape: &IndexShape, groups: &Self::Buffer, selection: &mut Self::Buffer);
+
+    /// Like [`rope_append`](super::MixerKernels::rope_append), into the layout of a [pool by tokens](KvPool::by_token).
+    fn append_by_token(
+        &mut self,
+        shape: &AttentionShape,
+        rope: usize,
+        norms: Option<HeadNorms<'_, Self::Vector>>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &mut Self::Buffer,
+    );
+
+    /// Like [`attention`](super::MixerKernels::attention), over the local keys in `selection`. They are latents, or were
+    /// [appended by token](Self::append_by_token).
     fn attend_selected(
         &mut self,
         shape: &AttentionShape,

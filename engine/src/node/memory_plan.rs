@@ -12,7 +12,7 @@ use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
-use distkv_model::config::{Mixer, ModelConfig};
+use distkv_model::config::{Mixer, ModelConfig, Ngrams};
 use distkv_model::params::possible_params;
 use distkv_model::share::Share;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
@@ -206,14 +206,18 @@ fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
     let experts = mixture.as_ref().map_or(0, |it| 3 * it.shared + it.routing.chosen * (3 * it.ffn + hidden));
     let heads = (2 * attention.heads + 2 * attention.kv_heads) * attention.head_dim;
     // The residual stream is f32. The normalized row, the heads, and the gate, up and down rows have 16 bits.
-    let row = 4 * hidden + 2 * (hidden + heads + dense + experts) + further_attention_bytes(share);
+    let row = 4 * hidden
+        + 2 * (hidden + heads + dense + experts)
+        + further_attention_bytes(share)
+        + stream_bytes(&share.config);
     // Ranks gather their logits, and then reorder them.
     let columns = share.vocab.len() + if share.vocab.len() < *vocab { 2 * vocab } else { 0 };
     let logits = if share.is_last_stage() { 4 * schedule.max_logits * columns } else { 0 };
     let rows = schedule.max_rows.next_multiple_of(ROW_MULTIPLE);
     // A prediction head has its own residual stream, its two inputs side by side, and its saved rows.
+    let width = share.config.stream_width();
     let head =
-        share.config.head_layer().map_or(0, |_| hidden * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
+        share.config.head_layer().map_or(0, |_| width * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
     let assistant = share.config.assistant().map_or(0, |it| rows * 6 * (it.hidden + it.ffn));
     SCRATCH_BYTES + rows * row + logits + head + assistant + graph_bytes(share)
 }
@@ -224,10 +228,17 @@ fn launches_per_layer(share: &Share) -> usize {
         (share.config.mixture.is_some(), 3),
         (share.config.attention.latent.is_some(), 7),
         (share.config.index_shape().is_some(), 8),
+        (share.config.extras.streams.is_some(), 16),
         (share.vocab.len() < share.config.vocab, 4),
         (share.token_part().count > 1, 4),
     ];
     6 + further.into_iter().filter(|(applies, _)| *applies).map(|(_, launches)| launches).sum::<usize>()
+}
+
+/// What a row needs for several residual streams: the streams in f32, two copies in 16 bits, and its n-grams in both types.
+fn stream_bytes(config: &ModelConfig) -> usize {
+    let ngrams = config.extras.ngrams.iter().flatten().map(Ngrams::width).max().unwrap_or(0);
+    config.extras.streams.map_or(0, |_| 8 * config.stream_width() + 6 * ngrams)
 }
 
 /// What a row needs for latent and sparse attention, and for merging the partials of ranks.
@@ -235,7 +246,12 @@ fn further_attention_bytes(share: &Share) -> usize {
     let (config, ranks) = (&share.config, share.token_part().count as usize);
     let latent =
         config.mixers.iter().find_map(|it| if let Mixer::Latent { shape, .. } = it { Some(shape) } else { None });
-    let Some(shape) = latent else { return if ranks > 1 { 3 * config.attention.q_width() } else { 0 } };
+    let Some(shape) = latent else {
+        // The indexer's queries, both selections, and a page of 12 bytes for each selected token.
+        let sparse =
+            config.index_shape().map_or(0, |it| 2 * it.heads * it.dim + 8 * it.top_k + 20 * it.selected_tokens());
+        return sparse + if ranks > 1 { 3 * config.attention.q_width() } else { 0 };
+    };
     let [queries, values] = [shape.qk_dim(), shape.value_dim].map(|dim| shape.heads * dim);
     let form = match config.index_shape() {
         // The indexer's queries, and the selections of all ranks in both orders.
@@ -265,6 +281,9 @@ pub fn weight_bytes(share: &Share, weights: &dyn WeightSource, host_experts: usi
         let (tensor, of_layer) =
             (share.part_of(weights, param)?, if let Param::Layer(at, it) = param { Some((at, it)) } else { None });
         Some(match of_layer {
+            _ if param.is_in_host_memory() => {
+                tensor.rows * tensor.cols * tensor.dtype.block_bytes() / PAGE_TABLE_DIVISOR
+            }
             Some((layer, it)) if it.expert().is_some() => {
                 matrix_bytes(tensor, true) * usize::from(layer >= host_experts)
             }

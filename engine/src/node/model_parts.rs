@@ -18,10 +18,11 @@ use distkv_model::vision::Vision;
 use distkv_model::weights::WeightSource;
 use distkv_schedule::head::SAVED_PER_SEQUENCE;
 use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_support::Bytes;
 
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks};
 use super::memory_plan::Peers;
-use super::{EncoderParts, NodeConfig, NodeError};
+use super::{EncoderParts, NodeConfig, NodeError, host};
 use crate::engine::speculation::SpeculationConfig;
 use crate::engine::{DraftTap, LogitTap};
 use crate::qualify::{self, Qualified};
@@ -195,6 +196,19 @@ impl ModelParts {
         Ok((transformer, stream))
     }
 
+    /// Fails if this host lacks the memory for the n-gram tables of its `shares`. The kernel would end the process as it
+    /// fills them.
+    pub(super) fn check_host_memory(&self, shares: impl IntoIterator<Item = Share>) -> Result<(), DeviceError> {
+        let needed = Bytes(shares.into_iter().map(|share| share.host_bytes(&*self.weights) as usize).sum());
+        match host::free_memory().map(Bytes).filter(|free| free.0 < needed.0) {
+            Some(free) => Err(DeviceError::OutOfMemory(format!(
+                "the n-gram table needs {needed} of host memory, but {free} is free; use an FP8 checkpoint, or \
+                 tensor-parallel ranks on several hosts"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
     pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
         let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
@@ -202,6 +216,13 @@ impl ModelParts {
             let (bytes, row) = (shape.layer_bytes(), delta.row_bytes());
             let problem = format!(
                 "a layer of an rBlock has {bytes} bytes, less than the recurrent state's rows of {row}; raise --block-tokens"
+            );
+            return Err(DeviceError::Unsupported(problem).into());
+        }
+        if let Some(keys) = config.layer_groups().index_keys().filter(|keys| !keys.fit(&shape)) {
+            let problem = format!(
+                "an rBlock of {} tokens cannot hold index keys that each stand for {} tokens; use --block-tokens 16",
+                shape.block_tokens, keys.pooling
             );
             return Err(DeviceError::Unsupported(problem).into());
         }
@@ -218,7 +239,7 @@ impl ModelParts {
         let image =
             self.image_step_tokens().map_or(0, |tokens| groups.scheduled_blocks(tokens.div_ceil(block_tokens) + 1, 0));
         // Index keys grow with the context, so a small pool only limits its length.
-        let longest = if matches!(groups, LocalGroups::Index { .. }) { 0 } else { self.max_model_len + 1 };
+        let longest = if groups.index().is_some() { 0 } else { self.max_model_len + 1 };
         let local = groups.min_blocks(longest.div_ceil(block_tokens), block_tokens);
         let minimum = (local + image.max(MIN_BLOCKS)) * shape.block_bytes();
         if local + image == 0 || given >= minimum {

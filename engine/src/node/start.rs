@@ -150,6 +150,7 @@ impl Instance {
         let shape = model.kv_shape();
         model.make_room_for_images();
         model.check_pool(&model.config, model.memory.kv_bytes)?;
+        model.check_host_memory([Share::whole(&model.config)])?;
         let sockets = Sockets::open(config, model.lends_host_tier(config))?;
         nvtx::open();
         let whole_model = Share::whole(&model.config);
@@ -228,7 +229,7 @@ impl Instance {
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
             assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };
         }
-        let top_k = transformer.config().index_shape().map(|index| index.top_k);
+        let top_k = transformer.config().index_shape().map(|index| index.selected_tokens());
         let sizes = Sizes { top_k, ..Sizes::of(&shape, &transformer.config().layer_attention(0).heads) };
         assembly.describe_blocks(shape, sizes, transformer.local_groups(pool.shape()));
         if pool.on_host().is_none() {
@@ -313,9 +314,9 @@ pub(super) fn debtor_config<D: EngineDevice>(
 ) -> Result<DebtorConfig, NodeError> {
     // A CPU is no faster than the creditor's. The choice depends on timing, and with it the order of sums.
     let gathers = matches!(parts.device, DeviceName::Cuda(_)) && !parts.batch_invariant;
-    let sparse = |IndexShape { top_k, .. }| {
+    let sparse = |index: IndexShape| {
         let gather_kernel = gathers.then(|| D::host_holder(config, parts, instance)).transpose();
-        gather_kernel.map(|gather_kernel| SparseConfig { top_k, gather_kernel })
+        gather_kernel.map(|gather_kernel| SparseConfig { top_k: index.selected_tokens(), gather_kernel })
     };
     Ok(DebtorConfig {
         instance,

@@ -87,14 +87,14 @@ impl<D: Device> Collectives<D> for Group {
     }
 
     fn receive_hidden(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize) {
-        self.with_values([rows * self.hidden, 0], |group, [values, _]| {
+        self.with_values([rows * D::row_bytes(x) / size_of::<f32>(), 0], |group, [values, _]| {
             group.receive_values(group.index - group.layout.tensor, Queue::Data, values.len(), values)?;
             Ok(device.upload(values, rows, x)?)
         });
     }
 
     fn send_hidden(&mut self, device: &mut D, x: &D::Buffer, rows: usize) {
-        self.with_values([rows * self.hidden, 0], |group, [values, _]| {
+        self.with_values([rows * D::row_bytes(x) / size_of::<f32>(), 0], |group, [values, _]| {
             device.download(x, rows, values)?;
             group.send_values(group.index + group.layout.tensor, Queue::Data, values);
             Ok(())

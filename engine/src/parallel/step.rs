@@ -2,6 +2,7 @@
 
 use distkv_codec::{Result, ensure};
 use distkv_kv::groups::LocalGroups;
+use distkv_kv::index::IndexGroup;
 use distkv_kv::rblock::KvRun;
 use distkv_kv::step::{AttnSeq, CHOSEN, GroupInput, HeadRows, NOT_STORED, RowSlot, StepImages, StepInput, StepKind};
 use serde::{Deserialize, Serialize};
@@ -106,19 +107,19 @@ impl Step {
         let values = images.rows.len() * images.levels(limits.hidden).max(1) * limits.hidden;
         ensure(images.fits(rows) && images.embeddings.len() == values, "the images do not match the step")?;
         let unpack = |(index, packed): (_, PackedGroup)| {
-            let is_index = index > 0 && matches!(limits.local_groups, LocalGroups::Index { .. });
+            let is_index = limits.local_groups.index().is_some_and(|group| group.number == index);
             group(tables.unpack(index, &packed.runs)?, packed, rows, is_index, limits)
         };
         let groups = groups.into_iter().enumerate().map(unpack).collect::<Result<Vec<_>>>()?;
-        if let LocalGroups::State(blocks) = limits.local_groups {
+        if let Some(blocks) = limits.local_groups.state_blocks() {
             let is_whole = |seq: &AttnSeq| [blocks, 2 * blocks].contains(&(seq.runs as usize));
             ensure(groups[1].seqs.iter().all(is_whole), "a recurrent state has the wrong size")?;
         }
-        if let LocalGroups::Index { span } = limits.local_groups {
+        if let Some(IndexGroup { number, span }) = limits.local_groups.index() {
             let blocks = |seq: &AttnSeq| {
                 (seq.position as usize + seq.rows as usize).div_ceil(span * limits.block_tokens as usize)
             };
-            ensure(groups[1].seqs.iter().all(|seq| seq.runs as usize == blocks(seq)), "index blocks are missing")?;
+            ensure(groups[number].seqs.iter().all(|seq| seq.runs as usize == blocks(seq)), "index blocks are missing")?;
         }
         Ok(Self { tokens, decoding, logit_rows, groups, images, adapters, head: *head })
     }

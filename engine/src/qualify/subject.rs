@@ -89,7 +89,7 @@ impl Subject {
 
 /// Whether `param` is among those that [`Subject::formats`] lists.
 fn is_listed(param: Param) -> bool {
-    !matches!(param, Param::Layer(_, param) if param.expert().is_some_and(|expert| expert > 0))
+    !matches!(param, Param::Layer(_, param) if param.of_first_expert() != param)
 }
 
 fn formats(config: &ModelConfig, weights: &dyn WeightSource) -> Vec<(Param, Format)> {

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_model::config::{Head, Mixer, ModelConfig};
+use distkv_model::config::{Head, Mixer, ModelConfig, Ngrams};
 use distkv_model::params::OptionalParams;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
 use rand::{Rng, SeedableRng};
@@ -25,6 +25,8 @@ const EXPERT_FFN: usize = 256;
 const VOCAB: usize = 256;
 /// Experts per layer, or twice the number that a token selects if that is more.
 const EXPERTS: usize = 16;
+const NGRAM_HEAD_ROWS: u32 = 31;
+const NGRAM_SHARDS: usize = 8;
 /// The longest sliding window and interval of query scaling, in tokens. The test's sequences are longer.
 const SPAN: u32 = 24;
 
@@ -117,6 +119,7 @@ impl Miniature {
         };
         // Parameters with the same source share one tensor.
         let source = |param| match (size, first_expert(param)) {
+            (_, shard) if shard.is_in_host_memory() => shard,
             (Size::Probed, _) => param,
             (Size::Full, Param::Layer(_, param)) => Param::Layer(0, param),
             (_, param) => param,
@@ -174,7 +177,7 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
     let is_new = |&layer: &usize| {
         let experts_on_host = config.experts(layer).map(|_| layer < subject.host_experts);
         let mixer = config.mixers.iter().position(|mixer| *mixer == config.mixers[layer]);
-        let feed_forward = (config.has_feed_forward(layer), experts_on_host);
+        let feed_forward = (config.has_feed_forward(layer), experts_on_host, config.ngrams(layer).is_some());
         let mut is_new = kinds.insert((mixer, config.window(layer), layer < config.kv_layers(), feed_forward));
         let dense = [P::Q, P::K, P::V, P::O, P::KvDown, P::DeltaQkv, P::MambaX, P::DeltaOut, P::Gate, P::Up, P::Down]
             .map(|param| (param, false));
@@ -194,13 +197,14 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     config.layers = layers.len();
     config.mixers = layers.iter().map(|&layer| model.mixers[layer]).collect();
     config.kv_scales.clear();
-    set_top_k(&mut config, SPAN as usize);
+    config.select_tokens(SPAN as usize);
     config.windows = layers.iter().map(|&layer| model.window(layer).map(|window| window.min(SPAN))).collect();
     config.mixture.iter_mut().for_each(|mixture| mixture.dense_layers = count_before(mixture.dense_layers));
     reduce(&mut config.vocab, VOCAB, 1);
     let extras = &mut config.extras;
     extras.shared_kv = count_before(model.model_layers()).saturating_sub(count_before(model.kv_layers()));
     extras.feed_forwards = layers.iter().filter_map(|&layer| model.extras.feed_forwards.get(layer).copied()).collect();
+    extras.ngrams = layers.iter().map(|&layer| model.ngrams(layer).map(with_small_table)).collect();
     (extras.norm_offset, extras.input_vocab) = (0.0, None);
     extras.head = extras.head.filter(|_| layers.contains(&model.model_layers()));
     extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
@@ -208,12 +212,12 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     config
 }
 
-fn set_top_k(config: &mut ModelConfig, top_k: usize) {
-    for mixer in &mut config.mixers {
-        if let Mixer::Latent { sparse: Some(sparse), .. } = mixer {
-            sparse.index.top_k = top_k;
-        }
-    }
+/// The same n-grams with a table of a few hundred rows.
+fn with_small_table(ngrams: &Ngrams) -> Ngrams {
+    let mut hash = ngrams.hash.clone();
+    hash.head_rows.iter_mut().zip(NGRAM_HEAD_ROWS..).for_each(|(rows, small)| *rows = small);
+    let rows = hash.rows().next_multiple_of(NGRAM_SHARDS);
+    Ngrams { hash, rows, shard_rows: rows / NGRAM_SHARDS, ..*ngrams }
 }
 
 /// Reduces `size` to about `to` for each of `ranks`.
@@ -246,7 +250,7 @@ fn condition(config: &mut ModelConfig) {
     // Limits on logits assume a standard deviation of about 1, and a near-tie of groups has no equal outcomes.
     (config.extras.logit_scale, config.max_positions) = (1.0, 1 << 20);
     config.mixture.iter_mut().for_each(|mixture| mixture.routing.groups = None);
-    set_top_k(config, CONDITIONED_TOP_K);
+    config.select_tokens(CONDITIONED_TOP_K);
     // Attention scores get a standard deviation of at most 1. A lane carries one scale for all layers.
     let mut dim = config.extras.full_heads.map_or(0, |heads| heads.head_dim).max(config.attention.head_dim);
     for mixer in &mut config.mixers {

@@ -54,7 +54,7 @@ pub enum Stage {
     Logits,
     /// `Qkv`, `Router`, `Residual`, `Linear` or `Experts` in a step whose GEMMs quantize their activations to FP8.
     Fp8Gemm,
-    /// This and the following stages exist only with [`Rules::per_kernel`].
+    /// This and the following stages exist only with [`Rules::per_kernel`], or for several residual streams.
     Embedding,
     Norm,
     /// A linear layer, with the activation or norm that may be fused with it.
@@ -332,7 +332,12 @@ impl<D: Probed> Probe<D> {
     }
 
     /// Checks and forces the keys and values that the step appended to `layer` of the pool.
-    fn check_kv(&mut self, heads: &AttentionShape, KvLayer { group, index }: KvLayer, pool: &KvPool) -> Result<()> {
+    fn check_kv(
+        &mut self,
+        heads: &AttentionShape,
+        KvLayer { group, index }: KvLayer,
+        (pool, is_by_token): (&KvPool, bool),
+    ) -> Result<()> {
         if heads.kv_heads == 0 {
             return Ok(());
         }
@@ -345,8 +350,10 @@ impl<D: Probed> Probe<D> {
         }
         let mut offsets = Vec::new();
         for slot in &self.slots[group] {
-            for head in 0..2 * heads.kv_width() / heads.head_dim {
-                let first = (head * block_tokens + slot.offset as usize) * heads.head_dim;
+            let (count, token) = (2 * heads.kv_width() / heads.head_dim, slot.offset as usize);
+            for head in 0..count {
+                let first =
+                    heads.head_dim * if is_by_token { token * count + head } else { head * block_tokens + token };
                 let block = pool.offset(layer, slot.block) + part - start;
                 offsets.extend((first..first + heads.head_dim).map(|element| block + element * dtype.size()));
             }

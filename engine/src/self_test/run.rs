@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use distkv_compute::device::cuda::{CudaDevice, CudaOptions};
-use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_model::hook::LocalOnly;
 use distkv_model::transformer::Transformer;
@@ -52,7 +51,7 @@ impl Run {
         let shape = miniature.config.kv_shape(BLOCK_TOKENS, rig.subject.kv_dtype);
         let groups = model.groups().local(&shape);
         let pool = Arc::new(device.pool(shape, groups.pool_blocks(blocks, sequences))?);
-        let state_blocks = if let LocalGroups::State(blocks) = groups { blocks * sequences } else { 0 };
+        let state_blocks = groups.state_blocks().unwrap_or(0) * sequences;
         let run = Self { device, model, pool, state_blocks, has_adapters: false };
         run.fill_pool()?;
         run.clear_states()?;

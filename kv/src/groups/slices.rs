@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use super::{LayerGroups, LocalGroups};
+use super::LayerGroups;
 use crate::index::IndexLayer;
 use crate::rblock::KvShape;
 use crate::step::TokenPart;
@@ -77,7 +77,7 @@ impl LayerGroups {
         for (layer, (attention, kv)) in self.layers.iter().enumerate() {
             let whole_layer = (Point::before(layer), Point::before(layer + 1));
             let Some(attention) = attention else {
-                self.state_blocks_of(kv.index, shape).for_each(|block| writes(1, None, block..block + 1, whole_layer));
+                self.state_blocks_of(layer, shape).for_each(|block| writes(1, None, block..block + 1, whole_layer));
                 continue;
             };
             // A layer that shares an earlier layer's KV only reads it.
@@ -86,14 +86,15 @@ impl LayerGroups {
                 let points = if kv.group == 0 { (Point::appended(layer), Point::appended(layer)) } else { whole_layer };
                 writes(kv.group, Some(pool_layer as u32), Slice::ALL_BLOCKS, points);
             }
-            if let (Some(keys), LocalGroups::Index { span }) = (self.index, self.local(shape))
+            if let (Some(keys), Some(group)) = (self.index, self.local(shape).index())
                 && has_indexer(layer)
                 && let Some(indexer) = indexers.next()
             {
-                let IndexLayer { first_tile, page_tiles, .. } =
-                    IndexLayer::new(shape, keys.dim, indexer, span, TokenPart::ALL);
+                let IndexLayer { group, first_tile, span, page_tiles, .. } =
+                    IndexLayer::new(shape, keys, indexer, group, TokenPart::ALL);
                 let pool_layers = first_tile / page_tiles..(first_tile + span).div_ceil(page_tiles);
-                pool_layers.for_each(|pool_layer| writes(1, Some(pool_layer as u32), Slice::ALL_BLOCKS, whole_layer));
+                pool_layers
+                    .for_each(|pool_layer| writes(group, Some(pool_layer as u32), Slice::ALL_BLOCKS, whole_layer));
             }
         }
         let mut slices: Vec<Slice> = slices.into_values().collect();
@@ -109,12 +110,11 @@ impl LayerGroups {
         slices
     }
 
-    /// The blocks of a state that have rows of the recurrent layer with this index.
-    fn state_blocks_of(&self, index: usize, shape: &KvShape) -> Range<usize> {
-        let layers = self.layers.iter().filter(|(attention, _)| attention.is_none()).count();
-        let rows = self.state_bytes / self.state_row_bytes / layers;
+    /// The blocks of a state that have rows of the recurrent `layer`.
+    fn state_blocks_of(&self, layer: usize, shape: &KvShape) -> Range<usize> {
+        let rows = self.state_rows(layer);
         let block_rows = shape.layer_bytes() / self.state_row_bytes * shape.layers as usize;
-        index * rows / block_rows..((index + 1) * rows).div_ceil(block_rows)
+        rows.start / block_rows..rows.end.div_ceil(block_rows)
     }
 }
 

@@ -23,6 +23,7 @@ mod olmo;
 mod phi3;
 mod qwen;
 mod qwen3_5;
+mod qwen4;
 mod reader;
 mod rope;
 mod smollm3;
@@ -128,6 +129,8 @@ pub(crate) static ALL: &[Description] = &[
     qwen::QWEN3_VL,
     qwen::QWEN3_VL_MOE,
     qwen3_5::QWEN3_NEXT,
+    qwen4::QWEN4,
+    qwen4::QWEN4_MOE,
     qwen3_5::QWEN3_5,
     qwen3_5::QWEN3_5_MOE,
     deepseek::V2,

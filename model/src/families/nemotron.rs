@@ -39,7 +39,7 @@ pub(super) const NEMOTRON_H: Description = Description {
     },
     head: Some(HeadNaming {
         blocks: Some("mtp.layers"),
-        params: ["mtp.layers.0.enorm", "mtp.layers.0.hnorm", "mtp.layers.0.eh_proj", "mtp.layers.1.final_layernorm"],
+        params: &["mtp.layers.0.enorm", "mtp.layers.0.hnorm", "mtp.layers.0.eh_proj", "mtp.layers.1.final_layernorm"],
     }),
     gguf_names: &["nemotron_h", "nemotron_h_moe"],
     gguf_keys: &[KEYS, moe::DEEPSEEK_KEYS],

@@ -21,13 +21,13 @@ pub(super) const QWEN3_5: Description = Description {
     naming: Naming { shared_expert: "mlp.shared_expert", ..Naming::LLAMA },
     head: Some(HeadNaming {
         blocks: Some("mtp.layers"),
-        params: ["mtp.pre_fc_norm_embedding", "mtp.pre_fc_norm_hidden", "mtp.fc", "mtp.norm"],
+        params: &["mtp.pre_fc_norm_embedding", "mtp.pre_fc_norm_hidden", "mtp.fc", "mtp.norm"],
     }),
     gguf_names: &["qwen35"],
     gguf_keys: &[KEYS],
     gguf_fields,
     gguf_naming: GgufNaming::POST_ATTENTION_NORM,
-    describe: hybrid,
+    describe: with_silu_gate,
     ..BASE
 };
 
@@ -45,7 +45,7 @@ pub(super) const QWEN3_5_MOE: Description = Description {
     },
     describe: |reader| {
         reader.require("norm_topk_prob", true)?;
-        with_experts(reader)
+        with_experts(reader, with_silu_gate(reader)?)
     },
     ..QWEN3_5
 };
@@ -55,7 +55,7 @@ pub(super) const QWEN3_NEXT: Description = Description {
     names: &[("qwen3_next", "Qwen3NextForCausalLM")],
     gguf_names: &["qwen3next"],
     describe: |reader| {
-        let mut config = with_experts(reader)?;
+        let mut config = with_experts(reader, with_silu_gate(reader)?)?;
         // Only early GGUF converters left the input projection as it is.
         let is_unsplit = (0..config.model.layers).any(|layer| reader.has_tensor(layer, "ssm_in.weight"));
         config.params.grouped_delta_inputs = !reader.is_gguf() || is_unsplit;
@@ -83,13 +83,17 @@ fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
     Ok(json!({"linear_value_head_dim": reader.gguf_value_dim(heads)?}))
 }
 
-fn hybrid(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    reader.require("attention_bias", false)?;
-    reader.require("attn_output_gate", true)?;
-    reader.require("use_sliding_window", false)?;
+fn with_silu_gate(reader: &Reader<'_>) -> Result<ParsedConfig> {
     if reader.fields.string("output_gate_type")? != Some("silu") {
         reader.require("output_gate_type", "swish")?;
     }
+    hybrid(reader)
+}
+
+pub(super) fn hybrid(reader: &Reader<'_>) -> Result<ParsedConfig> {
+    reader.require("attention_bias", false)?;
+    reader.require("attn_output_gate", true)?;
+    reader.require("use_sliding_window", false)?;
     let mut config = reader.llama()?;
     let interval = reader.fields.count("full_attention_interval", MAX_LAYERS)?.unwrap_or(4);
     let (field, is_recurrent) = match reader.layer_types("linear_attention")? {
@@ -127,8 +131,8 @@ fn delta(reader: &Reader<'_>) -> Result<Mixer> {
     Ok(Mixer::Recurrent(shape))
 }
 
-fn with_experts(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    let (mut config, mut mixture) = (hybrid(reader)?, reader.qwen_experts()?);
+pub(super) fn with_experts(reader: &Reader<'_>, mut config: ParsedConfig) -> Result<ParsedConfig> {
+    let mut mixture = reader.qwen_experts()?;
     mixture.shared = reader.count("shared_expert_intermediate_size", MAX_DIM)?;
     (config.model.mixture, config.params.shared_gate) = (Some(mixture), true);
     Ok(config)

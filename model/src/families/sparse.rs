@@ -82,6 +82,7 @@ fn sparse(reader: &Reader<'_>, interleaved: bool, has_indexer: &[bool]) -> Resul
         heads: reader.count("index_n_heads", IndexShape::MAX_HEADS)?,
         dim: reader.count("index_head_dim", IndexShape::MAX_DIM)?,
         top_k: reader.count("index_topk", IndexShape::MAX_TOP_K)?,
+        pooling: 1,
         interleaved,
     };
     let model = &mut config.model;

@@ -56,7 +56,7 @@ impl<D: Device> Forward<'_, D> {
             layer.mixer_input().read(pass.device, stream);
             layer.mixer.start(&mut pass, stream.ranks.as_mut(), stream.normed, layers, &mut state.layers);
             let mixed = layer.mixer.finish(&mut pass, stream.ranks.as_mut(), &mut state.layers);
-            layer.output.add(pass.device, mixed, stream, layer.feed_forward_input());
+            layer.output.add(pass.device, state.layers.get([mixed])[0], stream, layer.feed_forward_input());
             feed_forward(pass.device, layer, stream, [layers, &mut state.layers], None);
         }
         let MixerPass { device, .. } = pass;

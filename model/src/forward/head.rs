@@ -6,18 +6,23 @@
 //!
 //! The layer's KV depends only on its input, so rows that draft nothing skip its attention and its feed-forward block.
 //!
+//! With several residual streams, the hidden state is all of them before the final norm. Each is projected by itself, and
+//! the projected embedding is added to each. As in vLLM, their norm spans all streams; transformers normalizes each.
+//!
 //! Gemma 4 has [another kind of head](super::assistant).
 
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{self, Device, StepKind};
+use distkv_compute::device::{self, Device, StepKind, StreamWrite};
 
 use super::assistant::Assistant;
-use super::{Forward, RowState, Scratch};
+use super::{Forward, RowState, Scratch, Weights};
 use crate::config::ModelConfig;
 use crate::hook::LayerHook;
 use crate::layer::{Layer, Stream, all_reduce};
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::mixer::MixerPass;
+use crate::share::Collectives;
+use crate::streams::StreamReader;
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) enum Head<D: Device> {
@@ -48,6 +53,8 @@ pub(crate) struct HeadLayer<D: Device> {
     projection: D::Matrix,
     layer: Layer<D>,
     norm: NormWeights<D>,
+    /// With several residual streams: their projection, and how the LM head reads them.
+    streams: Option<(D::Matrix, StreamReader<D>)>,
 }
 
 impl<D: Device> HeadLayer<D> {
@@ -59,6 +66,10 @@ impl<D: Device> HeadLayer<D> {
             projection: loader.matrix(&[at(P::HeadProjection)])?,
             layer: Layer::load(loader, index, rope)?,
             norm: loader.norm(at(P::HeadNorm), 1.0)?,
+            streams: match StreamReader::load(loader, [P::HeadReadDown, P::HeadReadUp].map(at))? {
+                Some(reader) => Some((loader.matrix(&[at(P::HeadStreamProjection)])?, reader)),
+                None => None,
+            },
         })
     }
 }
@@ -67,7 +78,7 @@ pub(crate) struct HeadBuffers<D: Device> {
     hidden: usize,
     /// f32. It holds each of the two inputs in turn, and then the head's residual stream.
     pub(super) residual: D::Buffer,
-    /// Both inputs, side by side.
+    /// Both inputs, side by side, or several normalized streams.
     pub(super) joined: D::Buffer,
     /// f32; see [`HeadRows::saved`](device::HeadRows::saved).
     pub(super) saved: D::Buffer,
@@ -82,8 +93,10 @@ impl<D: Device> HeadBuffers<D> {
         if let Some(assistant) = config.assistant() {
             narrow = Some([device.buffer_f32(rows, assistant.hidden)?, device.buffer(rows, assistant.hidden)?]);
         }
-        let (residual, saved) = (device.buffer_f32(rows, hidden)?, device.buffer_f32(saved_rows, hidden)?);
-        Ok(Self { hidden, residual, joined: device.buffer(rows, 2 * hidden)?, saved, narrow })
+        let width = config.stream_width();
+        let (residual, saved) = (device.buffer_f32(rows, width)?, device.buffer_f32(saved_rows, width)?);
+        let joined = device.buffer(rows, if config.extras.streams.is_some() { width } else { 2 * hidden })?;
+        Ok(Self { hidden, residual, joined, saved, narrow })
     }
 }
 
@@ -101,10 +114,13 @@ impl<D: Device> Forward<'_, D> {
     ) {
         let Some((head, norm)) = self.weights.head.as_ref().zip(self.weights.final_norm.as_ref()) else { return };
         let (_head, buffers) = (range(c"head"), self.scratch.head.as_mut().expect(RESERVED));
-        normalize(self.device, &state.residual, rows, norm, &mut buffers.residual);
+        match self.weights.final_reader {
+            Some(_) => self.device.copy_slice(&state.residual, rows, 0, &mut buffers.residual),
+            None => normalize(self.device, &state.residual, rows, norm, &mut buffers.residual),
+        }
         self.device.save_rows(&buffers.residual, &mut buffers.saved);
         if let (Head::Layer(head), true) = (head, has_next_tokens) {
-            self.project(head, rows, StepKind::Model);
+            self.project(head, rows, StepKind::Model, state);
             self.store(head, rows, state, hook);
         }
         let (mut pass, scratch, _) = self.mixer_pass(rows, hook);
@@ -122,30 +138,64 @@ impl<D: Device> Forward<'_, D> {
             Head::Layer(head) => head,
             Head::Assistant(assistant) => return self.run_assistant(assistant, rows, state, hook),
         };
-        self.project(head, rows, kind);
+        self.project(head, rows, kind, state);
         if kind == StepKind::HeadKv {
             return self.store(head, rows, state, hook);
         }
-        let (mut pass, Scratch { normed, layers, head: buffers, .. }, mut ranks) = self.mixer_pass(rows, hook);
+        let (mut pass, Scratch { normed, block, layers, head: buffers, .. }, mut ranks) = self.mixer_pass(rows, hook);
         let (HeadBuffers { residual, saved, .. }, layer) = (buffers.as_mut().expect(RESERVED), &head.layer);
         layer.mixer.start(&mut pass, ranks.as_mut(), normed, layers, &mut state.layers);
         let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
         let (MixerPass { device, .. }, stream) = (pass, &mut Stream { rows, residual, normed, ranks });
-        layer.output.add(device, mixed, stream, layer.feed_forward_input());
-        layer.feed_forward.run(device, stream, layers, &mut state.layers, None);
-        normalize(device, stream.residual, rows, &head.norm, &mut state.residual);
-        device.save_rows(&state.residual, saved);
-        device.copy(&state.residual, rows, stream.normed);
+        if let Some(((_, reader), block)) = head.streams.as_ref().zip(block.as_mut()) {
+            layer.finish_on_streams(device, mixed, (stream, block), [layers, &mut state.layers]);
+            device.save_rows(stream.residual, saved);
+            reader.read(device, &head.norm, stream, layers);
+        } else {
+            layer.output.add(device, state.layers.get([mixed])[0], stream, layer.feed_forward_input());
+            layer.feed_forward.run(device, stream, layers, &mut state.layers, None);
+            normalize(device, stream.residual, rows, &head.norm, &mut state.residual);
+            device.save_rows(&state.residual, saved);
+            device.copy(&state.residual, rows, stream.normed);
+        }
         self.compute_logits(rows);
     }
 
     /// Turns the hidden states in the head's residual stream into the input of its mixer.
-    fn project(&mut self, head: &HeadLayer<D>, rows: usize, kind: StepKind) {
+    fn project(&mut self, head: &HeadLayer<D>, rows: usize, kind: StepKind, state: &mut RowState<D>) {
+        if let Some((projection, _)) = &head.streams {
+            return self.project_streams(head, projection, (rows, kind), state);
+        }
         self.join_inputs(rows, kind, Some([&head.embedding_norm, &head.hidden_norm]));
         let Self { device, scratch: Scratch { normed, head: buffers, .. }, .. } = self;
         let HeadBuffers { residual, joined, .. } = buffers.as_mut().expect(RESERVED);
         device.linear(joined, rows, &head.projection, None, residual);
         head.layer.mixer_input().read(*device, &mut Stream { rows, residual, normed, ranks: None });
+    }
+
+    fn project_streams(
+        &mut self,
+        head: &HeadLayer<D>,
+        of_streams: &D::Matrix,
+        (rows, kind): (usize, StepKind),
+        state: &mut RowState<D>,
+    ) {
+        let Self {
+            weights, device, scratch: Scratch { normed, block, layers, head: buffers, .. }, collectives, ..
+        } = self;
+        let HeadBuffers { hidden, residual, joined, .. } = buffers.as_mut().expect(RESERVED);
+        let (block, [connection, _]) = block.as_mut().zip(head.layer.connections.as_ref()).expect("there are streams");
+        device.rms_norm(residual, rows, head.hidden_norm.view(), joined);
+        weights.embed_next(device, collectives, (rows, kind), block);
+        device.rms_norm(block, rows, head.embedding_norm.view(), normed);
+        device.linear(normed, rows, &head.projection, None, block);
+        device.write_streams(block, rows, StreamWrite::Fill, residual);
+        for stream in 0..D::row_bytes(residual) / D::row_bytes(block) {
+            device.copy_slice(joined, rows, stream * *hidden, normed);
+            device.linear(normed, rows, of_streams, None, block);
+            device.write_streams(block, rows, StreamWrite::AddTo(stream), residual);
+        }
+        connection.read(*device, &mut Stream { rows, residual, normed, ranks: None }, layers, &mut state.layers);
     }
 
     /// Puts the embeddings of the next tokens, and the hidden states in the head's residual stream, side by side. `norms`
@@ -161,22 +211,35 @@ impl<D: Device> Forward<'_, D> {
             device.place_columns(normed, rows, index * *hidden, joined);
         };
         place(device, residual, 1);
-        let table = weights.embedding.as_ref().expect("the head's stage has the embedding");
-        match (kind, weights.tensor_rank.map(|_| weights.first_token)) {
-            (StepKind::Model, first) => device.embed_next(table, first, residual),
-            (_, Some(first)) => device.embed_part(table, first, residual),
-            (_, None) => device.embed(table, residual),
-        }
-        all_reduce(&mut weights.stage_ranks(collectives), device, residual, rows);
-        if weights.embedding_scale != 1.0 {
-            device.scale(residual, rows, weights.embedding_scale);
-        }
+        weights.embed_next(device, collectives, (rows, kind), residual);
         place(device, residual, 0);
     }
 
     fn store(&mut self, head: &HeadLayer<D>, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
         let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
         head.layer.mixer.store(&mut pass, ranks.as_mut(), &scratch.normed, [&mut scratch.layers, &mut state.layers]);
+    }
+}
+
+impl<D: Device> Weights<D> {
+    /// Sets `out` to the embeddings of the tokens that follow the rows.
+    fn embed_next(
+        &self,
+        device: &mut D,
+        collectives: &mut Option<&mut dyn Collectives<D>>,
+        (rows, kind): (usize, StepKind),
+        out: &mut D::Buffer,
+    ) {
+        let table = self.embedding.as_ref().expect("the head's stage has the embedding");
+        match (kind, self.tensor_rank.map(|_| self.first_token)) {
+            (StepKind::Model, first) => device.embed_next(table, first, out),
+            (_, Some(first)) => device.embed_part(table, first, out),
+            (_, None) => device.embed(table, out),
+        }
+        all_reduce(&mut self.stage_ranks(collectives), device, out, rows);
+        if self.embedding_scale != 1.0 {
+            device.scale(out, rows, self.embedding_scale);
+        }
     }
 }
 

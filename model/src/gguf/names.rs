@@ -42,6 +42,8 @@ pub struct Locator<'a> {
     pub has_tensor: &'a dyn Fn(&str) -> bool,
 }
 
+const NO_STREAMS: &str = "a model with several residual streams is never read from GGUF";
+
 impl Locator<'_> {
     /// Locates `param`, which has `rows` rows.
     pub fn locate(&self, param: Param, rows: usize) -> Location {
@@ -52,6 +54,7 @@ impl Locator<'_> {
             Param::TokenInputs => "per_layer_token_embd.weight",
             Param::ContextInputs => "per_layer_model_proj.weight",
             Param::InputsNorm => "per_layer_proj_norm.weight",
+            Param::FinalReadDown | Param::FinalReadUp => unreachable!("{NO_STREAMS}"),
             Param::Layer(layer, P::HeadNorm) if !(self.has_tensor)(&self.in_layer(layer, P::HeadNorm, rows).tensor) => {
                 "output_norm.weight"
             }
@@ -177,6 +180,11 @@ impl Locator<'_> {
             P::HeadProjection => "nextn.eh_proj.weight",
             P::HeadNorm => "nextn.shared_head_norm.weight",
             P::HeadOutput | P::HeadLogits => unreachable!("an assistant is never read from GGUF"),
+            P::IndexQueryNorm | P::MixerReadDown | P::MixerReadUp | P::MixerWrite => unreachable!("{NO_STREAMS}"),
+            P::MlpReadDown | P::MlpReadUp | P::MlpWrite | P::NgramShard(_) => unreachable!("{NO_STREAMS}"),
+            P::NgramKeys | P::NgramValue | P::NgramKeyNorm | P::NgramStreamNorm => unreachable!("{NO_STREAMS}"),
+            P::NgramConvNorm | P::NgramConv | P::HeadStreamProjection => unreachable!("{NO_STREAMS}"),
+            P::HeadReadDown | P::HeadReadUp => unreachable!("{NO_STREAMS}"),
             P::DeltaBa => "ssm_ba.weight",
             P::DeltaConv => "ssm_conv1d.weight",
             P::DeltaRate | P::DeltaLogRate => "ssm_a",

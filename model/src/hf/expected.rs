@@ -155,7 +155,9 @@ impl ExpectedWeights {
                 rule.map(|(_, format)| *format).filter(|(dtype, _)| dtype.bytes(cols).is_some())
             };
             let known = tensors.get(&first).map(|(format, ..)| *format);
-            let format = known.or_else(|| param.is_linear().then(by_name).flatten()).unwrap_or(BF16);
+            let format = known
+                .or_else(|| (param.is_linear() || param.is_in_host_memory()).then(by_name).flatten())
+                .unwrap_or(BF16);
             tensors.insert(param, (format, (rows, cols), format.0.bytes(cols).unwrap_or(0) * rows));
         }
         let largest = tensors.values().map(|(.., bytes)| *bytes).max().unwrap_or(0);

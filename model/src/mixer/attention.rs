@@ -1,10 +1,11 @@
-//! Attention with keys and values per head: MHA and GQA, over the whole context or a sliding window.
+//! Attention with keys and values per head: MHA and GQA, over the whole context, a window, or selected tokens.
 
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention, Window};
 
 use super::MixerPass;
 use super::divided::RankMerge;
+use super::pooled_indexer::PooledIndexer;
 use crate::buffers::{Buffers, Slot};
 use crate::config::AttentionKind;
 use crate::hook::LayerHook;
@@ -37,6 +38,7 @@ pub struct Attention<D: Device> {
     sinks: Option<D::Vector>,
     /// A sigmoid gate on the output, and its buffer.
     gate: Option<(Linear<D>, Slot)>,
+    indexer: Option<PooledIndexer<D>>,
     qkv_slot: Slot,
     /// The output and its log-sum-exp.
     partial: [Slot; 2],
@@ -85,14 +87,16 @@ impl<D: Device> Attention<D> {
             v_norm: v_norm.transpose()?,
             sinks: loader.optional(&[at(P::Sinks)])?,
             gate: gate.map(|gate| (gate, loader.kept.buffer("attention gate", heads.q_width()))),
+            indexer: kind.index.map(|shape| PooledIndexer::load(loader, layer, shape)).transpose()?,
             qkv_slot: loader.scratch.buffer("QKV", row.qkv_width()),
             partial: [loader.kept.buffer("attention", heads.q_width()), loader.kept.buffer_f32("lse", heads.heads)],
             merge: RankMerge::new(&mut loader.kept, loader.share.token_part(), heads.heads, heads.head_dim),
         })
     }
 
-    pub(super) fn is_gated(&self) -> bool {
-        self.gate.is_some()
+    /// True if only the QKV projection reads the layer's input.
+    pub(super) fn has_one_reader(&self) -> bool {
+        self.gate.is_none() && self.indexer.is_none()
     }
 
     fn norms(&self) -> Option<HeadNorms<'_, D::Vector>> {
@@ -137,10 +141,15 @@ impl<D: Device> Attention<D> {
             let [gate] = kept.get([*slot]);
             linear.apply(pass.device, x, pass.rows, None, gate);
         }
+        self.indexer.iter().for_each(|indexer| indexer.select(pass, self.rope, x, scratch));
         self.append(pass, ranks, scratch);
         let [qkv] = scratch.get([self.qkv_slot]);
         pass.send(self.pooled, qkv);
         let (_attention, [o, lse]) = (range(c"attention"), kept.get(self.partial));
+        if let Some(indexer) = &self.indexer {
+            let [qkv, selection] = scratch.get([self.qkv_slot, indexer.selection]);
+            return pass.device.attend_selected(&self.heads, self.kv, pass.pool, qkv, selection, o, lse);
+        }
         pass.device.attention(&self.heads, self.window, self.kv, pass.pool, qkv, o, lse);
         for span in pass.images.spans.iter().filter(|_| self.is_bidirectional) {
             pass.device.attend_ahead(&self.heads, span.clone(), self.kv, pass.pool, qkv, o, lse);
@@ -155,6 +164,7 @@ impl<D: Device> Attention<D> {
         [scratch, kept]: [&mut Buffers<D>; 2],
     ) {
         self.qkv.apply(pass.device, x, pass.rows, self.qkv_bias.as_ref(), scratch.get([self.qkv_slot])[0]);
+        self.indexer.iter().for_each(|indexer| indexer.store(pass, self.rope, x, scratch));
         self.append(pass, ranks, scratch);
         if pass.device.appends_in_attention() {
             let ([qkv], [o, lse]) = (scratch.get([self.qkv_slot]), kept.get(self.partial));
@@ -173,6 +183,9 @@ impl<D: Device> Attention<D> {
             self.normalize_all_heads(pass.device, ranks, pass.rows, scratch);
         }
         let [qkv] = scratch.get([self.qkv_slot]);
+        if self.indexer.is_some() {
+            return pass.device.append_by_token(&self.row, self.rope, self.norms(), self.kv, pass.pool, qkv);
+        }
         // A KV-sharing layer appends nothing.
         let appended = if self.row.kv_heads > 0 { self.kv } else { KvLayer::full(0) };
         pass.device.rope_append(&self.row, self.rope, self.norms(), appended, pass.pool, qkv);

@@ -6,8 +6,7 @@
 
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{Device, IndexShape};
-use distkv_kv::groups::LocalGroups;
-use distkv_kv::index::IndexLayer;
+use distkv_kv::index::{IndexKeys, IndexLayer};
 use distkv_kv::step::TokenPart;
 
 use super::MixerPass;
@@ -21,11 +20,29 @@ use crate::weights::{LayerParam as P, Param};
 /// The epsilon of the key's LayerNorm.
 const NORM_EPS: f32 = 1e-6;
 
-pub struct Indexer<D: Device> {
-    shape: IndexShape,
+/// Where an indexer's keys are.
+pub(super) struct KeyPlace {
+    keys: IndexKeys,
     /// Its number among the indexers of the share.
     index: usize,
     part: TokenPart,
+}
+
+impl KeyPlace {
+    pub fn new<D: Device>(loader: &Loader<'_, D>, layer: usize) -> Self {
+        let index = loader.config.mixers[..layer].iter().filter(|mixer| mixer.indexer().is_some()).count();
+        Self { keys: loader.groups.index_keys().expect("the model is sparse"), index, part: loader.share.token_part() }
+    }
+
+    pub fn layer<D: Device>(&self, pass: &MixerPass<'_, D, impl LayerHook<D>>) -> IndexLayer {
+        let group = pass.local_groups.index().expect("a sparse model has index blocks");
+        IndexLayer::new(pass.pool.shape(), self.keys, self.index, group, self.part)
+    }
+}
+
+pub struct Indexer<D: Device> {
+    shape: IndexShape,
+    place: KeyPlace,
     q: D::Matrix,
     k: D::Matrix,
     weights: D::Matrix,
@@ -41,11 +58,10 @@ impl<D: Device> Indexer<D> {
     pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
         let (at, part) = (|param| Param::Layer(layer, param), loader.share.token_part());
         loader.device.reserve_index(loader.rows, &shape)?;
-        let plan = &mut loader.scratch;
+        let (place, plan) = (KeyPlace::new(loader, layer), &mut loader.scratch);
         Ok(Self {
             shape,
-            index: loader.config.mixers[..layer].iter().filter(|mixer| mixer.indexer().is_some()).count(),
-            part,
+            place,
             slots: [
                 plan.buffer("index queries", shape.heads * shape.dim),
                 plan.buffer_f32("index key", shape.dim),
@@ -64,11 +80,6 @@ impl<D: Device> Indexer<D> {
         })
     }
 
-    fn layer(&self, pass: &MixerPass<'_, D, impl LayerHook<D>>) -> IndexLayer {
-        let LocalGroups::Index { span } = pass.local_groups else { unreachable!("a sparse model has index blocks") };
-        IndexLayer::new(pass.pool.shape(), self.shape.dim, self.index, span, self.part)
-    }
-
     /// Appends the index keys of the layer's input `x`, and selects nothing.
     pub(super) fn store(
         &self,
@@ -77,7 +88,7 @@ impl<D: Device> Indexer<D> {
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
     ) {
-        let (layer, [q, k, normed, _]) = (&self.layer(pass), scratch.get(self.slots));
+        let (layer, [q, k, normed, _]) = (&self.place.layer(pass), scratch.get(self.slots));
         pass.device.linear(x, pass.rows, &self.k, None, k);
         pass.device.layer_norm(k, pass.rows, self.norm.view(), &self.norm_bias, normed);
         pass.device.index_append(&self.shape, rope, layer, pass.pool, q, normed);
@@ -93,7 +104,7 @@ impl<D: Device> Indexer<D> {
         scratch: &mut Buffers<D>,
         selection: &mut D::Buffer,
     ) {
-        let (_indexer, layer) = (range(c"indexer"), &self.layer(pass));
+        let (_indexer, layer) = (range(c"indexer"), &self.place.layer(pass));
         let (device, rows, pool) = (&mut *pass.device, pass.rows, pass.pool);
         let [q, k, normed, weights] = self.slots;
         let [bottleneck, q, k, normed, weights] = scratch.get([bottleneck, q, k, normed, weights]);
@@ -103,7 +114,7 @@ impl<D: Device> Indexer<D> {
         device.linear(x, rows, &self.weights, None, weights);
         device.layer_norm(k, rows, self.norm.view(), &self.norm_bias, normed);
         device.index_append(&self.shape, rope, layer, pool, q, normed);
-        device.select_keys(&self.shape, layer, pool, q, weights, selection);
+        device.select_keys(&self.shape, layer, pool, q, Some(weights), selection);
         if let Some(((all, exchange), ranks)) = self.all.zip(ranks) {
             ranks.collectives.all_gather(device, exchange.parts_of(scratch, selection, all), rows);
             device.merge_selections(layer, scratch.get([all])[0], rows, selection);

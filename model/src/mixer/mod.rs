@@ -4,6 +4,7 @@ mod attention;
 mod divided;
 mod indexer;
 mod latent;
+mod pooled_indexer;
 mod recurrent;
 
 use distkv_compute::device::nvtx::range;
@@ -11,7 +12,7 @@ use distkv_compute::device::{Device, StepImages};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
-use super::buffers::Buffers;
+use super::buffers::{Buffers, Slot};
 use super::config;
 use super::loader::{LoadError, Loader};
 use super::share::StageRanks;
@@ -68,7 +69,7 @@ impl<D: Device> Mixer<D> {
 
     /// True if a single linear layer reads the mixer's input, and can therefore finish a fused norm.
     pub fn accepts_fused_norm(&self) -> bool {
-        matches!(self, Self::Attention(attention) if !attention.is_gated())
+        matches!(self, Self::Attention(attention) if attention.has_one_reader())
     }
 
     /// Projects `x`, updates the pool, sends the queries to creditors, and attends to the local keys.
@@ -118,19 +119,17 @@ impl<D: Device> Mixer<D> {
         pass.merge(pooled, o, lse);
     }
 
-    /// Merges the creditors' partials, and returns the input of the output projection.
-    pub fn finish<'a>(
+    /// Merges the creditors' partials, and returns which of the `kept` buffers is the input of the output projection.
+    pub fn finish(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         ranks: Option<&mut StageRanks<'_, D>>,
-        kept: &'a mut Buffers<D>,
-    ) -> &'a D::Buffer {
-        let output = match self {
+        kept: &mut Buffers<D>,
+    ) -> Slot {
+        match self {
             Self::Attention(attention) => attention.finish(pass, ranks, kept),
             Self::Latent(latent) => latent.finish(pass, ranks, kept),
             Self::Recurrent(recurrent) => recurrent.out,
-        };
-        let [output] = kept.get([output]);
-        output
+        }
     }
 }

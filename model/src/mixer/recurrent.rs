@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer, UpdateRule};
-use distkv_kv::groups::state_blocks;
 
 use super::MixerPass;
 use crate::buffers::{Buffers, Slot};
@@ -14,11 +13,8 @@ use crate::loader::{LoadError, Loader};
 use crate::weights::{LayerParam as P, Param};
 
 pub struct Recurrent<D: Device> {
-    /// Index among the recurrent layers, and the size of a sequence's state in all of them.
-    index: usize,
-    state_bytes: usize,
-    /// The blocks of a state in a step, if another stage may need more than this one.
-    state_blocks: Option<usize>,
+    /// See [`StateLayer::first_row`].
+    first_row: usize,
     qkvz: Linear<D>,
     /// Separate from `qkvz`, because checkpoints leave it unquantized and its output needs f32.
     gates: Linear<D>,
@@ -56,6 +52,7 @@ impl<D: Device> Recurrent<D> {
             time_bias: loader.vector(&[at(P::DeltaTimeBias)])?,
             norm: loader.vector(&[at(P::DeltaNorm)])?,
             eps: loader.config.extras.recurrent_norm_eps.unwrap_or(loader.config.norm_eps),
+            sigmoid_gate: loader.config.extras.sigmoid_recurrent_gate,
         };
         loader.device.reserve_delta(loader.rows, &shape)?;
         let slots = [
@@ -63,11 +60,8 @@ impl<D: Device> Recurrent<D> {
             loader.scratch.buffer_f32("delta gates", shape.gates()),
             loader.scratch.buffer("convolved", shape.channels()),
         ];
-        let (index, state_bytes) = (loader.groups.kv(layer).index, loader.groups.state_bytes());
         Ok(Self {
-            index,
-            state_bytes,
-            state_blocks: loader.local_groups.map(|groups| groups.count()),
+            first_row: loader.groups.state_rows(layer).start,
             qkvz,
             gates,
             net,
@@ -87,9 +81,8 @@ impl<D: Device> Recurrent<D> {
         self.qkvz.apply(pass.device, x, pass.rows, None, qkvz);
         self.gates.apply(pass.device, x, pass.rows, None, gates);
         let _recurrence = range(c"recurrence");
-        let own_blocks = || state_blocks(pass.pool.shape(), self.state_bytes, self.net.shape.row_bytes());
-        let blocks = self.state_blocks.unwrap_or_else(own_blocks);
-        let layer = StateLayer { index: self.index, blocks };
+        let blocks = pass.local_groups.state_blocks().expect("a hybrid model has a state");
+        let layer = StateLayer { first_row: self.first_row, blocks };
         pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, convolved, out });
     }
 }

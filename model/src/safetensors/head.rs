@@ -20,16 +20,16 @@ pub struct HeadNaming {
     /// The module of the head's blocks, which are numbered from 0. Without it, they follow the model's layers.
     pub blocks: Option<&'static str>,
     /// The modules of the [head's parameters](crate::params::head_params). Without `blocks`, they are relative to the head's layer.
-    pub params: [&'static str; 4],
+    pub params: &'static [&'static str],
 }
 
 impl HeadNaming {
-    pub const DEEPSEEK: Self = Self { blocks: None, params: ["enorm", "hnorm", "eh_proj", "shared_head.norm"] };
+    pub const DEEPSEEK: Self = Self { blocks: None, params: &["enorm", "hnorm", "eh_proj", "shared_head.norm"] };
 
     const ASSISTANT: Self =
-        Self { blocks: Some("model.layers"), params: ["pre_projection", "model.norm", "post_projection", "lm_head"] };
+        Self { blocks: Some("model.layers"), params: &["pre_projection", "model.norm", "post_projection", "lm_head"] };
     const TIED_ASSISTANT: Self =
-        Self { params: ["pre_projection", "model.norm", "post_projection", "model.embed_tokens"], ..Self::ASSISTANT };
+        Self { params: &["pre_projection", "model.norm", "post_projection", "model.embed_tokens"], ..Self::ASSISTANT };
 
     /// The naming and the number that the head's first block would have as a layer, if `layer` is in the head of `config`.
     pub(super) fn of_layer(config: &ModelConfig, layer: usize) -> Option<(Self, usize)> {
@@ -44,7 +44,7 @@ impl HeadNaming {
     }
 
     /// The tensor of `param`, if that is one of the head's `own` parameters.
-    pub(super) fn own_tensor(self, first: usize, own: [LayerParam; 4], param: LayerParam) -> Option<String> {
+    pub(super) fn own_tensor(self, first: usize, own: &[LayerParam], param: LayerParam) -> Option<String> {
         let module = self.params[own.iter().position(|own| *own == param)?];
         Some(self.blocks.map_or(format!("model.layers.{first}.{module}.weight"), |_| format!("{module}.weight")))
     }
@@ -80,7 +80,7 @@ pub(super) fn unused_bytes(unused: &HashMap<String, TensorInfo>, config: &ModelC
     // The head uses the model's embedding and LM head, of which some checkpoints have copies.
     let is_own = |name: &str| name.starts_with(&module) && !name.contains("embed_tokens") && !name.contains(".head.");
     let has_norm = naming
-        .own_tensor(first, HEAD_PARAMS, LayerParam::HeadHiddenNorm)
+        .own_tensor(first, &HEAD_PARAMS, LayerParam::HeadHiddenNorm)
         .is_some_and(|name| unused.contains_key(&name));
     unused.iter().filter(|(name, _)| has_norm && is_own(name)).map(|(_, tensor)| tensor.len as u64).sum()
 }

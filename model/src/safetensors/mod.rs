@@ -6,6 +6,7 @@ mod head;
 mod int4;
 mod int8;
 mod names;
+mod ngrams;
 mod repack;
 mod scales;
 
@@ -273,9 +274,10 @@ fn assign(
             return Err(ModelError::tensor(at, name, "the tensor is missing"));
         };
         let (file, full_shape) = (tensor.file, (rows, shape.1));
-        let extent = check(files[file].0, &name, tensor, full_shape, param.is_linear())?.slice_rows(first, shape.0);
+        let extent = check(files[file].0, &name, tensor, full_shape, param.is_linear() || param.is_in_host_memory())?
+            .slice_rows(first, shape.0);
         if extent.dtype == DType::F8E4m3 {
-            let (scale, scales) = scales::load(files, &found, &name, file, full_shape)?;
+            let (scale, scales) = scales::load(files, &found, &ngrams::scaled_name(param, &name), file, full_shape)?;
             let Some(scales) = scales.slice_rows(first, shape.0) else {
                 let problem = format!("row {first}, where a fused parameter starts, is inside a scale block");
                 return Err(ModelError::tensor(files[file].0, scale, problem));
@@ -287,6 +289,7 @@ fn assign(
         assigned.total += extent.len as u64;
         assigned.tensors.insert(param, (file, extent));
     }
+    ngrams::check_hashes(files, &found, config)?;
     found.retain(|name, _| !used.contains(name));
     assigned.unused_head = head::unused_bytes(&found, config);
     for (name, tensor) in found.iter().filter(|(name, _)| !names::is_mtp_tensor(params.naming, config, name)) {

@@ -5,6 +5,9 @@ use crate::config::ModelConfig;
 use crate::params::{Location, OptionalParams, head_params};
 use crate::weights::{LayerParam as P, Param};
 
+/// The module of a layer's table of n-grams.
+pub(super) const NGRAM_TABLE: &str = "ple.ple_embedding.ngram_embedding";
+
 /// How a checkpoint's tensor names differ from Llama's. All names are relative to a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Naming {
@@ -72,11 +75,17 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         Param::TokenInputs => return "model.embed_tokens_per_layer.weight".into(),
         Param::ContextInputs => return "model.per_layer_model_projection.weight".into(),
         Param::InputsNorm => return "model.per_layer_projection_norm.weight".into(),
+        Param::FinalReadDown => return "model.hyper_connection_mixer.input_mix_weight_down.weight".into(),
+        Param::FinalReadUp => return "model.hyper_connection_mixer.input_mix_weight_up.weight".into(),
         Param::Layer(layer, param) => (layer, param),
     };
-    if let Some((_, name)) = naming.renamed.iter().find(|(of, _)| *of == param) {
-        return format!("model.layers.{layer}.{name}");
+    match naming.renamed.iter().find(|(of, _)| *of == param) {
+        Some((_, name)) => format!("model.layers.{layer}.{name}"),
+        None => usual_name(naming, layer, param),
     }
+}
+
+fn usual_name(naming: Naming, layer: usize, param: P) -> String {
     let name = match param {
         P::AttentionNorm => "input_layernorm.weight",
         P::Q => "self_attn.q_proj.weight",
@@ -132,15 +141,28 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         P::IndexWeights => "self_attn.indexer.weights_proj.weight",
         P::IndexNorm => "self_attn.indexer.k_norm.weight",
         P::IndexNormBias => "self_attn.indexer.k_norm.bias",
+        P::IndexQueryNorm => "self_attn.indexer.q_layernorm.weight",
+        P::MixerReadDown => "attn_hyper_connection.input_mix_weight_down.weight",
+        P::MixerReadUp => "attn_hyper_connection.input_mix_weight_up.weight",
+        P::MixerWrite => "attn_hyper_connection.block_inject_weight.weight",
+        P::MlpReadDown => "mlp_hyper_connection.input_mix_weight_down.weight",
+        P::MlpReadUp => "mlp_hyper_connection.input_mix_weight_up.weight",
+        P::MlpWrite => "mlp_hyper_connection.block_inject_weight.weight",
+        P::NgramShard(shard) => return format!("model.layers.{layer}.{NGRAM_TABLE}.shard_{shard}.weight"),
+        P::NgramKeys => "ple.key_proj.weight",
+        P::NgramValue => "ple.value_proj.weight",
+        P::NgramKeyNorm => "ple.norm_key.weight",
+        P::NgramStreamNorm => "ple.norm_query.weight",
+        P::NgramConvNorm => "ple.norm_conv.weight",
+        P::NgramConv => "ple.conv1d.weight",
         P::ExpertsIn => "mlp.fc1_latent_proj.weight",
         P::ExpertsOut => "mlp.fc2_latent_proj.weight",
         P::XieluPositive => "mlp.act_fn.alpha_p",
         P::XieluNegative => "mlp.act_fn.alpha_n",
         P::XieluBeta => "mlp.act_fn.beta",
         P::XieluEps => "mlp.act_fn.eps",
-        P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadProjection | P::HeadNorm | P::HeadOutput | P::HeadLogits => {
-            unreachable!("each family names {param:?} in its own way")
-        }
+        P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadProjection | P::HeadNorm | P::HeadOutput => of_head(param),
+        P::HeadLogits | P::HeadStreamProjection | P::HeadReadDown | P::HeadReadUp => of_head(param),
         P::Scale => "layer_scalar",
         P::PlainPostNorm => "post_feedforward_layernorm_1.weight",
         P::ExpertsNorm => "pre_feedforward_layernorm_2.weight",
@@ -152,6 +174,10 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         P::InputPostNorm => "post_per_layer_input_norm.weight",
     };
     format!("model.layers.{layer}.{name}")
+}
+
+fn of_head(param: P) -> ! {
+    unreachable!("each family names {param:?} in its own way")
 }
 
 /// Returns the tensor with an expert's gate (0), up (1) or down (2) projection.

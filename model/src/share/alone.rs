@@ -20,7 +20,6 @@ impl Traffic {
 }
 
 pub struct Alone {
-    hidden: usize,
     /// Of the stage.
     ranks: usize,
     pub traffic: Traffic,
@@ -28,8 +27,8 @@ pub struct Alone {
 }
 
 impl Alone {
-    pub fn new(hidden: usize, ranks: usize) -> Self {
-        Self { hidden, ranks, traffic: Traffic::default(), failure: None }
+    pub fn new(ranks: usize) -> Self {
+        Self { ranks, traffic: Traffic::default(), failure: None }
     }
 }
 
@@ -67,7 +66,8 @@ impl<D: Device> Collectives<D> for Alone {
 
     /// The values vary, because a GPU validates its FP8 kernels on their first input.
     fn receive_hidden(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize) {
-        let values: Vec<f32> = (0..rows * self.hidden).map(|i| (i * 7919 % 509) as f32 / 254.0 - 1.0).collect();
+        let values: Vec<f32> =
+            (0..rows * D::row_bytes(x) / size_of::<f32>()).map(|i| (i * 7919 % 509) as f32 / 254.0 - 1.0).collect();
         self.failure = device.upload(&values, rows, x).err();
     }
 

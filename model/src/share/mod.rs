@@ -1,8 +1,10 @@
 //! One rank's share of a model, under tensor and pipeline parallelism.
 //!
-//! A [`Partition`] divides the layers among pipeline stages, and each stage's heads, feed-forward columns, experts and
-//! vocabulary among its tensor-parallel ranks. Norms, routers and per-layer input embeddings are replicated within a
-//! stage. Ranks that would store the same KV may [divide its tokens](Share::token_part) instead, and then have the same
+//! A [`Partition`] divides the layers among pipeline stages, and each stage's heads, feed-forward columns, experts, n-grams
+//! and vocabulary among its tensor-parallel ranks. Norms, routers, indexers, per-layer input embeddings and the gates of
+//! residual streams are replicated within a stage.
+//!
+//! Ranks that would store the same KV may [divide its tokens](Share::token_part) instead, and then have the same
 //! attention heads up to the output projection. Every rank runs the same steps on a KV pool of its own.
 
 mod alone;
@@ -22,7 +24,7 @@ use std::sync::Arc;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::step::TokenPart;
 
-use super::config::ModelConfig;
+use super::config::{ModelConfig, Ngrams};
 use super::params::possible_params;
 use super::weights::{LayerParam as P, Param, WeightSource};
 use tensor::TensorSplit;
@@ -117,6 +119,22 @@ impl Share {
         possible_params(&self.model).map(|param| self.param_bytes(weights, param)).sum()
     }
 
+    /// The rank's shards of the table of n-grams in a `layer` of the whole model.
+    pub(super) fn shards(&self, layer: usize) -> Range<usize> {
+        self.split.shards(self.model.ngrams(layer).map_or(0, Ngrams::shards), self.tensor_rank)
+    }
+
+    /// The part of [`weight_bytes`](Self::weight_bytes) that [stays in host memory](Param::is_in_host_memory).
+    pub fn host_bytes(&self, weights: &dyn WeightSource) -> u64 {
+        let params = possible_params(&self.model).filter(|param| param.is_in_host_memory());
+        params.map(|param| self.param_bytes(weights, param)).sum()
+    }
+
+    /// The part of [`weight_bytes`](Self::weight_bytes) that takes the memory of the rank's device.
+    pub fn device_bytes(&self, weights: &dyn WeightSource, is_gpu: bool) -> u64 {
+        self.weight_bytes(weights) - if is_gpu { self.host_bytes(weights) } else { 0 }
+    }
+
     /// The number of matrices that the rank stores as f16, because its columns begin or end inside a quantization block.
     pub fn dequantized_matrices(&self, weights: &dyn WeightSource) -> usize {
         let splits_blocks = |param| {
@@ -168,10 +186,11 @@ impl Share {
                 self.is_first_stage() || self.is_last_stage() && self.model.tied_embeddings || self.config.has_head()
             }
             Param::TokenInputs | Param::ContextInputs | Param::InputsNorm => self.is_first_stage(),
-            Param::FinalNorm | Param::LmHead => self.is_last_stage(),
+            Param::FinalNorm | Param::FinalReadDown | Param::FinalReadUp | Param::LmHead => self.is_last_stage(),
             Param::Layer(layer, _) if !self.layers.contains(&layer) => false,
             // The all-reduce would add a bias once per rank.
             Param::Layer(_, P::OBias | P::DownBias) => self.tensor_rank == 0,
+            Param::Layer(layer, P::NgramShard(shard)) => self.shards(layer).contains(&(shard as usize)),
             Param::Layer(_, param) => param.expert().is_none_or(|expert| self.experts().contains(&expert)),
         }
     }

@@ -145,33 +145,36 @@ impl Partition {
             let groups = self.share(stage * self.split.ranks).config.layer_groups();
             groups.local(&groups.shape(block_tokens, dtype))
         };
-        (0..self.stages.len()).map(of_stage).fold(LocalGroups::default(), |most, stage| match (most, stage) {
-            (LocalGroups::Windows(a), LocalGroups::Windows(b)) => {
-                Windows { groups: a.groups.max(b.groups), tokens: a.tokens.max(b.tokens) }.into()
+        let stages: Vec<_> = (0..self.stages.len()).map(of_stage).collect();
+        let state = stages.iter().filter_map(LocalGroups::state_blocks).max();
+        let widest = |most: Windows, stage: &LocalGroups| match stage {
+            LocalGroups::Windows(it) => {
+                Windows { groups: most.groups.max(it.groups), tokens: most.tokens.max(it.tokens) }
             }
-            (LocalGroups::Index { span: a }, LocalGroups::Index { span: b }) => LocalGroups::Index { span: a.min(b) },
-            (_, index @ LocalGroups::Index { .. }) => index,
-            // A hybrid model has no window groups.
-            (a, b) => LocalGroups::State(a.count().max(b.count())),
-        })
+            _ => most,
+        };
+        let span = stages.iter().filter_map(|stage| Some(stage.index()?.span)).min();
+        LocalGroups::new(stages.iter().fold(Windows::default(), widest), state, span)
     }
 }
 
 /// For each tensor-parallel size up to `max_tensor`, the layout with the fewest stages in which no rank has more than
-/// `bytes` of weights. Ordered by the number of ranks.
+/// `bytes` of weights on its device. Ordered by the number of ranks.
 pub fn layouts_that_fit(
     config: &ModelConfig,
     weights: &dyn WeightSource,
-    bytes: u64,
+    (bytes, is_gpu): (u64, bool),
     max_tensor: usize,
 ) -> Vec<Layout> {
     let fits = |&layout: &Layout| {
         let partition = Partition::new(config, weights, layout, &vec![1; layout.pipeline]);
         let mut first_ranks = (0..layout.ranks()).step_by(layout.tensor);
-        partition.is_ok_and(|partition| first_ranks.all(|rank| partition.share(rank).weight_bytes(weights) <= bytes))
+        partition
+            .is_ok_and(|partition| first_ranks.all(|rank| partition.share(rank).device_bytes(weights, is_gpu) <= bytes))
     };
+    let total = Share::whole(config).device_bytes(weights, is_gpu);
     let fewest_stages = |tensor: usize| {
-        let least = weights.total_bytes().div_ceil(bytes.max(1)).div_ceil(tensor as u64).max(1) as usize;
+        let least = total.div_ceil(bytes.max(1)).div_ceil(tensor as u64).max(1) as usize;
         (least..=max_stages(config)).map(|pipeline| Layout { tensor, pipeline }).find(fits)
     };
     let tensor_sizes = tensor_sizes(config, weights).into_iter().filter(|tensor| *tensor <= max_tensor);
@@ -184,7 +187,7 @@ pub fn layouts_that_fit(
 fn stage_weights(share: &Share, weights: &dyn WeightSource) -> StageWeights {
     let bytes = |param| share.param_bytes(weights, param);
     let mut layers = vec![0; share.config.layers];
-    for param in possible_params(&share.config) {
+    for param in possible_params(&share.config).filter(|param| !param.is_in_host_memory()) {
         if let Param::Layer(layer, _) = param {
             layers[layer] += bytes(param);
         }

@@ -49,10 +49,11 @@ pub(crate) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
     config.layers = layers.len();
     config.extras.head = model.extras.head.filter(|_| layers.end == model.layers);
     config.mixers = model.mixers[layers.clone()].to_vec();
-    // These three have an entry for each layer, or none.
+    // These have an entry for each layer, or none.
     config.windows = model.windows.get(layers.clone()).unwrap_or_default().to_vec();
     config.kv_scales = model.kv_scales.get(layers.clone()).unwrap_or_default().to_vec();
     config.extras.feed_forwards = model.extras.feed_forwards.get(layers.clone()).unwrap_or_default().to_vec();
+    config.extras.ngrams = model.extras.ngrams.get(layers.clone()).unwrap_or_default().to_vec();
     if let Some(mixture) = &mut config.mixture {
         mixture.dense_layers = mixture.dense_layers.saturating_sub(layers.start);
     }

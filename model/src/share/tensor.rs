@@ -70,6 +70,9 @@ impl TensorSplit {
         if token_ranks == 1 || config.attention.latent.is_some() {
             return Ok(self);
         }
+        if config.index_shape().is_some() {
+            return Err("dividing pooled index keys by tokens is not implemented".into());
+        }
         let kv_heads = config.attention_layers().map(|layer| layer.heads.kv_heads).min().unwrap_or(self.ranks);
         let copies = (self.ranks / kv_heads).max(1);
         if !copies.is_multiple_of(token_ranks) {
@@ -122,6 +125,10 @@ impl TensorSplit {
 
     pub fn experts(&self, model: &ModelConfig, rank: usize) -> Range<usize> {
         self.part(model.mixture.as_ref().map_or(0, |mixture| mixture.experts), 1, rank)
+    }
+
+    pub fn shards(&self, count: usize, rank: usize) -> Range<usize> {
+        self.part(count, 1, rank)
     }
 
     /// The columns of the dense MLP or shared expert of `layer`.

@@ -9,7 +9,7 @@ use distkv_compute::device::disk::{Stored, StoredFile};
 
 use crate::config::ModelConfig;
 use crate::params::possible_params;
-use crate::weights::{Param, WeightSource};
+use crate::weights::{LayerParam, Param, WeightSource};
 
 /// The most bytes of one request.
 pub const CHUNK_BYTES: usize = 4 << 20;
@@ -107,13 +107,20 @@ impl ReadPlan {
     }
 }
 
-/// The parts of a model in the order of loading, and within a layer the experts last.
+/// The parts of a model in the order of loading, and within a layer the experts and the table of n-grams last.
 fn load_order(param: Param) -> (usize, bool) {
     match param {
         Param::Embedding => (0, false),
         Param::LmHead => (1, false),
-        Param::Layer(layer, param) => (2 + layer, param.expert().is_some()),
-        Param::FinalNorm | Param::TokenInputs | Param::ContextInputs | Param::InputsNorm => (usize::MAX, false),
+        Param::Layer(layer, param) => {
+            (2 + layer, param.expert().is_some() || matches!(param, LayerParam::NgramShard(_)))
+        }
+        Param::FinalNorm
+        | Param::TokenInputs
+        | Param::ContextInputs
+        | Param::InputsNorm
+        | Param::FinalReadDown
+        | Param::FinalReadUp => (usize::MAX, false),
     }
 }
 

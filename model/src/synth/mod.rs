@@ -40,6 +40,7 @@ use serde_json::{Map, Value, json};
 use crate::error::{ModelError, Result};
 use crate::params::Location;
 use crate::safetensors::{fused_tensor, locate};
+use crate::splitmix::splitmix64;
 use crate::weights::{LayerParam, Param};
 use crate::{hf, load, vision};
 
@@ -54,14 +55,6 @@ const SHARD_BYTES: u64 = 4_000_000_000;
 const CHUNK: usize = 1 << 19;
 /// A hollow model has real values in smaller tensors, because FP8 scales must not be zero.
 const MIN_HOLE_ELEMENTS: u64 = 1 << 15;
-
-/// One step of splitmix64 from the state `x`.
-fn splitmix64(x: u64) -> u64 {
-    let mut z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
 
 fn fnv1a64(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
@@ -261,7 +254,10 @@ fn write_model(
         let generator = Generator::new(seed, &name, shape.get(1).copied().unwrap_or(cols));
         let parameters = shape.iter().map(|n| *n as u64).product::<u64>();
         // Like most quantized checkpoints, leave the LM head and a prediction head's projection unquantized.
-        let is_kept = matches!(param, Param::LmHead | Param::Layer(_, LayerParam::HeadProjection));
+        let is_kept = matches!(
+            param,
+            Param::LmHead | Param::Layer(_, LayerParam::HeadProjection | LayerParam::HeadStreamProjection)
+        );
         let tensors = match quantization.filter(|_| param.is_linear() && !is_kept && shape.len() == 2) {
             None => vec![Planned::unquantized(name, dtype, shape, generator)],
             Some(Quantization::Int4) if !int4::supports_shape(shape[0], cols) => {
@@ -325,14 +321,14 @@ fn write_tensors(dir: &Path, tensors: Vec<Planned>, is_hollow: bool) -> Result<u
 
 fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {
     match param {
-        Param::Layer(_, LayerParam::DeltaConv) => vec![rows, 1, cols],
+        Param::Layer(_, LayerParam::DeltaConv | LayerParam::NgramConv) => vec![rows, 1, cols],
         Param::Layer(_, LayerParam::XieluBeta | LayerParam::XieluEps) => Vec::new(),
         Param::Embedding
         | Param::TokenInputs
         | Param::Layer(_, LayerParam::Router | LayerParam::SharedGate | LayerParam::HeadLogits) => {
             vec![rows, cols]
         }
-        _ if param.is_linear() => vec![rows, cols],
+        _ if param.is_linear() || rows > 1 => vec![rows, cols],
         _ => vec![cols],
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 14] = [
+pub const SHAPES: [&str; 15] = [
     "bench-125m",
     "bench-500m",
     "qwen2.5-0.5b",
@@ -15,6 +15,7 @@ pub const SHAPES: [&str; 14] = [
     "qwen3-30b-a3b",
     "qwen3-235b-a22b",
     "qwen3.5-9b",
+    "qwen3.8-flash-next",
     "deepseek-v2-lite",
     "deepseek-v3",
     "deepseek-v3.2",
@@ -109,6 +110,19 @@ fn qwen(name: &str) -> Option<Value> {
             "rope_parameters": {"rope_type": "default", "rope_theta": 10000000.0, "partial_rotary_factor": 0.25},
             "linear_num_key_heads": 16, "linear_num_value_heads": 32, "linear_key_head_dim": 128,
             "linear_value_head_dim": 128, "linear_conv_kernel_dim": 4
+        }),
+        "qwen3.8-flash-next" => json!({
+            "architectures": ["Qwen4ExpForCausalLM"], "model_type": "qwen4_exp_text", "hidden_act": "silu",
+            "rms_norm_eps": 1e-6, "hidden_size": 2560, "num_hidden_layers": 48, "num_attention_heads": 24,
+            "num_key_value_heads": 2, "head_dim": 256, "vocab_size": 248320, "eos_token_id": 248044,
+            "max_position_embeddings": 262144, "tie_word_embeddings": false, "full_attention_interval": 4,
+            "rope_parameters": {"rope_type": "default", "rope_theta": 10000000.0, "partial_rotary_factor": 0.25},
+            "linear_num_key_heads": 16, "linear_num_value_heads": 48, "linear_key_head_dim": 128,
+            "linear_value_head_dim": 128, "linear_conv_kernel_dim": 4, "output_gate_type": "sigmoid",
+            "num_experts": 512, "num_experts_per_tok": 10, "moe_intermediate_size": 640,
+            "shared_expert_intermediate_size": 640, "indexer_n_heads": 4, "indexer_kv_heads": 1,
+            "indexer_head_dim": 128, "indexer_budget": 2048, "indexer_compress_ratio": 4,
+            "ple_layer_ids": [2], "split_ngram_parts": 128
         }),
         _ => return None,
     })

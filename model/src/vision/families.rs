@@ -91,7 +91,7 @@ const IDEFICS3: Description = Description {
 
 /// Qwen3-VL, and Qwen3.5 and its successors.
 const QWEN3_VL: Description = Description {
-    model_types: &["qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe"],
+    model_types: &["qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe", "qwen4", "qwen4_exp", "qwen4_moe"],
     projector_type: "qwen3vl_merger",
     defaults: &[
         ("hidden_size", 1152),

@@ -201,7 +201,7 @@ impl Reader<'_> {
     pub fn deepstack_layers(&self, layers: usize) -> Result<Vec<usize>> {
         let (name, kind) = ("deepstack_visual_indexes", self.root.string("model_type")?.unwrap_or_default());
         let listed = match self.vision.raw(name) {
-            _ if kind.starts_with("qwen3_5") => Some(Vec::new()),
+            _ if kind.starts_with("qwen3_5") || kind.starts_with("qwen4") => Some(Vec::new()),
             None => Some(vec![8, 16, 24]),
             Some(list) => serde_json::from_value(list.clone()).ok(),
         };

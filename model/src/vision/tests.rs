@@ -14,8 +14,8 @@ use super::*;
 use crate::load::ModelFiles;
 use crate::synth::{synth_to, write_tokenizer};
 
-const MODELS: [&str; 8] =
-    ["gemma3", "gemma4", "gemma4-e", "mistral3", "qwen3-vl", "qwen3-vl-moe", "qwen3.5", "smolvlm"];
+const MODELS: [&str; 9] =
+    ["gemma3", "gemma4", "gemma4-e", "mistral3", "qwen3-vl", "qwen3-vl-moe", "qwen3.5", "smolvlm", "qwen4-exp"];
 
 fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/vision").join(name)
@@ -93,7 +93,10 @@ fn the_content_hash_of_an_image_is_stable() {
         let prompt: Vec<u32> = serde_json::from_value(golden["prompt"].clone()).unwrap();
         vision.locate(&prompt, &[file("circle.png"), file("flag.png")]).unwrap()[1].span.content
     };
-    assert_eq!(blake3::hash(&MODELS.map(write).map(hash).concat()).to_hex()[..16], *"184c0172e4826208");
+    let of = |models: &[&str]| blake3::hash(&Vec::from_iter(models.iter().flat_map(|name| hash(write(name))))).to_hex();
+    // New models follow these eight.
+    assert_eq!(of(&MODELS[..8])[..16], *"184c0172e4826208");
+    assert_eq!(of(&MODELS[8..])[..16], *"a5454567b724eb75");
 }
 
 #[test]

@@ -112,7 +112,7 @@ fn passed_images(s: &Sequence) -> &[ImageSpan] {
 
 /// The next checkpoint of a recurrent state. Such checkpoints are far apart, so a ring passes one instead of ending.
 fn state_checkpoint(s: &Sequence) -> Option<usize> {
-    let has_state = matches!(s.blocks.local, LocalTable::State(_));
+    let has_state = matches!(s.blocks.local, LocalTable::State(_) | LocalTable::Both(..));
     s.blocks.local.next_checkpoint(s.progress.scheduled() / s.block_tokens()).filter(|_| has_state)
 }
 

@@ -1,10 +1,14 @@
 //! The fake model's sliding windows, recurrent states and index keys.
 
 use distkv_kv::groups::Windows;
+use distkv_kv::index::IndexGroup;
 use distkv_kv::step::NOT_STORED;
 
 use super::{Context, SIZE, World, name};
 use crate::batch::Batch;
+
+/// Tells index keys from the blocks of a state.
+const INDEX_PLACE: u32 = 1 << 20;
 
 impl World {
     /// Writes and checks the KV of the sliding-window groups.
@@ -33,7 +37,7 @@ impl World {
 
     /// Checks and advances the recurrent states. Each block holds a hash of the tokens so far and of its place.
     pub(super) fn advance_states(&mut self, batch: &Batch, contexts: &[Context], size: usize) {
-        for input in &batch.local_groups {
+        if let Some(input) = batch.local_groups.first() {
             let items = batch.items.iter().zip(&input.seqs).zip(contexts).filter(|(_, context)| !context.lost);
             for ((item, attn), Context { names, .. }) in items {
                 let (blocks, checkpoint) = input.runs[attn.run as usize..][..attn.runs as usize].split_at(size);
@@ -52,8 +56,13 @@ impl World {
 
     /// Writes and checks the index keys. For each rBlock that it covers, an index block has one word: the key of the
     /// last token that was written there.
-    pub(super) fn score_index_keys(&mut self, batch: &Batch, contexts: &[Context], span: usize) {
-        for input in &batch.local_groups {
+    pub(super) fn score_index_keys(
+        &mut self,
+        batch: &Batch,
+        contexts: &[Context],
+        IndexGroup { number, span }: IndexGroup,
+    ) {
+        if let Some(input) = batch.local_groups.get(number - 1) {
             let items = batch.items.iter().zip(&input.seqs).zip(contexts).filter(|(_, context)| !context.lost);
             for ((item, attn), Context { names, .. }) in items {
                 // The first word is left for `spoil`.
@@ -65,11 +74,11 @@ impl World {
                 {
                     let position = slot.position as usize;
                     assert!(slot.block == block(position) && !item.fills_gap);
-                    self.local[slot.block as usize][word(position)] = name(names[position], 1);
+                    self.local[slot.block as usize][word(position)] = name(names[position], INDEX_PLACE);
                 }
                 for last in (SIZE - 1..(attn.position + attn.rows) as usize).step_by(SIZE) {
                     let found = self.local[block(last) as usize][word(last)];
-                    assert!(found == name(names[last], 1), "sequence {} has wrong index keys", item.seq);
+                    assert!(found == name(names[last], INDEX_PLACE), "sequence {} has wrong index keys", item.seq);
                 }
             }
         }

@@ -71,7 +71,7 @@ impl Worker {
         if let Some(index) = batch.items.iter().position(|item| item.seq == turn.seq).filter(|_| layers == 1) {
             let tokens = self.compute(iteration, index);
             // The step's end computes the rows again, unless they have overwritten the state that they started from.
-            let has_state = matches!(self.setup.local_groups, LocalGroups::State(_));
+            let has_state = self.setup.local_groups.state_blocks().is_some();
             self.step.iter_mut().filter(|_| has_state).for_each(|step| step.tokens.extend([tokens.clone()]));
         }
         self.driver.transfers.provide(now, Point::appended(layers - 1));

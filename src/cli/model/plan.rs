@@ -10,7 +10,7 @@ use distkv_engine::node::memory_plan::{self, MemoryPlan, Needs, Peers};
 use distkv_kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use distkv_model::config::ModelConfig;
 use distkv_model::load::ModelFiles;
-use distkv_model::share::{Division, Layout, LayoutError, Partition, max_stages, tensor_sizes};
+use distkv_model::share::{Division, Layout, LayoutError, Partition, Share, max_stages, tensor_sizes};
 use distkv_model::weights::WeightSource;
 use distkv_schedule::interface::SchedulerConfig;
 use distkv_support::Bytes;
@@ -168,7 +168,8 @@ impl Planner<'_> {
             Vec::from_iter(sizes.filter_map(|&tensor| that_fits(Layout { tensor, pipeline: gpus / tensor })))
         };
         // No layout has less than the weights and one copy of the context's KV.
-        let least = (self.weights.total_bytes() as usize)
+        let on_gpus = self.weights.total_bytes() - Share::whole(&self.config).host_bytes(self.weights);
+        let least = (on_gpus as usize)
             .saturating_add(tokens.saturating_mul(self.config.kv_shape(1, KvDtype::Bf16).token_bytes()));
         let counts = least.div_ceil(self.gpu).max(1)..=stages * tensor_sizes.last().unwrap_or(&1);
         counts.map(with).find(|layouts| !layouts.is_empty()).unwrap_or_default()

@@ -65,9 +65,11 @@ pub fn sizes(args: &Args, files: &ModelFiles) -> Result<Sizes> {
     let (share, is_gpu) = (Share::whole(&config), engine.device != DeviceName::Cpu);
     let on_device = |files: &ModelFiles, host_experts| {
         let weights = files.expected_weights()?;
-        let planned = memory_plan::weight_bytes(&Share::whole(&files.config), &*weights, host_experts);
+        let share = Share::whole(&files.config);
+        let planned = memory_plan::weight_bytes(&share, &*weights, host_experts);
         // The plan has no vision tower, but the files do.
-        anyhow::Ok(if is_gpu && host_experts > 0 { planned } else { planned.max(weights.total_bytes() as usize) })
+        let stored = weights.total_bytes() - if is_gpu { share.host_bytes(&*weights) } else { 0 };
+        anyhow::Ok(if is_gpu && host_experts > 0 { planned } else { planned.max(stored as usize) })
     };
     // The check of the options reports a draft model that cannot be opened.
     let draft = engine.speculation.preview_draft(files).ok().flatten().map_or(Ok(0), |draft| on_device(&draft, 0))?;

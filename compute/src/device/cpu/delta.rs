@@ -5,73 +5,19 @@
 #![allow(unsafe_code)]
 
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::KvRun;
 use distkv_kv::step::GroupInput;
 
-use super::attention::runs_of;
 use super::buffer::{Buffer, Shared, Vector};
 use super::rows::{norm_in_place, sigmoid};
 use super::simd::{Isa, Kernel, Simd, dispatch};
+use super::state::State;
 use super::threads::ThreadPool;
-use crate::device::{AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, Norm, StateLayer, UpdateRule};
+use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, Norm, StateLayer, UpdateRule};
 
 /// The columns of a head's matrix are independent. This many of them stay in L1 over all tokens.
 const COLUMNS: usize = 64;
 /// Rows of a head's matrix whose addresses are kept on the stack.
 const MAX_KEY_DIM: usize = DeltaShape::MAX_DIM;
-
-/// One sequence's state in one layer, as rows of `value_dim` elements.
-struct State<'a> {
-    pool: &'a KvPool,
-    seq: &'a AttnSeq,
-    blocks: &'a [KvRun],
-    checkpoint: &'a [KvRun],
-    width: usize,
-    /// The layer's first row.
-    first: usize,
-}
-
-impl<'a> State<'a> {
-    fn new(pool: &'a KvPool, input: &'a GroupInput, seq: &'a AttnSeq, shape: &DeltaShape, layer: StateLayer) -> Self {
-        let (blocks, checkpoint) = runs_of(seq, &input.runs).split_at(layer.blocks);
-        let checkpoint =
-            if checkpoint.first().is_some_and(|run| run.position == seq.position) { checkpoint } else { &[] };
-        Self {
-            pool,
-            seq,
-            blocks,
-            checkpoint,
-            width: shape.value_dim,
-            first: layer.index * shape.state_len() / shape.value_dim,
-        }
-    }
-
-    /// The address of a row, which lies inside the pool.
-    fn address(&self, blocks: &[KvRun], row: usize) -> *mut f32 {
-        let (shape, at, row_bytes) = (self.pool.shape(), self.first + row, self.width * size_of::<f32>());
-        let (page_rows, layers) = (shape.layer_bytes() / row_bytes, shape.layers as usize);
-        let page = at / page_rows;
-        let offset = self.pool.offset(page % layers, blocks[page / layers].block) + at % page_rows * row_bytes;
-        self.pool.memory().as_ptr().wrapping_add(offset).cast()
-    }
-
-    /// Gives a row the value that the step starts from, and returns its address.
-    ///
-    /// # Safety
-    /// No other thread may access this row of the sequence's state.
-    unsafe fn begin_row(&self, row: usize) -> *mut f32 {
-        let to = self.address(self.blocks, row);
-        // SAFETY: both rows are inside the pool, and nothing writes to a checkpoint.
-        unsafe {
-            if self.seq.position == 0 {
-                to.write_bytes(0, self.width);
-            } else if !self.checkpoint.is_empty() {
-                to.copy_from(self.address(self.checkpoint, row), self.width);
-            }
-        }
-        to
-    }
-}
 
 /// `round` is applied to the activations that a GPU stores between its kernels.
 pub(super) fn run(
@@ -92,7 +38,7 @@ pub(super) fn run(
     let (qkvz, gates) = (&*qkvz, &*gates);
     let round_all =
         |values: &mut [f32]| round.into_iter().for_each(|round| values.iter_mut().for_each(|x| *x = round(*x)));
-    let state = |seq: usize| State::new(pool, input, &input.seqs[seq], shape, layer);
+    let state = |seq: usize| State::new(pool, input, &input.seqs[seq], shape.value_dim, layer);
 
     let (pieces, target) = (channels.div_ceil(shape.value_dim), Shared::new(convolved.as_mut_slice()));
     threads.run(input.seqs.len() * pieces, (64 / rows.max(1)).max(1), &|_, range| {
@@ -130,7 +76,8 @@ pub(super) fn run(
                 let out = unsafe { out.range(row * width + at..row * width + at + shape.value_dim) };
                 round_all(out);
                 norm_in_place(isa, out, Norm { weight: &net.norm, eps: net.eps });
-                out.iter_mut().zip(&qkvz.row(row)[channels + at..]).for_each(|(out, &z)| *out *= z * sigmoid(z));
+                let gate = |z: f32| if net.sigmoid_gate { sigmoid(z) } else { z * sigmoid(z) };
+                out.iter_mut().zip(&qkvz.row(row)[channels + at..]).for_each(|(out, &z)| *out *= gate(z));
                 round_all(out);
             }
         }

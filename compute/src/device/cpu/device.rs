@@ -285,7 +285,7 @@ impl MixerKernels for CpuDevice {
         pool: &KvPool,
         qkv: &mut Buffer,
     ) {
-        rows::rope_append(&mut self.threads, self.isa, &self.step, shape, rope, norms, layer, pool, qkv);
+        rows::rope_append(&mut self.threads, self.isa, &self.step, shape, rope, norms, layer, (pool, false), qkv);
     }
 
     fn attention(
@@ -389,7 +389,7 @@ impl MixerKernels for CpuDevice {
             &mut self.threads,
             self.isa,
             self.recurrent_rounding,
-            &self.step.groups[1],
+            &self.step.groups[StateLayer::GROUP],
             net,
             layer,
             pool,

@@ -11,14 +11,15 @@ use distkv_kv::rblock::{KvDtype, KvRun};
 use distkv_kv::step::{NOT_STORED, TokenLists};
 
 use super::attention::{Attend, runs_of};
-use super::buffer::{Aligned, Buffer, Shared};
+use super::buffer::{Aligned, Buffer, Shared, Vector};
 use super::gemm::micro;
 use super::kv_view::upcast;
+use super::pooled_index::{AppendPooled, expand};
 use super::row_kernels::{Rotation, store_kv};
 use super::simd::{Kernel, PANEL, Simd, dispatch};
 use super::{CpuDevice, rows};
 use crate::device::{
-    AttentionShape, AttnSeq, INDEX_GROUP, IndexShape, KvLayer, Result, SparseKernels, selected_positions,
+    AttentionShape, AttnSeq, HeadNorms, IndexShape, KvLayer, Norm, Result, SparseKernels, selected_positions,
 };
 
 /// Keys per work item.
@@ -62,7 +63,7 @@ fn select(candidates: &mut [u64], is_kept: impl Fn(usize) -> bool, row: &mut [f3
 }
 
 /// The addresses of a key in `block` of the pool, and of its scale.
-fn key_at(pool: &KvPool, layer: &IndexLayer, dim: usize, block: u32, key: usize) -> (*mut u8, *mut f32) {
+pub(super) fn key_at(pool: &KvPool, layer: &IndexLayer, dim: usize, block: u32, key: usize) -> (*mut u8, *mut f32) {
     assert!(block < pool.blocks(), "an index block is outside the pool");
     let ((_, page, offset), key_bytes) = (layer.locate(key / layer.tokens), dim * pool.shape().dtype.size());
     let tile = pool.memory().as_ptr().wrapping_add(pool.offset(page, block) + offset);
@@ -75,9 +76,10 @@ fn sequence_of(seqs: &[AttnSeq], row: usize) -> &AttnSeq {
 }
 
 /// Arranges each [`PANEL`] heads as `[dim + 1, PANEL]`: their queries, and then their weights. Missing heads are 0.
-fn pack_queries(shape: &IndexShape, q: &[f32], weights: &[f32], panels: &mut [f32]) {
+fn pack_queries(shape: &IndexShape, q: &[f32], weights: Option<&[f32]>, panels: &mut [f32]) {
     panels.fill(0.0);
-    for (head, (q, weight)) in q.chunks_exact(shape.dim).zip(weights).enumerate() {
+    for (head, q) in q.chunks_exact(shape.dim).enumerate() {
+        let weight = weights.map_or(&1.0, |weights| &weights[head]);
         let column = panels[head / PANEL * (shape.dim + 1) * PANEL + head % PANEL..].iter_mut().step_by(PANEL);
         q.iter().chain([weight]).zip(column).for_each(|(from, to)| *to = *from);
     }
@@ -85,7 +87,7 @@ fn pack_queries(shape: &IndexShape, q: &[f32], weights: &[f32], panels: &mut [f3
 
 impl SparseKernels for CpuDevice {
     fn reserve_index(&mut self, _: usize, shape: &IndexShape) -> Result<()> {
-        self.index.tokens.runs.reserve(ATTENDED_ROWS * shape.top_k);
+        self.index.tokens.runs.reserve(ATTENDED_ROWS * shape.selected_tokens());
         Ok(())
     }
 
@@ -103,7 +105,7 @@ impl SparseKernels for CpuDevice {
         let (q, dtype) = (Shared::new(q.as_mut_slice()), pool.shape().dtype);
         self.threads.run(step.rows(), rows::grain(width), &|_, range| {
             for r in range {
-                let (slot, mut key) = (step.groups[INDEX_GROUP].slots[r], [0.0; IndexShape::MAX_DIM]);
+                let (slot, mut key) = (step.groups[layer.group].slots[r], [0.0; IndexShape::MAX_DIM]);
                 key[..dim].copy_from_slice(k.row(r));
                 let position = slot.position as usize;
                 let to = (slot.block != NOT_STORED && layer.holds(position))
@@ -119,22 +121,35 @@ impl SparseKernels for CpuDevice {
         });
     }
 
+    fn append_pooled(
+        &mut self,
+        shape: &IndexShape,
+        rope: usize,
+        norm: Norm<'_, Vector>,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        k: &Buffer,
+    ) {
+        // SAFETY: the kernel checks its sizes, and the step owns the slots of its rows.
+        unsafe { dispatch(self.isa, AppendPooled { step: &self.step, shape, rope, norm, layer, pool, k }) };
+    }
+
     fn select_keys(
         &mut self,
         shape: &IndexShape,
         layer: &IndexLayer,
         pool: &KvPool,
         q: &Buffer,
-        weights: &Buffer,
+        weights: Option<&Buffer>,
         selection: &mut Buffer,
     ) {
         let Self { threads, isa, step, index: scratch, .. } = self;
-        let (input, isa, batch) = (&step.groups[INDEX_GROUP], *isa, threads.threads());
-        let position = |row: usize| input.slots[row].position as usize;
-        let keys = |row: usize| layer.keys_before(position(row) + 1);
+        let (input, isa, batch) = (&step.groups[layer.group], *isa, threads.threads());
+        let keys_of_all_ranks = |row: usize| (input.slots[row].position as usize + 1) / shape.pooling;
+        let keys = |row: usize| layer.keys_before(keys_of_all_ranks(row));
         let panel_len = shape.heads.div_ceil(PANEL) * (shape.dim + 1) * PANEL;
         let (width, selection) = (selection.cols(), Shared::new(selection.as_mut_slice()));
-        assert!(width == shape.selection_width() && shape.dim.is_multiple_of(16) && shape.dim <= IndexShape::MAX_DIM);
+        assert!(width == 2 * shape.top_k && shape.dim.is_multiple_of(16) && shape.dim <= IndexShape::MAX_DIM);
         for first in (0..step.rows()).step_by(batch) {
             let rows = batch.min(step.rows() - first);
             let most = (first..first + rows).map(keys).max().unwrap_or(0);
@@ -144,7 +159,7 @@ impl SparseKernels for CpuDevice {
                 memory.grow(bytes).unwrap_or_else(|error| panic!("cannot allocate the indexer's scratch: {error}"));
             }
             for (r, panels) in scratch.panels.f32s_mut().chunks_exact_mut(panel_len).take(rows).enumerate() {
-                pack_queries(shape, q.row(first + r), weights.row(first + r), panels);
+                pack_queries(shape, q.row(first + r), weights.map(|weights| weights.row(first + r)), panels);
             }
             let (panels, chunks) = (scratch.panels.f32s(), most.div_ceil(CHUNK));
             let candidates = Shared::new(bytemuck::cast_slice_mut::<u8, u64>(scratch.candidates.bytes_mut()));
@@ -154,7 +169,7 @@ impl SparseKernels for CpuDevice {
                     let keys = start.min(most)..end.min(most);
                     // SAFETY: each work item has its own keys of its own row.
                     let out = unsafe { candidates.range(r * most + keys.start..r * most + keys.end) };
-                    if position(row) < shape.top_k {
+                    if keys_of_all_ranks(row) <= shape.top_k {
                         out.iter_mut().zip(keys).for_each(|(out, key)| *out = candidate(0.0, layer.position_of(key)));
                         continue;
                     }
@@ -189,6 +204,26 @@ impl SparseKernels for CpuDevice {
             let count = entries.zip(&mut *candidates).map(fill).count();
             select(&mut candidates[..count], |position| layer.holds(position), to);
         }
+    }
+
+    fn expand_selection(&mut self, shape: &IndexShape, groups: &Buffer, selection: &mut Buffer) {
+        assert!([groups.cols(), selection.cols()] == [2 * shape.top_k, shape.selection_width()], "wrong selections");
+        let slots = self.step.slots();
+        rows::for_each_row(&mut self.threads, slots.len(), selection, |row, to| {
+            expand(groups.row(row), shape.pooling, slots[row].position as usize, to);
+        });
+    }
+
+    fn append_by_token(
+        &mut self,
+        shape: &AttentionShape,
+        rope: usize,
+        norms: Option<HeadNorms<'_, Vector>>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &mut Buffer,
+    ) {
+        rows::rope_append(&mut self.threads, self.isa, &self.step, shape, rope, norms, layer, (pool, true), qkv);
     }
 
     fn attend_selected(
@@ -253,14 +288,25 @@ impl Kernel for RotateAndStore<'_> {
                 rotation.apply::<S>(head.as_mut_ptr(), dim);
             }
             rotation.apply::<S>(key.as_mut_ptr(), dim);
-            let Some((to, scale_at)) = to else { return };
-            if dtype == KvDtype::Fp8 {
-                let scale = key.iter().fold(f32::MIN_POSITIVE * FP8_MAX, |most, x| most.max(x.abs())) / FP8_MAX;
-                key.iter_mut().for_each(|x| *x /= scale);
-                scale_at.write(scale);
-            }
-            store_kv::<S>(key.as_ptr(), dim, to, dtype);
+            to.into_iter().for_each(|to| store_key::<S>(key, to, dtype));
         }
+    }
+}
+
+/// Stores a key, which it may change, and in FP8 its scale.
+///
+/// # Safety
+/// The caller must have exclusive access to both places.
+#[inline(always)]
+pub(super) unsafe fn store_key<S: Simd>(key: &mut [f32], (to, scale_at): (*mut u8, *mut f32), dtype: KvDtype) {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        if dtype == KvDtype::Fp8 {
+            let scale = key.iter().fold(f32::MIN_POSITIVE * FP8_MAX, |most, x| most.max(x.abs())) / FP8_MAX;
+            key.iter_mut().for_each(|x| *x /= scale);
+            scale_at.write(scale);
+        }
+        store_kv::<S>(key.as_ptr(), key.len(), to, dtype);
     }
 }
 

@@ -191,6 +191,7 @@ fn the_delta_net_continues_in_place_and_from_checkpoints() {
             rule: UpdateRule::Delta,
         };
         let net = DeltaNet {
+            sigmoid_gate: false,
             shape,
             conv: Vector::new(noise(1, 4 * shape.channels(), 1.0)),
             rate: Vector::new(vec![-0.01, -0.1, -0.5, -4.0]),
@@ -206,7 +207,7 @@ fn the_delta_net_continues_in_place_and_from_checkpoints() {
 
         // The rows of the state do not fill a layer of a block.
         let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 79, block_tokens: 16, dtype: KvDtype::Bf16 };
-        let layer = StateLayer { index: 1, blocks: shape.state_blocks(&kv, 2) };
+        let layer = StateLayer { first_row: shape.state_rows(), blocks: shape.state_blocks(&kv, 2) };
         let (mut device, pool) = (device(), KvPool::new(kv, 2 * layer.blocks as u32).unwrap());
         pool.write(0, &vec![0xff; 2 * layer.blocks * kv.block_bytes()]).unwrap();
         // Two states, with interleaved blocks in descending order.

@@ -48,6 +48,8 @@ mod matmul_tests;
 mod matrix;
 #[cfg(test)]
 mod mixer_tests;
+mod ngrams;
+mod pooled_index;
 pub mod quant;
 pub mod reference;
 #[cfg(target_arch = "x86_64")]
@@ -58,7 +60,9 @@ mod rows;
 mod rows_tests;
 mod shared_prefixes;
 mod simd;
+mod state;
 mod step;
+mod streams;
 mod ternary;
 pub mod threads;
 #[cfg(target_arch = "x86_64")]

@@ -24,6 +24,20 @@ pub(super) fn grain(cols: usize) -> usize {
     MIN_CHUNK.div_ceil(cols.max(1))
 }
 
+/// Calls `update` with the index and the elements of each of the first `rows` rows of `x`.
+pub(super) fn for_each_row(
+    threads: &mut ThreadPool,
+    rows: usize,
+    x: &mut Buffer,
+    update: impl Fn(usize, &mut [f32]) + Sync,
+) {
+    let (cols, target) = (x.cols(), Shared::new(x.as_mut_slice()));
+    threads.run(rows, grain(cols), &|_, range| {
+        // SAFETY: only this chunk of the parallel loop accesses row `r`.
+        range.for_each(|r| update(r, unsafe { target.range(r * cols..(r + 1) * cols) }));
+    });
+}
+
 /// `out (+)= rms_norm(x)`. If the weight is shorter than a row, each chunk of that length is normalized separately.
 pub(super) fn rms_norm(
     threads: &mut ThreadPool,
@@ -174,7 +188,7 @@ pub(super) fn rope_append(
     rope: usize,
     norms: Option<HeadNorms<'_, Vector>>,
     layer: KvLayer,
-    pool: &KvPool,
+    (pool, is_by_token): (&KvPool, bool),
     qkv: &mut Buffer,
 ) {
     let (d, stride) = (shape.head_dim, qkv.cols());
@@ -190,7 +204,9 @@ pub(super) fn rope_append(
         assert!(weight.is_none_or(|weight| weight.len() == d), "norm length differs from head_dim");
         SendPtr(weight.map_or(std::ptr::null(), <[f32]>::as_ptr))
     });
-    let token_bytes = d * kv.dtype.size();
+    let key_bytes = d * kv.dtype.size();
+    let (token_bytes, head_stride) =
+        if is_by_token { (2 * shape.kv_heads * key_bytes, key_bytes) } else { (key_bytes, kv.head_bytes()) };
     let target = Shared::new(qkv.as_mut_slice());
     threads.run(step.rows(), grain(4 * shape.qkv_width()), &|_, range| {
         for r in range {
@@ -210,7 +226,7 @@ pub(super) fn rope_append(
                         .as_ptr()
                         .add(pool.offset(layer, slot.block) + part + slot.offset as usize * token_bytes)
                 }),
-                head_stride: kv.head_bytes(),
+                head_stride,
                 dtype: kv.dtype,
             };
             // SAFETY: as above; the destination KV block belongs to this step.

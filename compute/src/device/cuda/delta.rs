@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use distkv_kv::pool::KvPool;
+use distkv_kv::rblock::KvShape;
 
 use super::driver::kernels::{Grid, Kernel, Kernels};
 use super::driver::memory::GpuMemory;
@@ -66,6 +67,7 @@ pub struct DeltaKernels {
     recur: Kernel,
     chunked: Option<Chunked>,
     norm: Kernel,
+    sigmoid_norm: Kernel,
     mamba_norm: Kernel,
 }
 
@@ -77,6 +79,16 @@ fn check(&DeltaShape { key_dim, value_dim, taps, .. }: &DeltaShape) -> Result<()
             "CUDA: a recurrent layer has key and value heads of {key_dim} and {value_dim} elements and {taps} taps; \
              supported: multiples of {VECTOR}, keys of up to {max_dim}, and up to {max_taps} taps"
         )));
+    }
+    Ok(())
+}
+
+/// Fails unless each sequence of the step has a state, in which `layer` can have `rows` rows of `row_len` elements.
+pub fn check_state(info: &StepInfo, layer: StateLayer, kv: &KvShape, (rows, row_len): (usize, usize)) -> Result<()> {
+    assert!(layer.fits(kv, rows, row_len), "the state does not fit its blocks");
+    if info.seqs > 0 && !info.seq_pages.iter().all(|pages| [layer.blocks, 2 * layer.blocks].contains(pages)) {
+        let problem = format!("a recurrent state takes {} blocks, not {:?}", layer.blocks, info.seq_pages);
+        return Err(DeviceError::Unsupported(format!("invalid step: {problem}")));
     }
     Ok(())
 }
@@ -94,6 +106,7 @@ impl DeltaKernels {
             // Its rounding depends on where a prompt is cut into steps.
             chunked: (options.features.has(Feature::ChunkedDelta) && !options.batch_invariant).then_some(chunked),
             norm: kernels.typed("delta_norm", 0)?,
+            sigmoid_norm: kernels.typed("delta_norm_sigmoid", 0)?,
             mamba_norm: kernels.typed("mamba_norm", 0)?,
         })
     }
@@ -141,12 +154,7 @@ impl DeltaKernels {
         let is_mamba = shape.rule == UpdateRule::Mamba2;
         assert!(net.skip.as_ref().map(Vector::len) == is_mamba.then_some(value_heads), "wrong skip weights");
         assert!(net.conv_bias.as_ref().is_none_or(|bias| bias.len() == channels), "wrong convolution bias");
-        let needed = shape.state_blocks(kv, layer.index + 1);
-        assert!(shape.fits(kv) && needed <= layer.blocks, "the state does not fit its blocks");
-        if info.seqs > 0 && !info.seq_pages.iter().all(|pages| [layer.blocks, 2 * layer.blocks].contains(pages)) {
-            let problem = format!("a recurrent state takes {} blocks, not {:?}", layer.blocks, info.seq_pages);
-            return Err(DeviceError::Unsupported(format!("invalid step: {problem}")));
-        }
+        check_state(info, layer, kv, (shape.state_rows(), value_dim))?;
         let chunked = self.chunked.as_ref().filter(|_| info.max_seq_rows >= CHUNKED_FROM && Chunked::supports(&shape));
         let arguments = api::GatedDelta {
             qkvz: qkvz.address(),
@@ -167,7 +175,7 @@ impl DeltaKernels {
             layer_stride: (pool.layer_stride() / size_of::<f32>()) as u64,
             pool_layers: kv.layers,
             page_floats: (kv.layer_bytes() / size_of::<f32>()) as u32,
-            first_line: (layer.index * shape.state_len() / value_dim) as u32,
+            first_line: layer.first_row as u32,
             blocks: layer.blocks as u32,
             key_heads: shape.key_heads as u32,
             value_heads: value_heads as u32,
@@ -199,7 +207,8 @@ impl DeltaKernels {
             match is_mamba {
                 true => self.mamba_norm.launch_pdl(stream, grid(rows, shape.key_heads, 1), &arguments),
                 false => {
-                    self.norm.launch_pdl(stream, grid((rows * value_heads).div_ceil(threads / 32), 1, 1), &arguments)
+                    let norm = if net.sigmoid_gate { self.sigmoid_norm } else { self.norm };
+                    norm.launch_pdl(stream, grid((rows * value_heads).div_ceil(threads / 32), 1, 1), &arguments)
                 }
             }
         }

@@ -25,9 +25,6 @@ use crate::device::{
     Pass, PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime, Window,
 };
 
-/// The layer group of a hybrid model's recurrent state.
-const STATE_GROUP: usize = 1;
-
 impl Storage for CudaDevice {
     type Matrix = Matrix;
     type Vector = Vector;
@@ -361,7 +358,7 @@ impl MixerKernels for CudaDevice {
         pool: &KvPool,
         qkv: &mut Buffer,
     ) {
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         self.try_launch(|d| {
             let (kv, (at, info)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
             assert!(!info.has_rows_elsewhere || d.short.is_none(), "the short-context kernel stores every row");
@@ -377,7 +374,17 @@ impl MixerKernels for CudaDevice {
                 (step.rope, step.norms) = (rope, NormAddresses::new(shape, norms));
                 return Ok(());
             }
-            d.rows.rope_append(&d.stream, &at, rows, shape, d.ropes.table(rope)?, norms, kv, pool.shape(), qkv)?;
+            d.rows.rope_append(
+                &d.stream,
+                &at,
+                rows,
+                shape,
+                d.ropes.table(rope)?,
+                norms,
+                kv,
+                (pool.shape(), false),
+                qkv,
+            )?;
             let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, shape.q_width(), scaling, qkv);
             d.ropes.query_scaling(rope).map_or(Ok(()), scale)
         });
@@ -394,7 +401,7 @@ impl MixerKernels for CudaDevice {
         lse: &mut Buffer,
     ) {
         o.deferred_norm = None;
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         self.try_launch(|d| {
             d.layer(pool, shape, layer)?;
             let ((at, info), layer) = (d.step.group(layer.group)?, layer.index);
@@ -440,7 +447,7 @@ impl MixerKernels for CudaDevice {
         q: &mut Buffer,
         kv: &mut Buffer,
     ) {
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         self.try_launch(|d| {
             let (address, (at, _)) = (d.layer(pool, &latent.shape.absorbed(), layer)?, d.step.group(layer.group)?);
             d.latent.append(&d.stream, &at, rows, latent, d.ropes.table(rope)?, (address, pool.shape()), q, kv)?;
@@ -481,10 +488,10 @@ impl MixerKernels for CudaDevice {
         pool: &KvPool,
         buffers: DeltaBuffers<'_, Buffer>,
     ) {
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         self.try_launch(|d| {
             // A state is loaded before its step, so it need not wait for `kv_loads`.
-            let (at, info) = d.step.group(STATE_GROUP)?;
+            let (at, info) = d.step.group(StateLayer::GROUP)?;
             d.delta.run(&d.stream, (&at, &info), rows, net, layer, (pool_address(pool)?, pool), buffers)
         });
     }
@@ -514,7 +521,7 @@ impl Exchange for CudaDevice {
     }
 
     fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer) {
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         let capturing = self.graphs.capturing_rows().is_some();
         self.try_launch(|d| d.lanes.send(&d.stream, shape, creditor, layer, rows, qkv, capturing));
     }
@@ -527,7 +534,7 @@ impl Exchange for CudaDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         let capturing = self.graphs.capturing_rows().is_some();
         self.try_launch(|d| match capturing {
             true => d.lanes.receive(&d.stream, shape, creditor, layer, rows, o, lse),

@@ -20,14 +20,14 @@ impl HeadKernels for CudaDevice {
 
     fn save_rows(&mut self, x: &Buffer, saved: &mut Buffer) {
         assert!(saved.rows() >= self.step.saved_rows(), "the buffer lacks saved rows");
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         self.try_launch(|d| d.rows.scatter(&d.stream, &d.metadata, rows, x, saved));
     }
 
     fn load_rows(&mut self, saved: &Buffer, out: &mut Buffer) {
         assert!(saved.rows() >= self.step.saved_rows() && self.is_head_step, "the step has no saved rows to load");
         out.deferred_norm = None;
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         let at = Addresses { logit_rows: self.metadata.saved, ..self.metadata };
         self.try_launch(|d| d.rows.gather(&d.stream, &at, d.counts(), rows, saved, out));
     }

@@ -22,6 +22,7 @@ mod features;
 mod gemm;
 mod head;
 mod moe;
+mod ngrams;
 mod options;
 mod pass;
 mod ranks;
@@ -29,6 +30,7 @@ mod rope;
 mod rows;
 mod sampling;
 mod step;
+mod streams;
 mod vision;
 
 use std::sync::Arc;
@@ -65,6 +67,7 @@ use rope::RopeTables;
 use rows::RowKernels;
 use sampling::sampler::GpuSampler;
 use step::{Addresses, Capacity, StepInfo, StepMemory};
+use streams::Streams;
 use vision::Images;
 
 pub use attention::pools::memory_reserve;
@@ -112,6 +115,7 @@ pub struct CudaDevice {
     /// Set for a model with sparse attention.
     indexer: Option<Indexer>,
     delta: DeltaKernels,
+    streams: Streams,
     images: Images,
     /// Set for an encoder.
     encoder: Option<EncoderState>,
@@ -212,6 +216,7 @@ impl CudaDevice {
             expansion: None,
             indexer: None,
             delta: DeltaKernels::new(&kernels, &options)?,
+            streams: Streams::new(&kernels)?,
             images: Images::new(&context, &kernels)?,
             encoder: None,
             adapters: None,
@@ -314,7 +319,7 @@ impl CudaDevice {
     /// `first` is the first token of a table that holds only a part of the vocabulary.
     fn embed_from(&mut self, at: Addresses, table: &Matrix, first: Option<u32>, out: &mut Buffer) {
         out.deferred_norm = None;
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let rows = self.padded_rows();
         self.try_launch(|d| {
             let chosen = d.sampled.address();
             match d.linears.quantized().embed(&d.stream, &at, chosen, rows, (table, first), out)? {
@@ -322,6 +327,11 @@ impl CudaDevice {
                 false => d.rows.embed(&d.stream, &at, chosen, rows, (table, first), out),
             }
         });
+    }
+
+    /// The step's rows, with the padding of a CUDA graph.
+    fn padded_rows(&self) -> usize {
+        self.graphs.capturing_rows().unwrap_or(self.info.rows)
     }
 
     /// Makes sure that there is a sampler for the step's rows of `logits`.

@@ -62,7 +62,8 @@ impl CudaDevice {
         let shares = self
             .attention
             .short_split(padded, &self.info)
-            .filter(|_| fits && lanes.is_empty() && !is_eager && !scaled && !shares_prefixes && !self.is_head_step);
+            .filter(|_| fits && lanes.is_empty() && !is_eager && !scaled && !shares_prefixes && !self.is_head_step)
+            .filter(|_| self.indexer.is_none());
         self.short = shares.map(|shares| ShortStep { split: shares, rope: 0, norms: NormAddresses::default() });
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
         let seq_rows = self.info.max_seq_rows;

@@ -44,6 +44,7 @@ pub struct RowKernels {
     softcap: Kernel,
     sink: Kernel,
     rope_append: Kernel,
+    rope_append_by_token: Kernel,
     /// RMSNorm uses the same reduction order for every batch size.
     batch_invariant: bool,
     /// Staging buffer for `upload` and `download`.
@@ -76,6 +77,7 @@ impl RowKernels {
             softcap: kernels.plain("cap", 0)?,
             sink: kernels.typed("sink", 0)?,
             rope_append: kernels.typed("rope_append", 0)?,
+            rope_append_by_token: kernels.typed("rope_append_by_token", 0)?,
             batch_invariant,
             staging: None,
         })
@@ -522,7 +524,7 @@ impl RowKernels {
         rope: RopeTable,
         norms: Option<HeadNorms<'_, Vector>>,
         kv: u64,
-        pool: &KvShape,
+        (pool, is_by_token): (&KvShape, bool),
         qkv: &Buffer,
     ) -> Result<()> {
         let d = shape.head_dim;
@@ -564,8 +566,10 @@ impl RowKernels {
         let lanes = d.div_ceil(16).next_power_of_two();
         let splits = if rows >= 1024 { 1 } else { ((shape.heads + 2 * shape.kv_heads) * lanes).div_ceil(128) };
         let grid = Grid { blocks: (rows.clamp(1, 2112) as u32, splits as u32, 1), threads: 128, cluster: 1 };
+        assert!(!is_by_token || spread == 1, "a layer that is stored by token fills its pool layer");
+        let kernel = if is_by_token { self.rope_append_by_token } else { self.rope_append };
         // SAFETY: sizes were checked; the KV slots were checked against the pool when the step was uploaded.
-        unsafe { self.rope_append.launch_pdl(stream, grid, &arguments) }
+        unsafe { kernel.launch_pdl(stream, grid, &arguments) }
     }
 
     /// Copies the first `rows` rows of `x` to the host as f32.

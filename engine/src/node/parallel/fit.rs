@@ -38,7 +38,8 @@ pub fn with_advice(error: LoadError, model: &ModelParts) -> NodeError {
 
 pub(super) fn too_large(cause: String, model: &ModelParts, memory: u64) -> NodeError {
     let limit = (memory as f64 * SUGGESTED_WEIGHT_FRACTION) as u64;
-    let layouts = layouts_that_fit(&model.config, &*model.weights, limit, MAX_SUGGESTED_TENSOR_SIZE);
+    let is_gpu = model.device != DeviceName::Cpu;
+    let layouts = layouts_that_fit(&model.config, &*model.weights, (limit, is_gpu), MAX_SUGGESTED_TENSOR_SIZE);
     let flags = |layout: &Layout| format!("`-tp {} -pp {}`", layout.tensor, layout.pipeline);
     let sizes: Vec<_> = layouts.iter().map(flags).collect();
     let advice = match layouts.first() {

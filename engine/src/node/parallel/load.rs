@@ -68,9 +68,12 @@ pub(super) fn load<D: RankDevice>(
     let (share, local_groups) =
         (partition.share(group.index), partition.local_groups(model.block_tokens, model.kv_dtype));
     let (weight_bytes, memory) = (share.weight_bytes(&*model.weights), group.members[group.index].memory);
-    if weight_bytes > memory && model.memory.host_experts == 0 {
-        return Err(too_large(format!("its share of the weights has {}", gib(weight_bytes)), model, memory));
+    let on_device = share.device_bytes(&*model.weights, model.device != DeviceName::Cpu);
+    if on_device > memory && model.memory.host_experts == 0 {
+        return Err(too_large(format!("its share of the weights has {}", gib(on_device)), model, memory));
     }
+    let is_neighbor = |rank: &usize| group.members[*rank].host_id == group.members[group.index].host_id;
+    model.check_host_memory((0..group.members.len()).filter(is_neighbor).map(|rank| partition.share(rank)))?;
     let shape = share.config.kv_shape(model.block_tokens, model.kv_dtype);
     let (token_parts, most) = (share.token_part().count as usize, KvShape::MAX_BLOCK_TOKENS as usize);
     if model.block_tokens * token_parts > most {

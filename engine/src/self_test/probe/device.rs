@@ -10,7 +10,8 @@ use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
     AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentBuffers, LatentOf,
-    Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput, Window,
+    NgramBuffers, NgramState, NgramTable, Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages,
+    StepInput, StreamWrite, Window,
 };
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::index::IndexLayer;
@@ -231,7 +232,7 @@ impl<D: Probed> MixerKernels for Probe<D> {
                 return Ok(());
             }
             probe.check_and_force(Stage::Queries, qkv, shape.q_width())?;
-            probe.check_kv(shape, layer, pool)
+            probe.check_kv(shape, layer, (pool, false))
         });
     }
 
@@ -247,7 +248,7 @@ impl<D: Probed> MixerKernels for Probe<D> {
     ) {
         self.attempt(|probe| {
             probe.device.attention(shape, window, layer, pool, &qkv.lock(), &mut o.lock(), &mut lse.lock());
-            probe.pending_append.take().map_or(Ok(()), |heads| probe.check_kv(&heads, layer, pool))
+            probe.pending_append.take().map_or(Ok(()), |heads| probe.check_kv(&heads, layer, (pool, false)))
         });
         // Only group 0 has partials to merge first.
         if layer.group > 0 {
@@ -270,7 +271,7 @@ impl<D: Probed> MixerKernels for Probe<D> {
             probe.check_and_force(Stage::Qkv, kv, kv.cols)?;
             probe.device.latent_append(latent, rope, layer, pool, &mut q.lock(), &mut kv.lock());
             probe.check_and_force(Stage::Queries, q, q.cols)?;
-            probe.check_kv(&latent.shape.absorbed(), layer, pool)
+            probe.check_kv(&latent.shape.absorbed(), layer, (pool, false))
         });
     }
 
@@ -379,13 +380,60 @@ impl<D: Probed> SparseKernels for Probe<D> {
         layer: &IndexLayer,
         pool: &KvPool,
         q: &Self::Buffer,
-        weights: &Self::Buffer,
+        weights: Option<&Self::Buffer>,
         selection: &mut Self::Buffer,
     ) {
         self.attempt(|probe| {
-            probe.check_and_force(Stage::Qkv, weights, weights.cols)?;
-            probe.device.select_keys(shape, layer, pool, &q.lock(), &weights.lock(), &mut selection.lock());
+            weights.map_or(Ok(()), |weights| probe.check_and_force(Stage::Qkv, weights, weights.cols))?;
+            probe.device.select_keys(
+                shape,
+                layer,
+                pool,
+                &q.lock(),
+                weights.map(Shared::lock).as_deref(),
+                &mut selection.lock(),
+            );
             probe.check_selection(selection)
+        });
+    }
+
+    fn append_pooled(
+        &mut self,
+        shape: &IndexShape,
+        rope: usize,
+        norm: Norm<'_, D::Vector>,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        k: &Self::Buffer,
+    ) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, k, k.cols)?;
+            probe.device.append_pooled(shape, rope, norm, layer, pool, &k.lock());
+            Ok(())
+        });
+    }
+
+    fn expand_selection(&mut self, shape: &IndexShape, groups: &Self::Buffer, selection: &mut Self::Buffer) {
+        self.attempt(|probe| {
+            probe.device.expand_selection(shape, &groups.lock(), &mut selection.lock());
+            probe.check_selection(selection)
+        });
+    }
+
+    fn append_by_token(
+        &mut self,
+        shape: &AttentionShape,
+        rope: usize,
+        norms: Option<HeadNorms<'_, D::Vector>>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &mut Self::Buffer,
+    ) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, qkv, qkv.cols)?;
+            probe.device.append_by_token(shape, rope, norms, layer, pool, &mut qkv.lock());
+            probe.check_and_force(Stage::Queries, qkv, shape.q_width())?;
+            probe.check_kv(shape, layer, (pool, true))
         });
     }
 
@@ -403,6 +451,101 @@ impl<D: Probed> SparseKernels for Probe<D> {
     forward! {
         fn attend_selected(shape: &AttentionShape, layer: KvLayer, pool: &KvPool, q: &Self::Buffer [read],
             selection: &Self::Buffer [read], o: &mut Self::Buffer [write], lse: &mut Self::Buffer [write]);
+    }
+}
+
+/// Each of these kernels ends a stage, because a GPU launches its queued GEMMs before it anyway.
+impl<D: Probed> StreamKernels for Probe<D> {
+    fn norm_streams(
+        &mut self,
+        streams: &Self::Buffer,
+        rows: usize,
+        count: usize,
+        norm: Norm<'_, D::Vector>,
+        out: &mut Self::Buffer,
+    ) {
+        self.device.norm_streams(&streams.lock(), rows, count, norm, &mut out.lock());
+        self.attempt(|probe| probe.check_and_force(Stage::Norm, out, out.cols));
+    }
+
+    fn scaled_silu(&mut self, x: &mut Self::Buffer, rows: usize, factor: f32) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, x, x.cols)?;
+            probe.device.scaled_silu(&mut x.lock(), rows, factor);
+            probe.check_and_force(Stage::Elementwise, x, x.cols)
+        });
+    }
+
+    fn mix_streams(&mut self, gates: &Self::Buffer, normed: &Self::Buffer, rows: usize, out: &mut Self::Buffer) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, gates, gates.cols)?;
+            probe.device.mix_streams(&gates.lock(), &normed.lock(), rows, &mut out.lock());
+            probe.check_and_force(Stage::Elementwise, out, out.cols)
+        });
+    }
+
+    fn write_streams(
+        &mut self,
+        x: &Self::Buffer,
+        rows: usize,
+        how: StreamWrite<'_, Self::Buffer>,
+        streams: &mut Self::Buffer,
+    ) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Residual, x, x.cols)?;
+            let mut write =
+                |how: StreamWrite<'_, _>| probe.device.write_streams(&x.lock(), rows, how, &mut streams.lock());
+            match how {
+                StreamWrite::Gated(gates) => write(StreamWrite::Gated(&*gates.lock())),
+                StreamWrite::AddTo(stream) => write(StreamWrite::AddTo(stream)),
+                StreamWrite::Fill => {
+                    write(StreamWrite::Fill);
+                    (probe.residual, probe.residual_before) = (Some(streams.share()), Vec::new());
+                }
+            }
+            probe.check_residual(Stage::Residual)
+        });
+    }
+}
+
+impl<D: Probed> NgramKernels for Probe<D> {
+    type Table = D::Table;
+
+    forward! {
+        fn load_table(table: NgramTable) -> Result<D::Table>;
+    }
+
+    fn embed_ngrams(&mut self, table: &D::Table, state: &NgramState, pool: &KvPool, out: &mut Self::Buffer) {
+        self.device.embed_ngrams(table, state, pool, &mut out.lock());
+        self.attempt(|probe| probe.check_and_force(Stage::Embedding, out, out.cols));
+    }
+
+    fn gate_ngrams(&mut self, rows: usize, norms: [Norm<'_, D::Vector>; 3], buffers: NgramBuffers<'_, Self::Buffer>) {
+        let NgramBuffers { keys, value, streams, gated } = buffers;
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, keys, keys.cols)?;
+            probe.check_and_force(Stage::Qkv, value, value.cols)?;
+            let (keys, value) = (&*keys.lock(), &*value.lock());
+            probe.device.gate_ngrams(
+                rows,
+                norms,
+                NgramBuffers { keys, value, streams: &mut *streams.lock(), gated: &mut *gated.lock() },
+            );
+            probe.check_residual(Stage::Residual)?;
+            probe.check_and_force(Stage::Norm, gated, gated.cols)
+        });
+    }
+
+    fn convolve_ngrams(
+        &mut self,
+        weights: &D::Vector,
+        state: &NgramState,
+        pool: &KvPool,
+        gated: &Self::Buffer,
+        streams: &mut Self::Buffer,
+    ) {
+        self.device.convolve_ngrams(weights, state, pool, &gated.lock(), &mut streams.lock());
+        self.attempt(|probe| probe.check_residual(Stage::Residual));
     }
 }
 

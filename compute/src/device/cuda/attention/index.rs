@@ -1,5 +1,5 @@
-//! Indexed sparse attention: see `cuda/attention/index.cu`. The selected keys are attended to by the latent kernels, as a
-//! step in which each row is a sequence and each token a page.
+//! Indexed sparse attention: see `cuda/attention/index.cu`. The selected keys are attended to as a step in which each row
+//! is a sequence and each token a page: by the latent kernels, or by the generic one.
 
 #![allow(unsafe_code)]
 
@@ -15,8 +15,8 @@ use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::gemm::linear::Linears;
 use crate::device::cuda::step::{Addresses, StepInfo};
-use crate::device::cuda::{Buffer, CudaDevice, api, pool_address};
-use crate::device::{AttentionShape, DeviceError, INDEX_GROUP, IndexShape, KvLayer, Result, SparseKernels};
+use crate::device::cuda::{Buffer, CudaDevice, Vector, api, pool_address};
+use crate::device::{AttentionShape, DeviceError, HeadNorms, IndexShape, KvLayer, Norm, Result, SparseKernels};
 
 /// A step with few rows splits their keys, so that there are up to this many thread blocks per SM.
 const BLOCKS_PER_SM: usize = 2;
@@ -29,19 +29,27 @@ pub struct Indexer {
     /// The most thread blocks of a step whose keys are split.
     max_blocks: usize,
     append: Kernel,
+    /// These three are for pooled keys.
+    remember: Kernel,
+    pool: Kernel,
+    expand: Kernel,
     select: Kernel,
     merge: Kernel,
     list_pages: Kernel,
     candidates: GpuMemory,
     /// The metadata of the step by tokens: [`api::Step`], then [`api::Seq`] `[rows]`.
     token_seqs: GpuMemory,
-    /// [`api::Page`] `[rows, top_k]`.
+    /// [`api::Page`] `[rows, selected tokens]`.
     token_pages: GpuMemory,
 }
 
 impl Indexer {
     fn new(context: &Arc<Context>, kernels: &Kernels, rows: usize, shape: IndexShape) -> Result<Self> {
-        let [heads, dim, top_k] = [api::INDEX_MAX_HEADS, api::INDEX_MAX_DIM, api::INDEX_MAX_TOP_K].map(|n| n as usize);
+        let (select, [heads, dim]) = match shape.pooling > 1 && shape.dim > api::INDEX_MAX_DIM as usize {
+            true => ("index_select_wide", [api::INDEX_WIDE_HEADS, api::INDEX_WIDE_DIM]),
+            false => ("index_select", [api::INDEX_MAX_HEADS, api::INDEX_MAX_DIM]),
+        };
+        let [heads, dim, top_k] = [heads, dim, api::INDEX_MAX_TOP_K].map(|n| n as usize);
         if shape.heads > heads || shape.dim > dim || shape.top_k > top_k {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: the indexer has {} heads of {} elements and selects {} keys; the limits are {heads}, {dim} and \
@@ -56,18 +64,21 @@ impl Indexer {
             rows,
             max_blocks,
             append: kernels.typed("index_append", 0)?,
-            select: kernels.typed("index_select", api::INDEX_SHARED)?,
+            remember: kernels.typed("index_remember", 0)?,
+            pool: kernels.typed("index_pool", 0)?,
+            expand: kernels.plain("index_expand", 0)?,
+            select: kernels.typed(select, api::INDEX_SHARED)?,
             merge: kernels.plain("index_merge", 0)?,
             list_pages: kernels.plain("selected_pages", 0)?,
             candidates: memory(max_blocks * shape.top_k * size_of::<u64>())?,
             token_seqs: memory(size_of::<api::Step>() + rows * size_of::<api::Seq>())?,
-            token_pages: memory(rows * shape.top_k * size_of::<api::Page>())?,
+            token_pages: memory(rows * shape.selected_tokens() * size_of::<api::Page>())?,
         })
     }
 
     /// The arguments that selecting and merging have in common.
     fn selecting(&self, at: &Addresses, keys: api::IndexKeys, rows: usize, selection: &Buffer) -> api::IndexSelect {
-        self.check_selection(rows, selection);
+        self.check_selection(rows, self.shape.top_k, selection);
         api::IndexSelect {
             keys,
             selection: selection.address(),
@@ -82,8 +93,8 @@ impl Indexer {
         }
     }
 
-    fn check_selection(&self, rows: usize, selection: &Buffer) {
-        let fits = selection.cols() == self.shape.selection_width() && rows <= selection.rows() && rows <= self.rows;
+    fn check_selection(&self, rows: usize, entries: usize, selection: &Buffer) {
+        let fits = selection.cols() == 2 * entries && rows <= selection.rows() && rows <= self.rows;
         assert!(fits && selection.is_f32(), "selection: shape or dtype mismatch");
     }
 }
@@ -92,10 +103,14 @@ fn grid(rows: usize, splits: usize) -> Grid {
     Grid { blocks: (rows.max(1) as u32, splits as u32, 1), threads: api::INDEX_THREADS, cluster: 1 }
 }
 
+fn too_large() -> DeviceError {
+    DeviceError::Unsupported("CUDA: the KV pool is too large".into())
+}
+
 /// Which tokens the rank has. That is all that a merge needs to know of the keys.
 fn token_part(layer: &IndexLayer) -> api::IndexKeys {
     let (tokens, part, parts) = (layer.tokens as u32, layer.part.index, layer.part.count);
-    api::IndexKeys { tokens, part, parts, ..bytemuck::Zeroable::zeroed() }
+    api::IndexKeys { tokens, part, parts, pooling: 1, ..bytemuck::Zeroable::zeroed() }
 }
 
 impl CudaDevice {
@@ -103,11 +118,6 @@ impl CudaDevice {
         self.indexer
             .as_ref()
             .ok_or_else(|| DeviceError::System("the indexer was not prepared with reserve_index".into()))
-    }
-
-    /// The step's rows, with the padding of a CUDA graph.
-    fn padded_rows(&self) -> usize {
-        self.graphs.capturing_rows().unwrap_or(self.info.rows)
     }
 
     /// Waits for the loads into the pool, because a layer's index keys may lie in any of its layers.
@@ -123,6 +133,8 @@ impl CudaDevice {
             page_tiles: layer.page_tiles as u32,
             dim: shape.dim as u32,
             fp8: u32::from(pool.shape().dtype == KvDtype::Fp8),
+            pooling: shape.pooling as u32,
+            plane_bytes: layer.plane_bytes as u32,
             ..token_part(layer)
         })
     }
@@ -155,7 +167,7 @@ impl SparseKernels for CudaDevice {
         assert!(fits(q, shape.heads * shape.dim) && fits(k, shape.dim), "index append: shape or dtype mismatch");
         self.try_launch(|d| {
             let (keys, (at, _), rope) =
-                (d.index_keys(shape, layer, pool)?, d.step.group(INDEX_GROUP)?, d.ropes.table(rope)?);
+                (d.index_keys(shape, layer, pool)?, d.step.group(layer.group)?, d.ropes.table(rope)?);
             assert!(2 * rope.pairs as usize <= shape.dim, "index append: wrong RoPE");
             let arguments = api::IndexAppend {
                 keys,
@@ -174,29 +186,66 @@ impl SparseKernels for CudaDevice {
         });
     }
 
+    fn append_pooled(
+        &mut self,
+        shape: &IndexShape,
+        rope: usize,
+        norm: Norm<'_, Vector>,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        k: &Buffer,
+    ) {
+        let (rows, has_planes) = (self.padded_rows(), layer.tile_bytes == (1 + shape.pooling) * layer.plane_bytes);
+        let fits = k.cols() == shape.dim && !k.is_f32() && rows <= k.rows() && norm.weight.len() == shape.dim;
+        assert!(fits && has_planes, "pooling index keys: shape or dtype mismatch");
+        self.try_launch(|d| {
+            let (keys, (at, _), rope) =
+                (d.index_keys(shape, layer, pool)?, d.step.group(layer.group)?, d.ropes.table(rope)?);
+            assert!(2 * rope.pairs as usize <= shape.dim && d.indexer()?.shape == *shape, "wrong RoPE or indexer");
+            let arguments = api::IndexPool {
+                keys,
+                k: k.address(),
+                norm: norm.weight.address(),
+                table: rope.table,
+                slots: at.slots,
+                rows: at.step,
+                pairs: rope.pairs,
+                interleaved: shape.interleaved.into(),
+                eps: norm.eps,
+                reserved: 0,
+            };
+            // SAFETY: sizes were checked, and the slots were checked against the pool when the step was uploaded.
+            unsafe {
+                d.indexer()?.remember.launch_pdl(&d.stream, grid(rows, 1), &arguments)?;
+                d.indexer()?.pool.launch_pdl(&d.stream, grid(rows, 1), &arguments)
+            }
+        });
+    }
+
     fn select_keys(
         &mut self,
         shape: &IndexShape,
         layer: &IndexLayer,
         pool: &KvPool,
         q: &Buffer,
-        weights: &Buffer,
+        weights: Option<&Buffer>,
         selection: &mut Buffer,
     ) {
         let rows = self.padded_rows();
         assert!(q.cols() == shape.heads * shape.dim && !q.is_f32() && rows <= q.rows(), "wrong index queries");
-        assert!(weights.cols() == shape.heads && weights.is_f32() && rows <= weights.rows(), "wrong index weights");
+        let fit = |weights: &Buffer| weights.cols() == shape.heads && weights.is_f32() && rows <= weights.rows();
+        assert!(weights.is_none_or(fit), "wrong index weights");
         self.try_launch(|d| {
             let (keys, (at, info), indexer) =
-                (d.index_keys(shape, layer, pool)?, d.step.group(INDEX_GROUP)?, d.indexer()?);
+                (d.index_keys(shape, layer, pool)?, d.step.group(layer.group)?, d.indexer()?);
             assert!(indexer.shape == *shape, "the indexer was reserved for another shape");
-            if info.max_tokens_per_page > layer.span * layer.block_tokens() {
+            if info.max_tokens_per_page > layer.span * layer.block_tokens() * shape.pooling {
                 return Err(DeviceError::Unsupported("invalid step: a sequence lacks index blocks".into()));
             }
             let splits = (indexer.max_blocks / rows.max(1)).clamp(1, MAX_SPLITS);
             let arguments = api::IndexSelect {
                 q: q.address(),
-                weights: weights.address(),
+                weights: weights.map_or(0, Buffer::address),
                 splits: splits as u32,
                 ..indexer.selecting(&at, keys, rows, selection)
             };
@@ -226,6 +275,42 @@ impl SparseKernels for CudaDevice {
         });
     }
 
+    fn expand_selection(&mut self, shape: &IndexShape, groups: &Buffer, selection: &mut Buffer) {
+        let rows = self.padded_rows();
+        self.try_launch(|d| {
+            let indexer = d.indexer()?;
+            indexer.check_selection(rows, shape.top_k, groups);
+            indexer.check_selection(rows, shape.selected_tokens(), selection);
+            let arguments = api::IndexExpand {
+                groups: groups.address(),
+                selection: selection.address(),
+                slots: d.metadata.slots,
+                rows: d.metadata.step,
+                top_k: shape.top_k as u32,
+                pooling: shape.pooling as u32,
+            };
+            // SAFETY: sizes were checked.
+            unsafe { indexer.expand.launch_pdl(&d.stream, grid(rows, 1), &arguments) }
+        });
+    }
+
+    fn append_by_token(
+        &mut self,
+        shape: &AttentionShape,
+        rope: usize,
+        norms: Option<HeadNorms<'_, Vector>>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &mut Buffer,
+    ) {
+        let rows = self.padded_rows();
+        self.try_launch(|d| {
+            pool.by_token().ok_or_else(too_large)?;
+            let (kv, (at, _)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
+            d.rows.rope_append(&d.stream, &at, rows, shape, d.ropes.table(rope)?, norms, kv, (pool.shape(), true), qkv)
+        });
+    }
+
     fn attend_selected(
         &mut self,
         shape: &AttentionShape,
@@ -240,15 +325,14 @@ impl SparseKernels for CudaDevice {
         let rows = self.padded_rows();
         self.try_launch(|d| {
             d.layer(pool, shape, layer)?;
-            let by_token =
-                pool.by_token().ok_or_else(|| DeviceError::Unsupported("CUDA: the KV pool is too large".into()))?;
+            let by_token = pool.by_token().ok_or_else(too_large)?;
             let max_rows = d.indexer()?.rows;
             d.attention.reserve(&d.stream, max_rows, max_rows)?;
             if d.attention.prepare(&d.kernels, &d.stream, shape, &by_token)? {
                 d.graphs.clear();
             }
             let ((at, _), indexer) = (d.step.group(layer.group)?, d.indexer()?);
-            indexer.check_selection(rows, selection);
+            indexer.check_selection(rows, indexer.shape.selected_tokens(), selection);
             let (step, pages) = (indexer.token_seqs.address(), indexer.token_pages.address());
             let tokens = Addresses { step, seqs: step + size_of::<api::Step>() as u64, pages, ..at };
             let arguments = api::SelectedPages {
@@ -259,7 +343,7 @@ impl SparseKernels for CudaDevice {
                 token_step: tokens.step,
                 token_seqs: tokens.seqs,
                 token_pages: tokens.pages,
-                top_k: indexer.shape.top_k as u32,
+                top_k: indexer.shape.selected_tokens() as u32,
                 block_tokens: pool.shape().block_tokens,
             };
             // SAFETY: the scratch has room for `rows` rows, and only tokens in the step's pages are listed.

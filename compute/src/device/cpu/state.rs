@@ -1,0 +1,55 @@
+//! A sequence's recurrent state in a pool in host memory.
+#![allow(unsafe_code)]
+
+use distkv_kv::pool::KvPool;
+use distkv_kv::rblock::KvRun;
+use distkv_kv::step::GroupInput;
+
+use super::attention::runs_of;
+use crate::device::{AttnSeq, StateLayer};
+
+/// One sequence's state in one layer, as rows of `width` elements.
+pub(super) struct State<'a> {
+    pool: &'a KvPool,
+    pub seq: &'a AttnSeq,
+    blocks: &'a [KvRun],
+    checkpoint: &'a [KvRun],
+    width: usize,
+    /// The layer's first row.
+    first: usize,
+}
+
+impl<'a> State<'a> {
+    pub fn new(pool: &'a KvPool, input: &'a GroupInput, seq: &'a AttnSeq, width: usize, layer: StateLayer) -> Self {
+        let (blocks, checkpoint) = runs_of(seq, &input.runs).split_at(layer.blocks);
+        let checkpoint =
+            if checkpoint.first().is_some_and(|run| run.position == seq.position) { checkpoint } else { &[] };
+        Self { pool, seq, blocks, checkpoint, width, first: layer.first_row }
+    }
+
+    /// The address of a row, which lies inside the pool.
+    fn address(&self, blocks: &[KvRun], row: usize) -> *mut f32 {
+        let (shape, at, row_bytes) = (self.pool.shape(), self.first + row, self.width * size_of::<f32>());
+        let (page_rows, layers) = (shape.layer_bytes() / row_bytes, shape.layers as usize);
+        let page = at / page_rows;
+        let offset = self.pool.offset(page % layers, blocks[page / layers].block) + at % page_rows * row_bytes;
+        self.pool.memory().as_ptr().wrapping_add(offset).cast()
+    }
+
+    /// Gives a row the value that the step starts from, and returns its address.
+    ///
+    /// # Safety
+    /// No other thread may access this row of the sequence's state.
+    pub unsafe fn begin_row(&self, row: usize) -> *mut f32 {
+        let to = self.address(self.blocks, row);
+        // SAFETY: both rows are inside the pool, and nothing writes to a checkpoint.
+        unsafe {
+            if self.seq.position == 0 {
+                to.write_bytes(0, self.width);
+            } else if !self.checkpoint.is_empty() {
+                to.copy_from(self.address(self.checkpoint, row), self.width);
+            }
+        }
+        to
+    }
+}

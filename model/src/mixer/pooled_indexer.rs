@@ -1,0 +1,83 @@
+//! An indexer whose keys stand for groups of tokens; see [`SparseKernels`](distkv_compute::device::SparseKernels).
+//!
+//! Every tensor-parallel rank has all of it, and so selects the same tokens for its own heads.
+
+use distkv_compute::device::nvtx::range;
+use distkv_compute::device::{AttentionShape, Device, HeadNorms, IndexShape, KvLayer};
+
+use super::MixerPass;
+use super::indexer::KeyPlace;
+use crate::buffers::{Buffers, Slot};
+use crate::hook::LayerHook;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::weights::{LayerParam as P, Param};
+
+pub struct PooledIndexer<D: Device> {
+    shape: IndexShape,
+    place: KeyPlace,
+    q: D::Matrix,
+    k: D::Matrix,
+    q_norm: NormWeights<D>,
+    k_norm: NormWeights<D>,
+    /// The queries, the key, and the selected groups.
+    slots: [Slot; 3],
+    /// The selected tokens, among the scratch buffers.
+    pub(super) selection: Slot,
+}
+
+impl<D: Device> PooledIndexer<D> {
+    pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
+        let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
+        loader.device.reserve_index(loader.rows, &shape)?;
+        let plan = &mut loader.scratch;
+        Ok(Self {
+            shape,
+            place,
+            slots: [
+                plan.buffer("index queries", shape.heads * shape.dim),
+                plan.buffer("index key", shape.dim),
+                plan.buffer_f32("selected groups", 2 * shape.top_k),
+            ],
+            selection: plan.buffer_f32("selection", shape.selection_width()),
+            q: loader.matrix(&[at(P::IndexQ)])?,
+            k: loader.matrix(&[at(P::IndexK)])?,
+            q_norm: loader.norm(at(P::IndexQueryNorm), 1.0)?,
+            k_norm: loader.norm(at(P::IndexNorm), 1.0)?,
+        })
+    }
+
+    /// Appends the index keys of the layer's input `x`.
+    pub(super) fn store(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        rope: usize,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+    ) {
+        let (layer, [_, k, _]) = (&self.place.layer(pass), scratch.get(self.slots));
+        pass.device.linear(x, pass.rows, &self.k, None, k);
+        pass.device.append_pooled(&self.shape, rope, self.k_norm.view(), layer, pass.pool, k);
+    }
+
+    /// Also fills the [selection](Self::selection).
+    pub(super) fn select(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        rope: usize,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+    ) {
+        let (_indexer, layer, shape) = (range(c"indexer"), &self.place.layer(pass), &self.shape);
+        self.store(pass, rope, x, scratch);
+        let [q, groups, selection] = scratch.get([self.slots[0], self.slots[2], self.selection]);
+        let (device, NormWeights { weight, eps }) = (&mut *pass.device, &self.q_norm);
+        device.linear(x, pass.rows, &self.q, None, q);
+        // Without KV heads, this only normalizes and rotates.
+        let heads = AttentionShape { heads: shape.heads, kv_heads: 0, head_dim: shape.dim, scale: 1.0, latent: None };
+        let norms = HeadNorms { q: weight, k: weight, v: None, eps: *eps };
+        device.rope_append(&heads, rope, Some(norms), KvLayer::full(0), pass.pool, q);
+        device.select_keys(shape, layer, pass.pool, q, None, groups);
+        device.expand_selection(shape, groups, selection);
+        pass.hook.keys_selected(device, selection, pass.rows);
+    }
+}

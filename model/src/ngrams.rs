@@ -1,0 +1,118 @@
+//! A layer's hashed n-gram embeddings; see [`NgramKernels`](distkv_compute::device::NgramKernels).
+//!
+//! Tensor-parallel ranks divide the table. Each looks up the rows that it has, and they add their results.
+
+use distkv_compute::device::nvtx::range;
+use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_compute::device::{self, Device, DeviceError, NgramBuffers, NgramState, NgramTable, StateLayer};
+use distkv_fabric::Memory;
+use distkv_kv::groups::LocalGroups;
+use distkv_kv::pool::KvPool;
+
+use super::buffers::{Buffers, Slot};
+use super::config::Ngrams;
+use super::layer::Stream;
+use super::loader::{LoadError, Loader, NormWeights};
+use super::weights::{LayerParam as P, Param};
+
+pub(super) struct NgramBlock<D: Device> {
+    table: D::Table,
+    state: NgramState,
+    keys: D::Matrix,
+    value: D::Matrix,
+    norms: [NormWeights<D>; 3],
+    conv: D::Vector,
+    /// The elements of all heads.
+    width: usize,
+    /// The embeddings in f32 and in the compute dtype, the keys, and the convolution's input.
+    slots: [Slot; 4],
+}
+
+impl<D: Device> NgramBlock<D> {
+    pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Option<Self>, LoadError> {
+        let (config, at) = (loader.config, |param| Param::Layer(layer, param));
+        let Some((ngrams, mut state)) = config.ngrams(layer).zip(config.ngram_state(layer)) else { return Ok(None) };
+        state.layer.first_row = loader.groups.state_rows(layer).end - state.rows();
+        let (NgramState { channels, taps, .. }, width, plan) = (state, ngrams.width(), &mut loader.scratch);
+        let slots = [
+            plan.buffer_f32("n-grams", width),
+            plan.buffer("n-grams", width),
+            plan.buffer("normalized streams", channels),
+            plan.buffer("stream gates", channels),
+        ];
+        let by_tap =
+            |weights: Vec<f32>| (0..taps * channels).map(|i| weights[i % channels * taps + i / channels]).collect();
+        let mut norm = |param| loader.norm(at(param), 1.0);
+        Ok(Some(Self {
+            norms: [norm(P::NgramKeyNorm)?, norm(P::NgramStreamNorm)?, norm(P::NgramConvNorm)?],
+            keys: loader.matrix(&[at(P::NgramKeys)])?,
+            value: loader.matrix(&[at(P::NgramValue)])?,
+            conv: loader.derived(at(P::NgramConv), by_tap)?,
+            table: load_table(loader, layer, ngrams)?,
+            state,
+            width,
+            slots,
+        }))
+    }
+
+    /// Adds the embeddings to the `streams`.
+    pub fn run(
+        &self,
+        device: &mut D,
+        (pool, groups): (&KvPool, LocalGroups),
+        streams: &mut Stream<'_, D>,
+        scratch: &mut Buffers<D>,
+    ) {
+        let (_ngrams, blocks) = (range(c"n-grams"), groups.state_blocks().expect("a hybrid model has a state"));
+        let state = &NgramState { layer: StateLayer { blocks, ..self.state.layer }, ..self.state };
+        let ([sum, embedded, keys, gated], rows) = (scratch.get(self.slots), streams.rows);
+        device.embed_ngrams(&self.table, state, pool, sum);
+        if let Some(ranks) = &mut streams.ranks {
+            ranks.collectives.all_reduce(device, sum, rows, Some(self.width));
+        }
+        device.copy(sum, rows, embedded);
+        device.linear(embedded, rows, &self.keys, None, keys);
+        device.linear(embedded, rows, &self.value, None, streams.normed);
+        let buffers =
+            NgramBuffers { keys: &*keys, value: &*streams.normed, streams: &mut *streams.residual, gated: &mut *gated };
+        device.gate_ngrams(rows, self.norms.each_ref().map(NormWeights::view), buffers);
+        device.convolve_ngrams(&self.conv, state, pool, gated, streams.residual);
+    }
+}
+
+/// Copies the rank's shards into host memory, as they are stored.
+fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, ngrams: &Ngrams) -> Result<D::Table, LoadError> {
+    let shards = loader.share.shards(loader.share.layers.start + layer);
+    let (rows, dim, mut table) = (ngrams.rows_of(shards.clone()), ngrams.dim, None::<NgramTable>);
+    let allocate = |dtype: DType, scale| {
+        let bytes = rows.len() * dim * dtype.block_bytes();
+        let memory = Memory::new(bytes.max(1))
+            .map_err(|error| DeviceError::OutOfMemory(format!("{bytes} bytes of host memory for n-grams: {error}")))?;
+        Ok::<_, DeviceError>(NgramTable { hash: ngrams.hash.clone(), rows: rows.clone(), dim, dtype, scale, memory })
+    };
+    for shard in shards {
+        loader.load(&[Param::Layer(layer, P::NgramShard(shard as u32))], |_, parts| {
+            let (dtype, scale) = (parts[0].dtype, one_scale(&parts[0])?);
+            let table = match &mut table {
+                Some(table) => table,
+                None => table.insert(allocate(dtype, scale)?),
+            };
+            if (table.dtype, table.scale) != (dtype, scale) {
+                return Err(DeviceError::Unsupported("the shards of the n-gram table differ in type or scale".into()));
+            }
+            let offset = (shard * ngrams.shard_rows - rows.start) * dim * dtype.block_bytes();
+            table.memory.write(offset, parts[0].bytes).map_err(|error| DeviceError::System(error.to_string()))
+        })?;
+    }
+    let failed = |source| LoadError::Device { param: Param::Layer(layer, P::NgramShard(0)), source };
+    let table = table.map_or_else(|| allocate(DType::Bf16, 1.0), Ok).map_err(failed)?;
+    loader.device.load_table(table).map_err(failed)
+}
+
+fn one_scale(shard: &RawTensor<'_>) -> device::Result<f32> {
+    match shard.scales.map(|scales| scales.values) {
+        None => Ok(1.0),
+        Some(&[scale]) => Ok(scale),
+        Some(_) => Err(DeviceError::Unsupported("an FP8 n-gram table with more than one scale".into())),
+    }
+}
