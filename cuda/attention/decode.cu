@@ -311,8 +311,9 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                 for (uint32_t n = 0; n < NT; n++)
                     mma<T>(s[n][D <= 128 ? step % 2 : 0], k, q[step][n][0], q[step][n][1]);
             }
-            const bool masked =
-                tokens < 16 || first + 15 > item.position || (p.window && first < window_start(p.window, last_query));
+            // head_dim 256 has no registers to find the end of a chunk here, and so masks all keys of one.
+            const uint32_t reach = D <= 128 ? window_reach(p.window, first) : p.window & CHUNKED ? 0 : p.window;
+            const bool masked = tokens < 16 || first + 15 > item.position || (p.window && last_query - first >= reach);
             float excess = -INFINITY;
 #pragma unroll
             for (uint32_t n = 0; n < NT; n++)
@@ -323,14 +324,16 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                         const uint32_t token = quad + i / 2 * 8, position = first + token;
                         if constexpr (D <= 128) {
                             const bool seen = token < tokens && position <= query_position[n][i % 2] &&
-                                              (p.window == 0 || position >= window_start(p.window, query_position[n][i % 2]));
+                                              (p.window == 0 || query_position[n][i % 2] - position < window_reach(p.window, position));
                             score = seen ? score : -INFINITY;
                         } else {
                             // head_dim 256 has no registers for `query_position`. Masks are rare: recompute it.
                             const uint32_t query =
                                 item.position + min(n * COLUMNS + pair + i % 2, item.columns - 1) / group;
+                            // There are none for a division either, so the length of a chunk must be a power of two.
                             const bool seen = token < tokens && position <= query &&
-                                              (p.window == 0 || position >= window_start(p.window, query));
+                                              (p.window & CHUNKED ? (query ^ position) < p.window - CHUNKED
+                                                                  : p.window == 0 || query - position < p.window);
                             score = seen ? score : -INFINITY;
                         }
                     }

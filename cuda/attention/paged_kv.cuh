@@ -21,6 +21,12 @@ __host__ __device__ __forceinline__ uint32_t window_start(uint32_t window, uint3
     return window != 0 && position >= window ? position - window + 1 : 0;
 }
 
+// The number of positions, from `key` on, whose queries attend to it. Unlike the start of a window, this depends on no query, so
+// the compiler keeps no register for it across a loop over keys.
+__device__ __forceinline__ uint32_t window_reach(uint32_t window, uint32_t key) {
+    return window & CHUNKED ? window - CHUNKED - key % (window - CHUNKED) : window;
+}
+
 // Offset in elements, within a layer's pool, of one head's keys or values in a KV block.
 __host__ __device__ __forceinline__ uint64_t
 kv_offset(uint32_t block, bool value, uint32_t head, uint32_t kv_heads, uint32_t block_tokens, uint32_t head_dim) {

@@ -126,11 +126,11 @@ consume(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
                     s[i] = sees ? s[i] : -INFINITY;
                 }
             } else if (mask.kind == Mask::LIST) {
+                const uint32_t start0 = window_start(p.window, position0), start1 = window_start(p.window, position1);
 #pragma unroll
                 for (uint32_t i = 0; i < KEYS / 2; ++i) {
                     const uint32_t key = control.positions[key_state.slot][i / 4 * 8 + quad * 2 + i % 2];
-                    const uint32_t query_position = i % 4 < 2 ? position0 : position1;
-                    const bool sees = key <= query_position && (p.window == 0 || key >= window_start(p.window, query_position));
+                    const bool sees = i % 4 < 2 ? key <= position0 && key >= start0 : key <= position1 && key >= start1;
                     s[i] = sees ? s[i] : -INFINITY;
                 }
             }

@@ -157,7 +157,9 @@ impl LocalTable {
         let regular = |interval: usize| (length - 1) / interval * interval;
         match (self, attempts) {
             (Self::State(state) | Self::Both(state, _), 0) => {
-                state.round_down(length.saturating_sub(PROMPT_SUFFIX_TOKENS.div_ceil(block_tokens)))
+                // `length` was rounded down to the grid, so the earlier prompt may have been longer.
+                let suffix = state.round_down(PROMPT_SUFFIX_TOKENS.div_ceil(block_tokens));
+                state.round_down(length.saturating_sub(suffix.max(state.grid())))
             }
             (Self::State(state) | Self::Both(state, _), 1) => regular(state.interval()),
             (Self::Windows(windows), 0) => regular(windows.interval()),

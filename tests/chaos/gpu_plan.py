@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from plan import FAMILIES, GEMMA4, ROOT, Divisors, Json, Plan, golden_config, has_stages
+from plan import FAMILIES, GEMMA4, QWEN4, ROOT, Divisors, Json, Plan, golden_config, has_stages
 from weights import rewrite_weights
 
 # The tiled attention kernels, which real models use, need heads of at least 64 elements.
@@ -39,6 +39,7 @@ SIZES: dict[str, Json] = {
     },
     "qwen3.5-moe": {**TWO_HEADS, **DELTA, **EXPERTS},
     "qwen3-next": {**ONE_KV_HEAD, **DELTA, **EXPERTS},
+    QWEN4: {**TWO_HEADS, **DELTA, **EXPERTS, "ple_layer_ids": [1], "indexer_n_heads": 2, "indexer_budget": 2048},
     "deepseek-v3": {**LATENT, "first_k_dense_replace": 2},
     "deepseek-v2-lite": {**LATENT, "n_routed_experts": 2, "num_experts_per_tok": 2},
     "deepseek-v3.2": SPARSE,
@@ -50,7 +51,7 @@ QUERIES = re.compile(r"\.q_proj\.weight$")
 QUERY_NORMS = re.compile(r"\.q_norm\.weight$")
 FINAL_NORM = re.compile(r"^model\.(language_model\.)?norm\.weight$")
 # The norms to whose weights Gemma and the hybrid models add 1.
-OFFSET_NORMS = re.compile(r"(?<!linear_attn\.)norm\.weight$")
+OFFSET_NORMS = re.compile(r"((?<!linear_attn\.)norm|\.ple\.norm_\w+)\.weight$")
 
 
 @dataclass
@@ -162,7 +163,7 @@ class GpuPlan(Plan):
         if self.config()["tie_word_embeddings"]:
             # The embedding gives larger logits than a head of its own.
             rewrite_weights(model, FINAL_NORM, lambda weight: weight / 2)
-        if self.family in ["gemma3", *FAMILIES["hybrid"]]:
+        if self.family in ["gemma3", QWEN4, *FAMILIES["hybrid"]]:
             rewrite_weights(model, OFFSET_NORMS, lambda weight: weight - 1)
         if self.family == GEMMA4:
             # Its scores are not divided by the square root of the head dimension.

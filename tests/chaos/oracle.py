@@ -17,7 +17,7 @@ from updates import ADAPTERS
 from weights import rewrite_weights
 
 # An indexer selects keys as a router selects experts. The weights of its heads cannot break a tie within one head.
-ROUTER = re.compile(r"\.(gate|router|weights_proj|wq_b)\.weight$")
+ROUTER = re.compile(r"\.(gate|router|weights_proj|wq_b|index_qk_proj)\.weight$")
 # Relative changes of the router weights, about as large as the rounding errors of f32 sums.
 TIE_BREAKS = [sign * size for size in (1e-6, 2e-6, 4e-6, 8e-6, 16e-6) for sign in (1, -1)]
 

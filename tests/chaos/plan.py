@@ -21,15 +21,15 @@ FAMILIES = {
     "sparse": ["deepseek-v3.2", "glm5"],
     "Mamba-2": ["nemotron-h", "nemotron3"],
 }
-# The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
-TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
-TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5") | {"qwen4-exp": "qwen4-exp"}
-# The families that have a prediction head.
-HEADS = ["deepseek-v3", "nemotron3", "qwen4-exp", *FAMILIES["hybrid"], *FAMILIES["sparse"]]
-# It replaces Gemma 3 in some seeds, and always has an assistant as its head.
-GEMMA4 = "gemma4"
 # It replaces the hybrid and sparse families in some seeds, because it is both.
 QWEN4 = "qwen4-exp"
+# The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
+TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3", QWEN4: QWEN4}
+TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
+# The families that have a prediction head.
+HEADS = ["deepseek-v3", "nemotron3", QWEN4, *FAMILIES["hybrid"], *FAMILIES["sparse"]]
+# It replaces Gemma 3 in some seeds, and always has an assistant as its head.
+GEMMA4 = "gemma4"
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear", "silent", "lossy"]
 SWAP_FAULTS = ["sleep", "break", "hang", "relist"]
 # There are fewer slots than adapters.
@@ -147,7 +147,7 @@ class Plan:
         images = seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"]
         if family == "gemma3" and not images and random.Random(f"assistant {seed}").random() < 0.7:
             family = GEMMA4
-        if family in FAMILIES["hybrid"] + FAMILIES["sparse"] and random.Random(f"both {seed}").random() < 0.2:
+        if family in FAMILIES["hybrid"] + FAMILIES["sparse"] and random.Random(f"qwen4 {seed}").random() < 0.2:
             family = QWEN4
         if not has_stages(golden_config(family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]

@@ -210,7 +210,9 @@ impl Setup {
         let pool_tokens = match local_groups.index() {
             // The index keys of the longest context take most of a small pool, so that its latents are borrowed.
             Some(index) => {
-                let blocks = reach.min(files.config.max_positions).div_ceil(16 * index.span) + 2;
+                // A checkpoint is taken only from blocks that are not reserved for the request.
+                let spare = if local_groups.state_blocks().is_some() { 3 } else { 2 };
+                let blocks = reach.min(files.config.max_positions).div_ceil(16 * index.span) + spare;
                 self.tokens[0].max(16 * blocks) + 16 * local_groups.min_blocks(0, 16)
             }
             None => self.tokens[0] + 16 * local_groups.min_blocks(usize::MAX, 16),

@@ -168,6 +168,10 @@ impl VisionModel {
         let (mut files, vision) = (load::open(self.dir.path()).unwrap(), self.files.vision.as_ref().unwrap());
         // A pool with room for an image in each window would hold the whole prompt once the windows have moved on.
         files.config.extras.keeps_all_kv = vision.is_bidirectional();
+        if files.config.index_shape().is_some() {
+            // The pool is enlarged to the index keys of the longest context.
+            files.config.max_positions = 256;
+        }
         setup.tokens[0] =
             if vision.is_bidirectional() { (vision.max_frame_tokens() + 16).next_multiple_of(16) } else { 64 };
         setup.start(&ModelFiles { vision: Some(vision.clone()), ..files })

@@ -248,7 +248,7 @@ impl Case {
             block_tokens,
             dtype: KvDtype::Bf16,
         };
-        let window = random.random_bool(0.3).then(|| crate::kernels::window_of(random.random_range(1..200)));
+        let window = random.random_bool(0.3).then(|| crate::kernels::window_of(random.random_range(1..200), head_dim));
         let mut case = Self { shape, window, kv, slots: Vec::new(), seqs: Vec::new(), runs: Vec::new() };
         let rows = *[1u32, 2, 3, 8, 20].choose(random).expect("not empty");
         let mut next = 0;

@@ -86,7 +86,7 @@ impl Case {
         let kv = KvShape { layers: 2, kv_heads: wide, head_dim: head, block_tokens, dtype };
         let mut case = Self {
             shape,
-            window: random.random_bool(0.3).then(|| window_of(random.random_range(1..200))),
+            window: random.random_bool(0.3).then(|| window_of(random.random_range(1..200), head_dim)),
             kv,
             blocks: 0,
             slots: Vec::new(),
@@ -493,6 +493,10 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
 }
 
 /// A window of the kind that its length selects.
-pub fn window_of(tokens: u32) -> Window {
-    if tokens.is_multiple_of(3) { Window::Chunk(tokens) } else { Window::Sliding(tokens) }
+pub fn window_of(tokens: u32, head_dim: usize) -> Window {
+    match (tokens.is_multiple_of(3), head_dim) {
+        (false, _) => Window::Sliding(tokens),
+        (true, 256) => Window::Chunk(tokens.next_power_of_two()),
+        (true, _) => Window::Chunk(tokens),
+    }
 }

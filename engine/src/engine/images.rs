@@ -191,8 +191,9 @@ impl Images {
                 _ => self.vision.add_positions(&mut step, (item.rows.start, tokens), &prompt.images),
             }
         }
-        // Gemma 4 looks up the per-layer inputs of an image's rows with its padding token.
-        step.rows.iter().for_each(|&row| batch.tokens[row as usize] = 0);
+        if let Some(token) = self.vision.row_token() {
+            step.rows.iter().for_each(|&row| batch.tokens[row as usize] = token);
+        }
         batch.set_images(step);
     }
 }

@@ -57,6 +57,12 @@ impl ImageLayout {
         Self { fingerprint, ..self }
     }
 
+    /// The token that the language model gets in an image's rows, if it is not the placeholder. Gemma 4 looks up their
+    /// per-layer inputs with its padding token.
+    pub fn row_token(&self) -> Option<u32> {
+        self.family.model_types.contains(&"gemma4").then_some(0)
+    }
+
     /// Makes the background of `options` that of requests which set none.
     pub fn with_background(mut self, options: ImageOptions) -> Self {
         self.processor.background = options.background.unwrap_or(self.processor.background);

@@ -216,8 +216,13 @@ impl Attention {
         let shape = set.shape;
         let AttentionIo { q, q_stride, o, lse } = io;
         let q_stride = q_stride as u32;
+        let is_uneven = matches!(window, Some(Window::Chunk(tokens)) if !tokens.is_power_of_two());
         let window = super::window_argument(window);
         match &mut set.kernels {
+            Backend::Tiled(_) if is_uneven && shape.head_dim > 128 => {
+                let problem = "CUDA: with a head_dim of 256, the length of attention chunks must be a power of two";
+                return Err(DeviceError::Unsupported(problem.into()));
+            }
             Backend::Tiled(_) => {}
             Backend::Latent(latent) => {
                 latent.reserve(self.max_seqs)?;
