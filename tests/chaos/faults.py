@@ -6,10 +6,10 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from processes import Broken, Journal, Node, until
+from processes import Broken, Journal, Node, read_proc, until
 
 # The processes share few cores, so only a real fault may look like one.
 TIMEOUTS = [
@@ -22,6 +22,8 @@ TIMEOUTS = [
     "--drain-seconds",
     "12",
 ]
+# How long a slow node runs between two stops.
+MOMENT_S = 0.003
 # Longer than a lease, and than it takes to be declared dead.
 LONG_PAUSE_S = 12
 # For this long after a fault, the cluster may have less memory than usual, and its nodes may disagree on its members.
@@ -103,8 +105,26 @@ def slow_down(node: Node, stop_s: float, is_over: Callable[[], bool]) -> None:
     while not is_over():
         node.signal(signal.SIGSTOP)
         time.sleep(stop_s)
+        before, _ = cpu_use(node)
         node.signal(signal.SIGCONT)
-        time.sleep(0.003)
+        time.sleep(MOMENT_S)
+        # On a busy machine, the node may not have got a core yet. After a few such moments, it would count as dead.
+        while not is_over():
+            used, wants_more = cpu_use(node)
+            if not wants_more or used - before >= MOMENT_S:
+                break
+            time.sleep(MOMENT_S / 3)
+
+
+def cpu_use(node: Node) -> tuple[float, bool]:
+    """The seconds for which the node's threads have run, and whether one of them is runnable."""
+    threads: list[tuple[int, str]] = []
+    for pid in node.pids():
+        # The process may have ended.
+        with suppress(OSError):
+            threads += [(pid, f"task/{task.name}") for task in Path(f"/proc/{pid}/task").iterdir()]
+    nanoseconds = sum(int(read_proc(pid, f"{task}/schedstat").partition(" ")[0] or 0) for pid, task in threads)
+    return nanoseconds / 1e9, any(") R " in read_proc(pid, f"{task}/stat") for pid, task in threads)
 
 
 def prepare_impairments(work: Path) -> dict[str, str]:

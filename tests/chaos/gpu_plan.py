@@ -9,7 +9,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from plan import FAMILIES, GEMMA4, QWEN4, ROOT, Divisors, Json, Plan, golden_config, has_stages
+from plan import (
+    FAMILIES,
+    GEMMA4,
+    QWEN4,
+    ROOT,
+    Divisors,
+    Json,
+    Plan,
+    golden_config,
+    has_stages,
+)
 from weights import rewrite_weights
 
 # The tiled attention kernels, which real models use, need heads of at least 64 elements.
