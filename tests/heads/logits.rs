@@ -274,7 +274,12 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
             let node = Drafting::start(&tier.add_to(setup(&[pool]), disk.path()), &files);
             // In a full pool, the second state of a verification would evict a hybrid model's checkpoint, so its
             // first request ends right after one.
-            let generated = if tier == Tier::Creditor && files.config.delta_shape().is_some() { 17 } else { 40 };
+            let generated = match tier {
+                Tier::Creditor if files.config.delta_shape().is_some() => 17,
+                // Its checkpoints are 48 tokens apart, and a peer is asked only for the last two that a prefix could have.
+                Tier::Peer if name == "qwen4-exp" => 50,
+                _ => 40,
+            };
             let history = [first.clone(), tokens(node.sample(&first, generated))].concat();
             node.cluster.assert_all_returned();
             node.take();
