@@ -59,6 +59,7 @@ SIZES: dict[str, Json] = {
 }
 QUERIES = re.compile(r"\.q_proj\.weight$")
 QUERY_NORMS = re.compile(r"\.q_norm\.weight$")
+NGRAM_OUTPUTS = re.compile(r"\.ple\.(value_proj|conv1d)\.weight$")
 FINAL_NORM = re.compile(r"^model\.(language_model\.)?norm\.weight$")
 # The norms to whose weights Gemma and the hybrid models add 1.
 OFFSET_NORMS = re.compile(r"((?<!linear_attn\.)norm|\.ple\.norm_\w+)\.weight$")
@@ -175,6 +176,9 @@ class GpuPlan(Plan):
             rewrite_weights(model, FINAL_NORM, lambda weight: weight / 2)
         if self.family in ["gemma3", QWEN4, *FAMILIES["hybrid"]]:
             rewrite_weights(model, OFFSET_NORMS, lambda weight: weight - 1)
+        if self.family == QWEN4:
+            # The n-grams would drown what attention contributes, and with it a foreign block.
+            rewrite_weights(model, NGRAM_OUTPUTS, lambda weight: weight / 16)
         if self.family == GEMMA4:
             # Its scores are not divided by the square root of the head dimension.
             rewrite_weights(model, QUERY_NORMS, lambda weight: weight / 16)
