@@ -94,7 +94,8 @@ impl From<Windows> for LocalGroups {
 }
 
 impl LocalGroups {
-    /// For a model with a `state` of so many blocks, or with index blocks of this `span`. Such a model has no `windows`.
+    /// `state` is a recurrent state's size in blocks, and `span` the KV blocks that one index block covers. A model with
+    /// either has no `windows`.
     pub fn new(windows: Windows, state: Option<usize>, span: Option<usize>) -> Self {
         match (state, span) {
             (None, None) => Self::Windows(windows),

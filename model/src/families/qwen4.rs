@@ -99,7 +99,7 @@ fn index(reader: &Reader<'_>, model: &ModelConfig) -> Result<IndexShape> {
         let problem = format!("{budget} is not a multiple of {pooling} below {}", IndexShape::MAX_TOP_K);
         return Err(reader.fields.error("indexer_budget", problem));
     }
-    // A key is rotated like those of attention, and its tile must fit into the space of one KV head.
+    // An index key gets the RoPE of attention, and must be no wider than a KV head to fit into a block.
     let sizes = 2 * model.rope.inv_freq.len()..=model.attention.head_dim;
     if !sizes.contains(&dim) || !dim.is_multiple_of(16) {
         let problem = format!("{dim} is not a multiple of 16 from {} to {}", sizes.start(), sizes.end());
@@ -135,7 +135,7 @@ fn ngrams(
     ordinal: u64,
     primes: &mut impl Iterator<Item = u32>,
 ) -> Result<Ngrams> {
-    /// The step between the seeds of two layers, and between those of two multipliers.
+    /// What the seed grows by from one layer to the next, and from one multiplier to the next.
     const STEPS: [u64; 2] = [10_007, 0x9e37_79b9_7f4a_7c15];
     let (fields, tokens) = (reader.fields, reader.count("ngram_size", NgramHash::MAX_TOKENS)?);
     if tokens < 2 {

@@ -326,11 +326,11 @@ proptest! {
     ) {
         // The rows are near a length at which the number of KV splits changes.
         let seqs = vec![(rows, 256 * splits - before, false), (2, 40, false)];
-        let widen = |window| match window {
+        let lengthen = |window| match window {
             Window::Sliding(tokens) => Window::Sliding(tokens + wider),
             Window::Chunk(tokens) => Window::Chunk(tokens + wider),
         };
-        let (window, head_dim) = (spec.window.map(widen), spec.head_dim.min(128));
+        let (window, head_dim) = (spec.window.map(lengthen), spec.head_dim.min(128));
         assert_rows_match_plain_steps(&Spec { seqs, window, head_dim, ..spec }.case(), threads);
     }
 }
