@@ -75,3 +75,8 @@ def count(reader: Reader, exit_code: int, log: str) -> Counts:
 def untested(log: str) -> list[str]:
     """What a step says that it cannot test on this machine."""
     return re.findall(r"^\s*not tested: (.*)$", log, re.MULTILINE)
+
+
+def reasons(log: str) -> list[str]:
+    """The first lines of each Rust panic and of each Python assertion that has failed."""
+    return re.findall(r"^ *(?:thread '.*' .*panicked at .*(?:\n *\S.*){0,3}|AssertionError: .*)", log, re.MULTILINE)

@@ -23,6 +23,8 @@ from ordering import Queue, Step, with_needs
 
 # The lines of a failed step's output that the summary repeats.
 TAIL_LINES = 12
+# The number of failures of a step whose reasons the summary repeats, and the characters of each.
+REASONS, REASON_CHARACTERS = 5, 800
 
 
 @dataclass
@@ -79,7 +81,8 @@ def summarize(results: list[Result]) -> Counts:
         print(f"not tested: {what}")
     for result in results:
         if result.counts.failed:
-            print(f"FAILED: {result.step.name}", *result.log.splitlines()[-TAIL_LINES:], sep="\n")
+            reasons = [reason[:REASON_CHARACTERS] for reason in counts.reasons(result.log)[:REASONS]]
+            print(f"FAILED: {result.step.name}", *result.log.splitlines()[-TAIL_LINES:], *reasons, sep="\n")
     total = Counts(*(sum(column) for column in zip(*(result.counts for result in results), strict=True)))
     print(f"{total.passed} passed, {total.failed} failed, {total.skipped} skipped", flush=True)
     return total

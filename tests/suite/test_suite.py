@@ -85,3 +85,10 @@ class Running(unittest.TestCase):
         self.assertEqual(total, (1, 1, 2))
         ending = "not tested: AMX\nFAILED: build\nno compiler\n1 passed, 1 failed, 2 skipped\n"
         self.assertTrue(output.getvalue().endswith(ending), output.getvalue())
+
+    def test_the_summary_has_the_reason_of_a_failure_that_is_far_from_the_end_of_the_output(self):
+        panic = "    thread 'a::b' (17) panicked at tests/a.rs:3:5:\n    qwen3: logits differ by 2\n"
+        log = panic + "\nAssertionError: timed out\n" + "PASS\n" * 100
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            main.summarize([main.Result(step("rust"), Counts(failed=2), log)])
+        self.assertIn(panic + "AssertionError: timed out\n", output.getvalue())
