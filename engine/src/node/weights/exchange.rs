@@ -74,6 +74,8 @@ struct Peer {
     connection: Option<PeerId>,
     requested: HashMap<ChunkId, Instant>,
     is_lost: bool,
+    /// Why it was lost, until that is logged. A rank that ends after its last chunk was fetched is not missed.
+    unreported_loss: Option<String>,
     /// Set when it lags. It is asked again after this time, once it has sent all that it owes.
     avoided_until: Option<Instant>,
     lags: u32,
@@ -210,6 +212,11 @@ impl Exchange {
     fn fetch(&mut self, id: ChunkId, may_forward: bool) {
         let usable = |index: usize| !self.peers[index].is_lost && self.peers[index].avoided_until.is_none();
         let from = next_hop(id, &self.all, self.own, usable).filter(|_| may_forward);
+        if let Some(index) = next_hop(id, &self.all, self.own, |_| true)
+            && let Some(reason) = self.peers[index].unreported_loss.take()
+        {
+            tracing::warn!(rank = self.all[index].rank, reason, "reading the weights without a rank");
+        }
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
         (fetch.from, fetch.since) = (from, Instant::now());
         match from {
@@ -282,11 +289,9 @@ impl Exchange {
     }
 
     fn lose(&mut self, index: usize, reason: &str) {
-        let peer = std::mem::replace(&mut self.peers[index], Peer { is_lost: true, ..Peer::default() });
+        let lost = Peer { is_lost: true, unreported_loss: Some(reason.into()), ..Peer::default() };
+        let peer = std::mem::replace(&mut self.peers[index], lost);
         peer.connection.into_iter().for_each(|connection| self.messenger.close(connection));
-        if !peer.requested.is_empty() {
-            tracing::warn!(rank = self.all[index].rank, reason, "reading the weights without a rank");
-        }
         self.fetch_elsewhere(index);
     }
 

@@ -1,6 +1,8 @@
 use std::fs::File;
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use distkv_fabric::Address;
@@ -66,17 +68,36 @@ impl Job {
     fn start(&mut self, rank: usize) -> SharedChunks {
         self.start_with(rank, SystemTime::UNIX_EPOCH, PATIENT)
     }
+
+    /// Like [`start`](Self::start), but also returns the exchange's thread, whose result is its log.
+    fn start_logged(&mut self, rank: usize) -> (SharedChunks, JoinHandle<String>) {
+        let transports = self.transports[rank].take().into_iter().collect();
+        let loaders = Loaders::new(transports, self.all.clone(), rank as u32).unwrap();
+        let (files, waker) = (vec![self.file(rank, SystemTime::UNIX_EPOCH)], loaders.transport.waker());
+        let (exchange, commands) = Exchange::new(loaders, files.clone(), identity(&files).unwrap(), PATIENT).unwrap();
+        let path = self.dirs[rank].path().join("log");
+        let thread = std::thread::spawn(move || {
+            let logger = tracing_subscriber::fmt().with_writer(File::create(&path).unwrap()).finish();
+            tracing::subscriber::with_default(logger, || exchange.run());
+            std::fs::read_to_string(path).unwrap()
+        });
+        (SharedChunks { files, commands, waker }, thread)
+    }
 }
 
 /// Reads all chunks, and returns who has read each from storage.
 fn readers(rank: &SharedChunks) -> Vec<u8> {
+    readers_of(rank, 0..CHUNKS)
+}
+
+fn readers_of(rank: &SharedChunks, chunks: Range<usize>) -> Vec<u8> {
     let read = |chunk: usize| {
         let mut bytes = vec![0xff; CHUNK];
         rank.read(&rank.files[0], &mut bytes, (chunk * CHUNK) as u64).unwrap();
         assert_eq!((bytes[CHUNK / 2], bytes[CHUNK - 1]), (0, chunk as u8));
         bytes[0]
     };
-    (0..CHUNKS).map(read).collect()
+    chunks.map(read).collect()
 }
 
 fn distinct(readers: &[u8]) -> Vec<u8> {
@@ -102,6 +123,21 @@ fn the_others_divide_the_chunks_of_a_rank_that_is_dead_or_has_other_files() {
     let ranks = [0, 1].map(|rank| job.start(rank));
     assert_eq!(distinct(&readers(&ranks[0])), [0, 1]);
     assert_eq!(distinct(&readers(&other)), [3]);
+}
+
+#[test]
+fn a_rank_that_ends_between_two_requests_is_reported_once_if_it_is_still_needed() {
+    for (first, warnings) in [(CHUNKS / 2, 1), (CHUNKS, 0)] {
+        let mut job = Job::new(&[1, 2]);
+        let [(rank, log), (other, other_log)] = [0, 1].map(|rank| job.start_logged(rank));
+        assert_eq!(distinct(&readers_of(&rank, 0..first)), [0, 1]);
+        drop(other);
+        other_log.join().unwrap();
+        // The cache has the first chunks, so the rank sees the connection close before it needs the other again.
+        assert!(readers(&rank)[first..].iter().all(|reader| *reader == 0));
+        drop(rank);
+        assert_eq!(log.join().unwrap().matches("reading the weights without a rank").count(), warnings);
+    }
 }
 
 #[test]
