@@ -208,7 +208,7 @@ struct LatentCut {
 
 // Kernel `latent_plan` divides a step among thread blocks. For each layer,
 // `attention_latent_r<rank>_m<tile_rows>_<T>` then computes MicroAttention in the absorbed form, and `latent_merge_<T>`
-// merges the split-KV partials.
+// merges the split-KV partials. Without a rotated key, the attention kernel's name begins with `attention_latent_nope`.
 struct LatentAttention {
     const void *q;         // T [rows, q_stride]; each row starts with heads * D query elements
     const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
@@ -315,8 +315,10 @@ struct IndexAppend {
 struct IndexPool {
     IndexKeys keys;
     const void *k;        // T [rows, dim]
-    const float *norm;    // [dim]
-    const float *table;   // output of `rope_table`
+    const void *gates;    // T [rows, dim]; or null for the normalized mean
+    const float *bias;    // with gates: [pooling, dim]
+    const float *norm;    // without gates: [dim]
+    const float *table;   // without gates: output of `rope_table`
     const Slot *slots;    // [rows]; `block` is the index block
     const uint32_t *rows; // active rows
     uint32_t pairs;       // as in RopeAppend
@@ -327,6 +329,7 @@ struct IndexPool {
 
 // Kernel `index_expand`: turns a selection of groups into a selection of tokens.
 struct IndexExpand {
+    IndexKeys keys;       // only which groups the rank has
     const float *groups;  // [rows, 2 * top_k]
     float *selection;     // [rows, 2 * ((top_k + 1) * pooling - 1)]
     const Slot *slots;    // [rows]
@@ -396,6 +399,10 @@ struct GatedDelta {
     const float *norm;      // [value_dim]; Mamba-2: [value_heads * value_dim]
     const float *conv_bias; // [C]; or null
     const float *skip;      // [value_heads] for Mamba-2; null selects the delta rule
+    // These two are null, unless the decay is per channel. Then `qkvz` has no z, `gates` has no a, `time_bias` has a row of
+    // `a`, and `delta_recur_by_channel_<T>` takes the place of `delta_recur_<T>`.
+    const float *a;         // [rows, value_heads * key_dim]
+    const void *z;          // T [rows, value_heads * value_dim]
     float *pool;            // [pool_layers, layer_stride]
     void *chunks;           // scratch of the chunked form: [rows / DELTA_SLOT_ROWS, value_heads, DELTA_CHUNK_BYTES]
     const Step *step;       // [1]
@@ -416,6 +423,8 @@ struct GatedDelta {
     float eps;              // of the output norm
     float length_eps;       // added to the squared length of a query or key
     uint32_t chunked_from;  // fewest rows of a sequence in the chunked form, whose head sizes are multiples of 8
+    float least_log_decay;  // with decay per channel
+    uint32_t reserved;      // 0
 };
 
 // --- Several residual streams ---
@@ -455,13 +464,37 @@ constexpr uint32_t ALL_STREAMS = 0xffffffff;
 // Kernel `streams_write`.
 struct StreamsWrite {
     const float *x;       // [rows, cols]
-    const float *gates;   // [rows, count]; or null for the weight 1
+    const float *gates;   // [rows, count]; or null for the weight 1. For `streams_write_weighted`, the rows' weights
     float *streams;
     const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t count;
     uint32_t chosen;      // the stream that is written, or ALL_STREAMS
     uint32_t adds;        // 0: x replaces the stream
+};
+
+constexpr uint32_t MAX_BALANCED_STREAMS = 8;
+
+// Kernel `streams_balance`: turns scores into weights; see `Balancing` in compute/src/device/streams.rs.
+struct StreamsBalance {
+    float *scores;        // [rows, (2 + count) * count]
+    const float *factors; // [(2 + count) * count]
+    const float *bias;    // as `factors`
+    const uint32_t *rows; // active rows
+    uint32_t count;
+    uint32_t iterations;
+    float eps;
+    uint32_t reserved;    // 0
+};
+
+// Kernel `streams_sum`: the weighted sum of a row's streams.
+struct StreamsSum {
+    const float *streams;
+    const float *weights; // output of `streams_balance`; or null for the mean
+    float *out;           // [rows, cols]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t count;
 };
 
 // --- Hashed n-gram embeddings ---
@@ -835,6 +868,8 @@ constexpr uint32_t GATING_GELU = 1;    // gelu(gate) * up, with the tanh approxi
 constexpr uint32_t GATING_CLAMPED = 2; // gate * sigmoid(1.702 * gate) * (up + 1), with gate <= 7 and |up| <= 7
 constexpr uint32_t GATING_RELU2 = 3;   // max(up, 0)^2; this and the next have no gate, and only `glu` supports them
 constexpr uint32_t GATING_XIELU = 4;
+// This and any higher code are the bits of a float: silu(gate) * up, with gate <= limit and |up| <= limit.
+constexpr uint32_t GATING_LIMITED = 5;
 
 // Kernel `glu_<T>`: adds the bias, then out[r] = activation(gate[r]) * up[r].
 struct Glu {

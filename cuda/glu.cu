@@ -55,7 +55,7 @@ __device__ __forceinline__ void ungated_vec(const Glu &p) {
 template <class T>
 __device__ __forceinline__ void glu(const Glu &p) {
     const bool vectorized = p.cols % VEC == 0 && is_aligned(p.gate_up) && is_aligned(p.bias) && is_aligned(p.out);
-    if (p.gating >= GATING_RELU2) {
+    if (p.gating == GATING_RELU2 || p.gating == GATING_XIELU) {
         vectorized ? ungated_vec<VEC, T>(p) : ungated_vec<1, T>(p);
     } else if (vectorized) {
         // With a compile-time activation, the elements of a vector are computed without branches between them.

@@ -79,7 +79,7 @@ def weights(name, shape, seed):
         base, amplitude = -3.0, 2.0
     elif name.endswith("bias") or ".act_fn." in name:
         base, amplitude = 0.0, 0.2
-    elif "embed_tokens" in name or name == "model.embeddings.weight" or name.endswith("sinks"):
+    elif "embed_tokens" in name or name == "model.embeddings.weight" or name.endswith(("sinks", "_base")):
         base, amplitude = 0.0, EMBEDDING
     else:
         gain = 4.0 if ".q_proj." in name or ".k_proj." in name else 1.0
@@ -133,6 +133,7 @@ def model_configs():
             "apertus1p5_text": "Apertus1p5Text",
             "llama4_text": "Llama4",
             "nemotron_h": "NemotronH",
+            "glm5_next_text": "Glm5Next",
             "qwen4_text": "Qwen4",
             "qwen4_exp_text": "Qwen4Exp",
         }
@@ -218,6 +219,19 @@ def model_configs():
     )
     streams = hybrid | mrope | dict(indexer_n_heads=16, indexer_kv_heads=1, indexer_head_dim=32, hc_lowrank=32)
     return {
+        "glm5-next": config(
+            "glm5_next_text",
+            **latent | dict(qk_nope_head_dim=32, qk_rope_head_dim=0),
+            **indexer | dict(index_head_dim=16),
+            num_hidden_layers=4,
+            layer_types=["linear_attention", "deepseek_sparse_attention"] * 2,
+            mlp_layer_types=["dense", "sparse", "sparse", "sparse"],
+            # With the published bound and limit, a state would last for a token or two, and no activation be clamped.
+            linear_attn_config=dict(num_heads=4, head_dim=32, short_conv_kernel_size=4, gate_lower_bound=-0.25),
+            swiglu_limit=1.5,
+            index_kpool=4,
+            hc_mult=4,
+        ),
         "qwen4": config("qwen4_text", **streams, hc_count=2, indexer_budget=24, indexer_compress_ratio=2),
         "qwen4-exp": config(
             "qwen4_exp_text",
@@ -638,6 +652,8 @@ def build_model(config, seed):
     hf = AutoConfig.for_model(config["model_type"], **json.loads(json.dumps(fields)))
     # Mistral Small 4's language model is not among the auto classes.
     build = Mistral4ForCausalLM._from_config if config["model_type"] == "mistral4" else AutoModelForCausalLM.from_config
+    if config["model_type"] == "glm5_next_text":
+        build = glm5_next
     model = build(hf, attn_implementation="eager", dtype=torch.float32).float().eval()
     with torch.no_grad():
         kept = ("e_score_correction_bias", "layer_scalar", "act_fn.beta", "act_fn.eps")
@@ -645,6 +661,16 @@ def build_model(config, seed):
         for name, parameter in [*model.named_parameters(), *buffers]:
             parameter.copy_(torch.as_tensor(stored(config["model_type"], name, tuple(parameter.shape), seed)))
     return model
+
+
+def glm5_next(config, **options):
+    """transformers has this language model only together with its vision tower."""
+    from transformers import Glm5NextTextModel, GlmMoeDsaForCausalLM
+    from transformers.models.glm_moe_dsa import modeling_glm_moe_dsa as glm5
+    from unittest.mock import patch
+
+    with patch.object(glm5, "GlmMoeDsaModel", Glm5NextTextModel):
+        return GlmMoeDsaForCausalLM._from_config(config, **options)
 
 
 def stored(kind, name, shape, seed):
@@ -657,6 +683,11 @@ def stored(kind, name, shape, seed):
     if kind in ("granitemoe", "granitemoehybrid"):
         name = name.replace("experts.gate_up_proj", "input_linear.weight").replace("router.", "router.layer.")
         name = name.replace("experts.down_proj", "output_linear.weight")
+    if kind == "glm5_next_text":
+        name = name.replace("forget_gate.", "").replace("attn_hc.", "hc_attn_").replace("ffn_hc.", "hc_ffn_")
+        if name.endswith("conv1d.weight"):
+            parts = [name.replace("conv1d", f"{part}_conv1d") for part in "qkv"]
+            return np.concatenate([weights(part, (shape[0] // 3, *shape[1:]), seed) for part in parts])
     if name.endswith("ngram_embedding.weight"):
         shards = [name.replace(".weight", f".shard_{shard}.weight") for shard in range(NGRAM_SHARDS)]
         return np.concatenate([weights(shard, (shape[0] // NGRAM_SHARDS, shape[1]), seed) for shard in shards])

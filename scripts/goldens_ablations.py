@@ -92,7 +92,34 @@ QWEN4: Final = {
     "gates on a block's input": zeroed("input_mix_weight_up.weight"),
     "gates on a block's output": zeroed("block_inject_weight.weight"),
 }
+
+
+def with_one_decay_per_head(gate: Any) -> None:
+    gate.register_forward_hook(lambda _module, _inputs, decays: decays.mean(-1, keepdim=True).expand_as(decays))
+
+
+def with_unmixed_streams(connection: Any) -> None:
+    identity = torch.eye(connection.hc_mult)
+    connection.register_forward_hook(lambda _module, _inputs, out: (out[0], identity.expand_as(out[1]), out[2]))
+
+
+GLM5_NEXT: Final = {
+    "selection": configured(index_topk=256),
+    "groups of four tokens": configured(index_kpool=2),
+    "tokens after the last group": configured(index_kpool_always_select_tail=False),
+    "gates of the index keys": zeroed("index_kpool_compress_gate"),
+    "bias of those gates": zeroed("index_kpool_compress_ape"),
+    "decay by channel": patched("Glm5NextTextForgetGate", with_one_decay_per_head),
+    "bound on the decay": patched("Glm5NextTextForgetGate", lambda gate: setattr(gate, "safe_gate_lower_bound", None)),
+    "streams that mix": patched("Glm5NextTextHyperConnection", with_unmixed_streams),
+    "scores of the streams": zeroed("_hc.fn"),
+    "bias of those scores": zeroed("_hc.base"),
+    "Sinkhorn iterations": configured(hc_sinkhorn_iters=1),
+    "limit of the dense MLPs": patched("Glm5NextTextMLP", lambda mlp: setattr(mlp, "swiglu_limit", 1e9)),
+    "limit of the experts": patched("Glm5NextTextExperts", lambda experts: setattr(experts, "swiglu_limit", 1e9)),
+}
 ABLATIONS: Final[dict[str, dict[str, Ablation]]] = {
+    "glm5-next": GLM5_NEXT,
     "apertus1.5": {"tokens that only prompts have": patched("Apertus1p5TextForCausalLM", without_further_tokens)},
     "qwen4": QWEN4
     | {

@@ -13,6 +13,8 @@ position i. Row 0 is like any other, as in SGLang; vLLM zeroes its embedding for
 appends a row with the previous step's greedy token and its hidden state after the head's final norm. In a sparse model,
 the head's own indexer selects the keys at every step.
 
+The head of GLM-5.3-Flash has one residual stream, which transformers lacks, so this script connects its blocks as vLLM does.
+
 Qwen4's head takes the residual streams before they are mixed, and passes on its own. As in vLLM, their norm spans all
 streams; `MtpModel` normalizes each.
 
@@ -54,6 +56,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
     "glm4-moe": NEXTN,
     "glm4-moe-lite": NEXTN,
     "glm5": NEXTN,
+    "glm5-next": NEXTN,
     # Only its tensors show that Qwen3-Next has a head.
     "qwen3-next": {},
     "qwen3.5": QWEN3_5,
@@ -162,6 +165,25 @@ def nemotron_head(model: Any) -> Head:
     return Head(modules, run)
 
 
+def glm5_next_head(model: Any) -> Head:
+    config = model.config
+    block = copy.deepcopy(model.model.layers[-1])
+    del block.attn_hc, block.ffn_hc
+    enorm, hnorm, final_norm = (copy.deepcopy(block.input_layernorm) for _ in range(3))
+    projection = torch.nn.Linear(2 * config.hidden_size, config.hidden_size, bias=False)
+    mask = import_module(type(block).__module__).create_compression_mask
+
+    def run(tokens: Any, hidden: Any) -> Any:
+        x = projection(torch.cat([enorm(model.get_input_embeddings()(tokens)), hnorm(hidden)], dim=-1))
+        counts = mask(config=config, inputs_embeds=x, attention_mask=None, cache=None)
+        x = x + block.self_attn(block.input_layernorm(x), attention_mask=counts)[0]
+        return final_norm(x + block.mlp(block.post_attention_layernorm(x)))
+
+    prefix = f"model.layers.{config.num_hidden_layers}"
+    names = [f"{prefix}.enorm", f"{prefix}.hnorm", f"{prefix}.eh_proj", prefix, f"{prefix}.shared_head.norm"]
+    return Head(dict(zip(names, [enorm, hnorm, projection, block, final_norm], strict=True)), run)
+
+
 def fill(head: Head, kind: str, seed: int) -> list[str]:
     """Sets the head's weights, and returns the names of the tensors that a checkpoint has for them."""
     names = []
@@ -261,7 +283,8 @@ def make(name: str) -> None:
         assistant, tensors = build_assistant(head_config, seed + 1)
         drafts = partial(draft_with_assistant, model, assistant)
     else:
-        head = {"nemotron_h": nemotron_head, "qwen4_exp_text": stream_head}.get(config["model_type"], one_block_head)(model)
+        builders = {"nemotron_h": nemotron_head, "qwen4_exp_text": stream_head, "glm5_next_text": glm5_next_head}
+        head = builders.get(config["model_type"], one_block_head)(model)
         head_config, tensors = MODELS[name], fill(head, config["model_type"], seed)
         drafts = partial(draft, model, head)
     check_model(name, model, golden)

@@ -157,6 +157,21 @@ fn apertus_1_5_loads_as_it_is_published() {
 }
 
 #[test]
+fn glm_5_3_flash_loads_as_it_is_published() {
+    let config =
+        json!({"model_type": "glm5_next", "architectures": ["Glm5NextForConditionalGeneration"], "vision_config": {}});
+    assert_matches_beside_a_tower(&golden("glm5-next"), config, "model.visual.post_layernorm.weight", |tensors| {
+        let of_a_layer = tensors.keys().filter_map(|name| name.strip_prefix("model.layers.0."));
+        let published = "hc_attn_base hc_attn_fn hc_attn_scale hc_ffn_base hc_ffn_fn hc_ffn_scale input_layernorm down_proj \
+            gate_proj up_proj post_attention_layernorm A_log b_proj dt_bias f_a_proj f_b_proj g_a_proj g_b_proj k_conv1d \
+            k_proj o_norm o_proj q_conv1d q_proj v_conv1d v_proj";
+        let module = |name: &str| name.replace("self_attn.", "").replace("mlp.", "").replace(".weight", "");
+        assert_eq!(of_a_layer.map(module).collect::<Vec<_>>().join(" "), published);
+        rename(tensors, |name| name.replacen("model.", "model.language_model.", 1));
+    });
+}
+
+#[test]
 fn a_prompt_may_have_tokens_that_the_lm_head_lacks() {
     let (model, dir) = (golden("apertus1.5"), tempfile::tempdir().unwrap());
     let config = model.open(dir.path(), DType::F32).config;

@@ -286,7 +286,7 @@ fn every_family_gives_the_logits_of_one_device_with_tokens_or_queries_divided() 
             let found = difference(&partition, &*weights, &want);
             assert!(found <= ROUNDING, "{} with {token_ranks}: the logits differ by {found}", model.name);
         }
-        let has_pooled_keys = config.index_shape().is_some_and(|index| index.pooling > 1);
+        let has_pooled_keys = config.index_shape().is_some() && config.attention.latent.is_none();
         assert!(!has_pooled_keys || sizes.is_empty(), "{}", model.name);
         undivided.extend((sizes.is_empty() && !has_pooled_keys).then_some(model.name));
     }
@@ -315,15 +315,15 @@ fn a_gpu_divides_the_queries_of_deepseek_only_where_an_all_gather_takes_less_tha
 /// Proves that the sparse golden models are sensitive to the selection, at the tolerance of the tests of goldens.
 #[test]
 fn dense_attention_and_each_holders_own_best_keys_give_other_logits() {
-    for name in ["deepseek-v3.2", "glm5"] {
+    for name in ["deepseek-v3.2", "glm5", "glm5-next"] {
         let (_dir, ModelFiles { config, weights, .. }) = golden(name, json!({}));
         let (want, index) = (logits_of_one_device(&config, &*weights), config.index_shape().unwrap());
-        assert!(4 * index.top_k <= LENGTH);
+        assert!(4 * index.top_k * index.pooling <= LENGTH);
         let (_dir, dense) = golden(name, json!({"index_topk": LENGTH}));
         let all_keys = difference(&even(&dense.config, &*weights, (1, 1)), &*weights, &want);
         // Each of two ranks holds half of the tokens, and does not learn of the other's selection.
         let halves = even(&config, &*weights, (2, 1));
-        let isolated = Channels::connect(halves.layout(), Some(index.selection_width()));
+        let isolated = Channels::connect(halves.layout(), Some(2 * index.top_k));
         let own_best = difference_over(isolated, &halves, &*weights, &want);
         assert!(all_keys > 0.02 && own_best > 0.02, "{name}: {all_keys} and {own_best}");
     }

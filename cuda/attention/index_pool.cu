@@ -54,35 +54,58 @@ template <class T> struct Group {
     }
 };
 
-template <class T> __device__ __forceinline__ float own_element(const IndexPool &p, uint32_t row) {
-    return threadIdx.x < p.keys.dim ? to_float(static_cast<const T *>(p.k)[uint64_t(row) * p.keys.dim + threadIdx.x]) : 0.0f;
+// Of the keys or the gates `x`.
+template <class T> __device__ __forceinline__ float own_element(const IndexPool &p, const void *x, uint32_t row) {
+    return threadIdx.x < p.keys.dim ? to_float(static_cast<const T *>(x)[uint64_t(row) * p.keys.dim + threadIdx.x]) : 0.0f;
+}
+
+__device__ __forceinline__ bool is_stored(const IndexPool &p, const Slot &slot) {
+    return slot.block != NOT_STORED && holds(p.keys, slot.position / p.keys.pooling);
+}
+
+// This thread's element of the key of a `group` with gates, which `row` completes. The softmax is computed online.
+template <class T> __device__ __forceinline__ float gated_mean(const IndexPool &p, const Group<T> &group, uint32_t row) {
+    const uint32_t last = p.keys.pooling - 1, i = threadIdx.x;
+    float top = own_element<T>(p, p.gates, row) + p.bias[last * p.keys.dim + i], sum = own_element<T>(p, p.k, row), total = 1.0f;
+    for (uint32_t member = 0; member < last; member++) {
+        const float gate = group.get(p.keys.pooling + member, i) + p.bias[member * p.keys.dim + i], new_top = fmaxf(top, gate);
+        const float earlier = expf(top - new_top), weight = expf(gate - new_top);
+        sum = sum * earlier + weight * group.get(1 + member, i), total = total * earlier + weight, top = new_top;
+    }
+    return sum / total;
 }
 
 } // namespace indexer
 
 template <class T> __device__ __forceinline__ void index_remember(const IndexPool &p) {
     const uint32_t row = blockIdx.x, pooling = p.keys.pooling;
-    if (row >= begin_kernel(p.rows) || p.slots[row].block == NOT_STORED) {
+    if (row >= begin_kernel(p.rows) || !indexer::is_stored(p, p.slots[row])) {
         return;
     }
     const Slot slot = p.slots[row];
-    const indexer::Group<T> group{p.keys, slot.block, slot.position / pooling};
-    if (slot.position % pooling == 0) {
+    const indexer::Group<T> group{p.keys, slot.block, indexer::keys_before(p.keys, slot.position / pooling)};
+    if (p.gates == nullptr && slot.position % pooling == 0) {
         group.put(pooling, threadIdx.x < 2 * p.pairs ? p.table[uint64_t(row) * 2 * p.pairs + threadIdx.x] : 0.0f);
     }
     if (slot.position % pooling + 1 < pooling) {
-        group.put(1 + slot.position % pooling, indexer::own_element<T>(p, row));
+        group.put(1 + slot.position % pooling, indexer::own_element<T>(p, p.k, row));
+        if (p.gates != nullptr) {
+            group.put(pooling + slot.position % pooling, indexer::own_element<T>(p, p.gates, row));
+        }
     }
 }
 
 template <class T> __device__ __forceinline__ void index_pool(const IndexPool &p) {
     __shared__ float key[INDEX_THREADS];
     const uint32_t row = blockIdx.x, pooling = p.keys.pooling, i = threadIdx.x;
-    if (row >= begin_kernel(p.rows) || p.slots[row].block == NOT_STORED || (p.slots[row].position + 1) % pooling != 0) {
+    if (row >= begin_kernel(p.rows) || !indexer::is_stored(p, p.slots[row]) || (p.slots[row].position + 1) % pooling != 0) {
         return;
     }
-    const indexer::Group<T> group{p.keys, p.slots[row].block, p.slots[row].position / pooling};
-    float x = indexer::own_element<T>(p, row);
+    const indexer::Group<T> group{p.keys, p.slots[row].block, indexer::keys_before(p.keys, p.slots[row].position / pooling)};
+    if (p.gates != nullptr) {
+        return group.put(0, i < p.keys.dim ? indexer::gated_mean(p, group, row) : 0.0f);
+    }
+    float x = indexer::own_element<T>(p, p.k, row);
     for (uint32_t plane = 1; plane < pooling && i < p.keys.dim; plane++) {
         x += group.get(plane, i);
     }
@@ -103,8 +126,15 @@ __device__ __forceinline__ void index_expand(const IndexExpand &p) {
     if (row >= begin_kernel(p.rows)) {
         return;
     }
-    const uint32_t tokens = p.slots[row].position + 1, grouped = min(tokens / p.pooling, p.top_k) * p.pooling;
     const float *const groups = p.groups + uint64_t(row) * 2 * p.top_k;
+    // The used entries come first.
+    uint32_t used = 0;
+    for (uint32_t end = p.top_k; used < end;) {
+        const uint32_t middle = (used + end) / 2;
+        groups[p.top_k + middle] >= 1.0f ? used = middle + 1 : end = middle;
+    }
+    const uint32_t tokens = p.slots[row].position + 1, grouped = used * p.pooling;
+    const bool has_rest = indexer::holds(p.keys, tokens / p.pooling);
     float *const to = p.selection + uint64_t(row) * 2 * width;
     for (uint32_t i = threadIdx.x; i < width; i += INDEX_THREADS) {
         if (i < grouped) {
@@ -113,7 +143,7 @@ __device__ __forceinline__ void index_expand(const IndexExpand &p) {
         } else {
             const uint32_t position = tokens / p.pooling * p.pooling + i - grouped;
             to[i] = 0.0f;
-            to[width + i] = position < tokens ? float(position + 1) : 0.0f;
+            to[width + i] = has_rest && position < tokens ? float(position + 1) : 0.0f;
         }
     }
 }

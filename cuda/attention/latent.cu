@@ -321,9 +321,10 @@ __device__ __forceinline__ void store_latent_output(const LatentAttention &p, co
             p.lse[first + row] = natural_lse(top, sum);
         }
     }
-    constexpr uint32_t PADDING = (S::D - S::RANK) / 8;
-    for (uint32_t i = threadIdx.x; item.split == 0 && i < count * PADDING; i += LATENT_THREADS) {
-        *reinterpret_cast<uint4 *>(o + i / PADDING * S::D + S::RANK + i % PADDING * 8) = make_uint4(0, 0, 0, 0);
+    if constexpr (constexpr uint32_t PADDING = (S::D - S::RANK) / 8; PADDING > 0) {
+        for (uint32_t i = threadIdx.x; item.split == 0 && i < count * PADDING; i += LATENT_THREADS) {
+            *reinterpret_cast<uint4 *>(o + i / PADDING * S::D + S::RANK + i % PADDING * 8) = make_uint4(0, 0, 0, 0);
+        }
     }
     __syncthreads();
 #pragma unroll
@@ -429,13 +430,15 @@ extern "C" __global__ void __launch_bounds__(256) latent_plan(const __grid_const
 // Grid: at least the step's query tiles plus `max_parts`.
 #define LATENT_KERNEL(NAME, T, K, RANK, ROPE, ROWS)                                                                    \
     extern "C" __global__ void __launch_bounds__(256, ROWS == 16 ? 2 : 1)                                              \
-        attention_latent_r##RANK##_m##ROWS##_##NAME(const __grid_constant__ distkv::LatentAttention p) {               \
+        NAME(const __grid_constant__ distkv::LatentAttention p) {                                                      \
         distkv::attend_latent<T, K, distkv::LatentTile<RANK, ROPE, ROWS>>(p);                                          \
     }
-#define LATENT_TILE(RANK, ROPE, ROWS)                                                                                  \
-    LATENT_KERNEL(bf16, __nv_bfloat16, __nv_bfloat16, RANK, ROPE, ROWS)                                                \
-    LATENT_KERNEL(f16, __half, __half, RANK, ROPE, ROWS)                                                               \
-    LATENT_KERNEL(fp8_bf16, __nv_bfloat16, distkv::E4m3, RANK, ROPE, ROWS)
+#define LATENT_TYPES(NAME, RANK, ROPE, ROWS)                                                                           \
+    LATENT_KERNEL(NAME##_bf16, __nv_bfloat16, __nv_bfloat16, RANK, ROPE, ROWS)                                         \
+    LATENT_KERNEL(NAME##_f16, __half, __half, RANK, ROPE, ROWS)                                                        \
+    LATENT_KERNEL(NAME##_fp8_bf16, __nv_bfloat16, distkv::E4m3, RANK, ROPE, ROWS)
+#define LATENT_TILE(RANK, ROPE, ROWS) LATENT_TYPES(attention_latent_r##RANK##_m##ROWS, RANK, ROPE, ROWS)
+#define NOPE_TILE(RANK, ROWS) LATENT_TYPES(attention_latent_nope_r##RANK##_m##ROWS, RANK, 0, ROWS)
 LATENT_TILE(512, 64, 16)
 LATENT_TILE(512, 64, 64)
 LATENT_TILE(256, 64, 16)
@@ -445,3 +448,7 @@ LATENT_TILE(64, 16, 64)
 
 // Works with any grid size.
 DISTKV_KERNELS(latent_merge, LatentAttention, 256, 4)
+NOPE_TILE(512, 16)
+NOPE_TILE(512, 64)
+NOPE_TILE(64, 16)
+NOPE_TILE(64, 64)

@@ -37,7 +37,7 @@ template <class T> __device__ __forceinline__ void delta_convolve(const GatedDel
         return;
     }
     const Seq seq = p.seqs[found[0]];
-    const uint32_t stride = channels + p.value_heads * p.value_dim, source = source_page(p, seq);
+    const uint32_t stride = inputs_of(p), source = source_page(p, seq);
     const T *const x = static_cast<const T *>(p.qkvz) + uint64_t(seq.row) * stride + c;
     // A shorter convolution has leading taps of 0, and no state for them.
     const uint32_t unused = DELTA_MAX_TAPS - p.taps, lines = (channels + p.value_dim - 1) / p.value_dim;
@@ -134,7 +134,8 @@ template <class T> struct DeltaInputs {
         gates.fetch(p, row, head);
     }
 
-    __device__ __forceinline__ void stage(const GatedDelta &p, uint32_t head, DeltaTokens &to) const {
+    // With a decay by channel, `decay_channels` applies it, and alpha is 1.
+    template <bool BY_CHANNEL> __device__ __forceinline__ void stage(const GatedDelta &p, uint32_t head, DeltaTokens &to) const {
         const uint32_t token = threadIdx.x / KEY_LANES;
         const auto wide = [&](const Vec<T, 4> (&x)[KEY_RUNS], uint32_t run, uint32_t e) {
             return element(run) < p.key_dim ? to_float(x[run].item[e]) : 0.0f;
@@ -165,7 +166,7 @@ template <class T> struct DeltaInputs {
             store(&to.v[token][element(run)], values);
         }
         if (threadIdx.x % KEY_LANES == 0) {
-            const float alpha = expf(gates.log_decay(p, head));
+            const float alpha = BY_CHANNEL ? 1.0f : expf(gates.log_decay(p, head));
             const float scalars[4] = {alpha, gates.beta(p, head), qk, is_mamba(p) ? 0.0f : alpha};
             store(to.scalars[token], scalars);
         }
@@ -202,10 +203,31 @@ __device__ __forceinline__ void delta_step(const DeltaTokens &tokens, uint32_t t
     }
 }
 
+// Stages the factors by which the token in `row` decays each line of a head's matrix. KEY_LANES lanes share a token.
+__device__ __forceinline__ void stage_decays(const GatedDelta &p, uint32_t row, uint32_t head, float (&to)[DELTA_MAX_KEY_DIM]) {
+    const float *const a = p.a + (uint64_t(row) * p.value_heads + head) * p.key_dim, *const bias = p.time_bias + head * p.key_dim;
+    for (uint32_t i = threadIdx.x % KEY_LANES; i < DELTA_MAX_KEY_DIM; i += KEY_LANES) {
+        to[i] = i < p.key_dim ? expf(p.least_log_decay * sigmoid(-p.rate[head] * (a[i] + bias[i]))) : 0.0f;
+    }
+}
+
+__device__ __forceinline__ void decay_channels(const float (&decays)[DELTA_MAX_KEY_DIM], float (&state)[KEY_RUNS * 4][4]) {
+#pragma unroll
+    for (uint32_t run = 0; run < KEY_RUNS; run++) {
+        float alpha[4];
+        load(&decays[(run * KEY_LANES + threadIdx.x % KEY_LANES) * 4], alpha);
+#pragma unroll
+        for (uint32_t i = 0; i < 16; i++) {
+            state[run * 4 + i / 4][i % 4] *= alpha[i / 4];
+        }
+    }
+}
+
 // A thread block keeps DELTA_COLUMNS columns of one head's matrix in registers for all rows of a sequence. The next
 // tokens are fetched while the staged ones are applied.
-template <class T> __device__ __forceinline__ void delta_recur(const GatedDelta &p) {
+template <class T, bool BY_CHANNEL = false> __device__ __forceinline__ void delta_recur(const GatedDelta &p) {
     __shared__ DeltaTokens tokens;
+    __shared__ __align__(16) float decays[BY_CHANNEL ? DELTA_TOKENS : 1][DELTA_MAX_KEY_DIM];
     __shared__ DeltaLines lines;
     if (blockIdx.z >= p.step->seqs || p.seqs[blockIdx.z].rows >= p.chunked_from) {
         return begin_kernel();
@@ -232,13 +254,19 @@ template <class T> __device__ __forceinline__ void delta_recur(const GatedDelta 
     // A warp without columns only helps to stage tokens.
     const bool has_columns = first_column + threadIdx.x / 32 * (32 / KEY_LANES) * 4 < p.value_dim;
     for (uint32_t first = 0; first < seq.rows; first += DELTA_TOKENS) {
-        inputs.stage(p, head, tokens);
+        inputs.template stage<BY_CHANNEL>(p, head, tokens);
+        if constexpr (BY_CHANNEL) {
+            stage_decays(p, row_of(first), head, decays[threadIdx.x / KEY_LANES]);
+        }
         __syncthreads();
         if (first + DELTA_TOKENS < seq.rows) {
             inputs.fetch(p, row_of(first + DELTA_TOKENS), head, first_column);
         }
         for (uint32_t token = 0; has_columns && token < min(seq.rows - first, DELTA_TOKENS); token++) {
             float out[4];
+            if constexpr (BY_CHANNEL) {
+                decay_channels(decays[token], state);
+            }
             delta_step(tokens, token, state, out);
             if (threadIdx.x % KEY_LANES == 0 && column < p.value_dim) {
                 const uint64_t row = seq.row + first + token;
@@ -255,6 +283,8 @@ template <class T> __device__ __forceinline__ void delta_recur(const GatedDelta 
     }
 }
 
+template <class T> __device__ __forceinline__ void delta_recur_by_channel(const GatedDelta &p) { delta_recur<T, true>(p); }
+
 // out = rms_norm(out) * silu(z), with one warp per row and head.
 template <class T, bool SILU = true> __device__ __forceinline__ void delta_norm(const GatedDelta &p) {
     const uint32_t rows = begin_kernel(&p.step->rows), index = blockIdx.x * (DELTA_THREADS / 32) + threadIdx.x / 32;
@@ -263,7 +293,8 @@ template <class T, bool SILU = true> __device__ __forceinline__ void delta_norm(
         return;
     }
     T *const out = static_cast<T *>(p.out) + uint64_t(index) * p.value_dim;
-    const T *const z = static_cast<const T *>(p.qkvz) + uint64_t(row) * (channels + p.value_heads * p.value_dim) + channels;
+    const T *const z = p.z != nullptr ? static_cast<const T *>(p.z) + uint64_t(row) * p.value_heads * p.value_dim
+                                      : static_cast<const T *>(p.qkvz) + uint64_t(row) * inputs_of(p) + channels;
     float x[4], gate[4], weight[4], sum = 0.0f;
     for (uint32_t c = threadIdx.x % 32 * 4; c < p.value_dim; c += 32 * 4) {
         load(out + c, x);
@@ -325,6 +356,7 @@ template <class T> __device__ __forceinline__ void mamba_norm(const GatedDelta &
 DISTKV_KERNELS(delta_convolve, GatedDelta, distkv::DELTA_THREADS)
 // Grid: groups of DELTA_COLUMNS columns along x, value heads along y, sequences along z.
 DISTKV_KERNELS(delta_recur, GatedDelta, distkv::DELTA_THREADS, 3)
+DISTKV_KERNELS(delta_recur_by_channel, GatedDelta, distkv::DELTA_THREADS, 2)
 // Grid: one warp per row and value head.
 DISTKV_KERNELS(delta_norm, GatedDelta, distkv::DELTA_THREADS)
 DISTKV_KERNELS(delta_norm_sigmoid, GatedDelta, distkv::DELTA_THREADS)

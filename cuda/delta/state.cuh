@@ -10,6 +10,11 @@ __device__ __forceinline__ uint32_t channels_of(const GatedDelta &p) {
     return 2 * p.key_heads * p.key_dim + p.value_heads * p.value_dim;
 }
 
+// Elements per row of `qkvz`.
+__device__ __forceinline__ uint32_t inputs_of(const GatedDelta &p) {
+    return channels_of(p) + (p.z != nullptr ? 0 : p.value_heads * p.value_dim);
+}
+
 // The address of one of this layer's lines, in the state whose blocks begin at page `first_page`. P is
 // GatedDelta or StateLines.
 template <class P> __device__ __forceinline__ float *state_line(const P &p, uint32_t first_page, uint32_t line) {
@@ -36,7 +41,7 @@ struct Gates {
 
     __device__ __forceinline__ void fetch(const GatedDelta &p, uint32_t row, uint32_t head) {
         const float *const gates = p.gates + uint64_t(row) * p.gates_stride + head;
-        b = gates[0], a = gates[is_mamba(p) ? 0 : p.value_heads];
+        b = gates[0], a = gates[is_mamba(p) || p.a != nullptr ? 0 : p.value_heads];
     }
 
     __device__ __forceinline__ float time_step(const GatedDelta &p, uint32_t head) const {

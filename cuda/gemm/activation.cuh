@@ -17,6 +17,11 @@ template <bool FAST = false> __device__ __forceinline__ float gated(uint32_t gat
         u = u > 7.0f ? 7.0f : u < -7.0f ? -7.0f : u;
         return divide(g, 1.0f + __expf(-1.702f * g)) * (u + 1.0f);
     }
+    if (gating >= GATING_LIMITED) {
+        const float limit = __uint_as_float(gating);
+        g = g > limit ? limit : g;
+        u = u > limit ? limit : u < -limit ? -limit : u;
+    }
     return divide(g, 1.0f + __expf(-g)) * u;
 }
 

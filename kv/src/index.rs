@@ -8,7 +8,8 @@
 //! With *pooling*, one key stands for a group of consecutive tokens, and is computed when the last of them arrives. A tile
 //! then consists of *planes*, which each have the form above with one entry per group: first the keys, then one plane
 //! for each token of a group but the last, with that token's own key, and then the RoPE factors of its first token. So any
-//! token can be computed again, as speculation requires.
+//! token can be computed again, as speculation requires. With gates, the RoPE factors give way to one more plane for each
+//! token but the last, with that token's gates.
 
 use super::rblock::{KvDtype, KvShape};
 use super::step::TokenPart;
@@ -22,9 +23,20 @@ pub struct IndexKeys {
     pub dim: usize,
     /// Tokens per key.
     pub pooling: usize,
+    /// The tokens of a group have gates, which weight their keys.
+    pub has_gates: bool,
 }
 
 impl IndexKeys {
+    /// The planes of a tile.
+    pub fn planes(pooling: usize, has_gates: bool) -> usize {
+        match pooling {
+            1 => 1,
+            _ if has_gates => 2 * pooling - 1,
+            _ => 1 + pooling,
+        }
+    }
+
     /// The most rBlocks whose keys fit into one block of a pool of this shape.
     pub fn span(&self, pool: &KvShape) -> usize {
         (pool.layers as usize * (pool.layer_bytes() / self.tile_bytes(pool)) / self.layers).max(1)
@@ -42,7 +54,7 @@ impl IndexKeys {
     }
 
     fn tile_bytes(&self, pool: &KvShape) -> usize {
-        self.plane_bytes(pool) * if self.pooling > 1 { 1 + self.pooling } else { 1 }
+        self.plane_bytes(pool) * Self::planes(self.pooling, self.has_gates)
     }
 }
 
@@ -128,7 +140,7 @@ mod tests {
     }
 
     fn keys(layers: usize, pooling: usize) -> IndexKeys {
-        IndexKeys { layers, dim: 128, pooling }
+        IndexKeys { layers, dim: 128, pooling, has_gates: false }
     }
 
     #[test]
@@ -136,6 +148,13 @@ mod tests {
         let qwen = KvShape { layers: 12, kv_heads: 2, head_dim: 256, block_tokens: 16, dtype: KvDtype::Bf16 };
         assert_eq!((keys(12, 4).tile_bytes(&qwen), keys(12, 4).span(&qwen)), (5 * 4 * 256, 6));
         assert!(keys(12, 4).fit(&qwen) && !keys(12, 4).fit(&KvShape { block_tokens: 6, ..qwen }));
+    }
+
+    #[test]
+    fn gates_take_a_plane_for_each_token_of_a_group_but_the_last() {
+        let (glm, gated) = (KvShape { head_dim: 256, ..latents(11, 16, KvDtype::Bf16) }, keys(11, 4));
+        let gated = IndexKeys { has_gates: true, ..gated };
+        assert_eq!((gated.tile_bytes(&glm), gated.span(&glm)), (7 * 4 * 256, 2));
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! A model's configuration, independent of the file format and resolved to the values that the transformer needs. The
 //! parsers (`hf`, `gguf`) reject unknown fields that could change the computation.
 
-use std::ops::Range;
+mod streams;
 
 use distkv_compute::device::experts::{Gating, Routing};
 use distkv_compute::device::{
-    AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, NgramHash, NgramState, PositionEncoding,
-    QueryScaling, Rope, StateLayer, Window,
+    AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, NgramState, PositionEncoding, QueryScaling,
+    Rope, StateLayer, Window,
 };
 use distkv_kv::groups::LayerGroups;
 use distkv_kv::groups::slices::Slice;
@@ -15,6 +15,7 @@ use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_kv::step::HeadKind;
 use serde::{Deserialize, Serialize};
 
+pub use self::streams::{Mixing, Ngrams, Streams};
 use crate::weights::LayerParam;
 
 /// Model family. Selects parsing rules and tensor names, and is shown by `inspect`. The forward pass depends only on
@@ -70,6 +71,8 @@ pub enum Family {
     Llama4,
     /// Qwen3.8-Flash-Next and Qwen4.
     Qwen4,
+    /// GLM-5.3-Flash.
+    Glm5Next,
     /// This and the following families are [encoders](crate::encoder).
     Bert,
     Roberta,
@@ -193,44 +196,6 @@ pub struct TokenInputs {
     pub vocab: usize,
 }
 
-/// Several residual streams; see [`StreamKernels`](distkv_compute::device::StreamKernels).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Streams {
-    pub count: usize,
-    /// The size of the bottleneck from which a block computes how to mix them.
-    pub rank: usize,
-}
-
-/// Hashed n-gram embeddings; see [`NgramKernels`](distkv_compute::device::NgramKernels).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ngrams {
-    pub hash: NgramHash,
-    /// Elements per row of the table.
-    pub dim: usize,
-    /// The table's rows, including padding.
-    pub rows: usize,
-    /// The table is stored in tensors of this many rows. The last may have fewer.
-    pub shard_rows: usize,
-    /// Length of the convolution.
-    pub taps: usize,
-}
-
-impl Ngrams {
-    pub fn shards(&self) -> usize {
-        self.rows.div_ceil(self.shard_rows)
-    }
-
-    /// The rows of these `shards`.
-    pub fn rows_of(&self, shards: Range<usize>) -> Range<usize> {
-        (shards.start * self.shard_rows).min(self.rows)..(shards.end * self.shard_rows).min(self.rows)
-    }
-
-    /// The elements of all heads.
-    pub fn width(&self) -> usize {
-        self.hash.head_rows.len() * self.dim
-    }
-}
-
 /// The layers in which the tokens of an image attend to each other in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bidirectional {
@@ -282,6 +247,10 @@ pub struct Extras {
     pub recurrent_norm_eps: Option<f32>,
     /// See [`DeltaNet::sigmoid_gate`](distkv_compute::device::DeltaNet::sigmoid_gate).
     pub sigmoid_recurrent_gate: bool,
+    /// See [`DeltaNet::least_log_decay`](distkv_compute::device::DeltaNet::least_log_decay).
+    pub least_log_decay: f32,
+    /// Epsilon of the norms of both bottlenecks of latent attention.
+    pub bottleneck_eps: f32,
     /// Set if there are several residual streams.
     pub streams: Option<Streams>,
     /// One entry for each layer, or none. Only a recurrent layer of a model with `streams` can have n-grams.
@@ -331,6 +300,8 @@ impl Default for Extras {
             norm_offset: 0.0,
             recurrent_norm_eps: None,
             sigmoid_recurrent_gate: false,
+            least_log_decay: 0.0,
+            bottleneck_eps: 1e-6,
             streams: None,
             ngrams: Vec::new(),
             local_rope: None,
@@ -399,6 +370,21 @@ impl ModelConfig {
     /// The elements of a row of all residual streams.
     pub fn stream_width(&self) -> usize {
         self.hidden * self.extras.streams.map_or(1, |streams| streams.count)
+    }
+
+    /// The streams that reach the final norm, and that a prediction head continues.
+    pub fn final_streams(&self) -> Option<Streams> {
+        self.extras.streams.filter(|streams| streams.rank().is_some())
+    }
+
+    /// The elements of a row of the [final streams](Self::final_streams), or of the only one.
+    pub fn final_width(&self) -> usize {
+        self.hidden * self.final_streams().map_or(1, |streams| streams.count)
+    }
+
+    /// The streams that `layer` reads and writes, if there are several.
+    pub fn streams_at(&self, layer: usize) -> Option<Streams> {
+        if layer < self.model_layers() { self.extras.streams } else { self.final_streams() }
     }
 
     pub fn ngrams(&self, layer: usize) -> Option<&Ngrams> {
@@ -615,8 +601,12 @@ impl ModelConfig {
 
     pub fn layer_groups(&self) -> LayerGroups {
         let indexers = self.mixers.iter().filter_map(Mixer::indexer).count();
-        let index =
-            self.index_shape().map(|IndexShape { dim, pooling, .. }| IndexKeys { layers: indexers, dim, pooling });
+        let index = self.index_shape().map(|IndexShape { dim, pooling, has_gates, .. }| IndexKeys {
+            layers: indexers,
+            dim,
+            pooling,
+            has_gates,
+        });
         if let Some(shape) = self.delta_shape() {
             let layers: Vec<_> = self.attention_by_layer().collect();
             let mut groups = LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>(), shape.row_bytes());

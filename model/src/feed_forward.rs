@@ -192,7 +192,11 @@ fn inputs(gating: Gating, gate_and_up: &[Param; 2]) -> &[Param] {
 fn dense_gating<D: Device>(loader: &mut Loader<'_, D>, layer: usize) -> Result<Gating, LoadError> {
     Ok(match loader.config.extras.ungated {
         None if loader.config.extras.gelu => Gating::Gelu,
-        None => Gating::Silu,
+        // The experts' limit applies to the dense MLPs too.
+        None => match loader.config.mixture {
+            Some(Mixture { gating: limited @ Gating::Limited(_), .. }) => limited,
+            _ => Gating::Silu,
+        },
         Some(Ungated::SquaredRelu) => Gating::SquaredRelu,
         Some(Ungated::Xielu) => {
             let params = [P::XieluPositive, P::XieluNegative, P::XieluBeta, P::XieluEps];

@@ -9,8 +9,8 @@ use distkv_compute::device::{
 };
 
 use crate::config::{
-    AttentionKind, Extras, Family, FeedForwardKind, KvScales, Mixer, Mixture, ModelConfig, Ngrams, Sparse, Streams,
-    TokenInputs,
+    AttentionKind, Extras, Family, FeedForwardKind, KvScales, Mixer, Mixing, Mixture, ModelConfig, Ngrams, Sparse,
+    Streams, TokenInputs,
 };
 use crate::params::possible_params;
 use crate::share::Share;
@@ -53,6 +53,10 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
         (streams, config.extras.sigmoid_recurrent_gate).feed(&mut hasher);
         config.index_shape().map(|index| (index, index.pooling)).feed(&mut hasher);
         config.extras.ngrams.feed(&mut hasher);
+    }
+    if config.delta_shape().is_some_and(|shape| shape.rule == UpdateRule::DeltaByChannel) {
+        "decay by channel".feed(&mut hasher);
+        config.extras.least_log_decay.feed(&mut hasher);
     }
     if config.has_head() {
         "prediction head".feed(&mut hasher);
@@ -151,6 +155,7 @@ feed_numbers! {
         Gating::Clamped => 2,
         Gating::SquaredRelu => 3,
         Gating::Xielu { .. } => 4,
+        Gating::Limited(limit) => 5 | u64::from(limit.to_bits()) << 32,
     };
     FeedForwardKind: |kind| match kind {
         FeedForwardKind::Absent => 0,
@@ -197,6 +202,7 @@ feed_numbers! {
         Family::EmbeddingGemma => 36,
         Family::Llama4 => 37,
         Family::Qwen4 => 38,
+        Family::Glm5Next => 39,
     };
 }
 
@@ -209,7 +215,7 @@ feed_structs! {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
         wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv;
         rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, head, numbers_blocks, input_vocab,
-        chunks_attention, sigmoid_recurrent_gate, streams, ngrams
+        chunks_attention, sigmoid_recurrent_gate, streams, ngrams, least_log_decay, bottleneck_eps
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
     Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent, weighs_inputs }
@@ -220,8 +226,8 @@ feed_structs! {
     AttentionKind { rope, gated, norm_spans_heads; weightless_norm, index }
     LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale }
     DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads; rule }
-    IndexShape { heads, dim, top_k, interleaved; pooling }
-    Streams { count, rank }
+    IndexShape { heads, dim, top_k, interleaved; pooling, has_gates }
+    Streams { count, mixing }
     Ngrams { hash, dim, rows, taps; shard_rows }
     NgramHash { multipliers, head_rows, boundary }
     Sparse { index, is_shared }
@@ -240,6 +246,17 @@ impl Feed for Mixer {
             Self::Latent { shape, query_rank, sparse: Some(sparse) } => {
                 (4u32, ((shape, query_rank), sparse)).feed(hasher);
             }
+            Self::Recurrent(shape @ DeltaShape { rule: UpdateRule::DeltaByChannel, .. }) => (5u32, shape).feed(hasher),
+        }
+    }
+}
+
+impl Feed for Mixing {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        match *self {
+            Self::Gated { rank } => rank.feed(hasher),
+            // No bottleneck has the size 0.
+            Self::Balanced { iterations, eps } => (0u32, (iterations, eps)).feed(hasher),
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct Weights<D: Device> {
     hidden: usize,
     /// Only the last stage has it.
     final_norm: Option<NormWeights<D>>,
-    /// It follows that norm if there are several residual streams.
+    /// It applies that norm if there are several residual streams.
     final_reader: Option<StreamReader<D>>,
     /// Only the last stage has it, and not if it is tied to `embedding` on this rank.
     lm_head: Option<D::Matrix>,
@@ -76,10 +76,9 @@ impl<D: Device> Weights<D> {
             first_layer: share.layers.start,
             hidden: config.hidden,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
-            final_reader: match is_last {
-                true => StreamReader::load(loader, [Param::FinalReadDown, Param::FinalReadUp])?,
-                false => None,
-            },
+            final_reader: (config.extras.streams.filter(|_| is_last))
+                .map(|streams| StreamReader::load(loader, streams, [Param::FinalReadDown, Param::FinalReadUp]))
+                .transpose()?,
             inputs: PerLayerInputs::load(loader)?,
             head_site: is_last.then(|| loader.head_site()),
             logit_cap: config.extras.logit_cap,

@@ -10,7 +10,7 @@ use super::mixer::Mixer;
 use super::ngrams::NgramBlock;
 use super::per_layer_inputs::PerLayerInputBlock;
 use super::share::StageRanks;
-use super::streams::Connection;
+use super::streams::{Connection, ConnectionParams};
 use super::weights::{LayerParam as P, Param};
 
 pub(super) struct Layer<D: Device> {
@@ -33,9 +33,8 @@ impl<D: Device> Layer<D> {
     pub fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(index, param);
         let output = if loader.has(at(P::DeltaOut)) { P::DeltaOut } else { P::O };
-        let of_mixer =
-            Connection::load(loader, [P::AttentionNorm, P::MixerReadDown, P::MixerReadUp, P::MixerWrite].map(at))?;
-        let of_mlp = Connection::load(loader, [P::MlpNorm, P::MlpReadDown, P::MlpReadUp, P::MlpWrite].map(at))?;
+        let of_mixer = Connection::load(loader, index, ConnectionParams::MIXER)?;
+        let of_mlp = Connection::load(loader, index, ConnectionParams::MLP)?;
         let connections = of_mixer.zip(of_mlp).map(<[_; 2]>::from);
         let norm = |loader: &mut Loader<'_, D>, param| match connections {
             Some(_) => Ok(None),

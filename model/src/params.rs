@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use distkv_compute::device::UpdateRule;
 use distkv_compute::device::disk::Stored;
 use distkv_compute::device::tensor::RawTensor;
+use distkv_compute::device::{DeltaShape, UpdateRule, stream_weights};
 
-use crate::config::{AttentionKind, Mixer, ModelConfig, Ngrams, Streams, Ungated};
+use crate::config::{AttentionKind, Mixer, Mixing, ModelConfig, Ngrams, Streams, Ungated};
 use crate::mapping::Mapping;
 use crate::safetensors::{Naming, Packing};
 use crate::weights::{LayerParam, Param};
@@ -89,7 +89,7 @@ const LAYER_PARAMS: [LayerParam; 33] = [
     LayerParam::InputPostNorm,
 ];
 
-/// The parameters that were added since. Append new ones.
+/// The parameters that were added before prediction heads.
 const LATER_PARAMS: &[LayerParam] = &[
     LayerParam::SharedGate,
     LayerParam::QDown,
@@ -146,11 +146,31 @@ const STREAM_PARAMS: &[LayerParam] = &[
     LayerParam::NgramConv,
 ];
 
+/// The parameters that follow all others. Append new ones.
+const LAST_PARAMS: &[LayerParam] = &[
+    LayerParam::DeltaQ,
+    LayerParam::DeltaK,
+    LayerParam::DeltaV,
+    LayerParam::DeltaQConv,
+    LayerParam::DeltaKConv,
+    LayerParam::DeltaVConv,
+    LayerParam::DeltaADown,
+    LayerParam::DeltaZDown,
+    LayerParam::IndexGates,
+    LayerParam::IndexGateBias,
+    LayerParam::MixerScores,
+    LayerParam::MixerScoreBias,
+    LayerParam::MixerScoreFactors,
+    LayerParam::MlpScores,
+    LayerParam::MlpScoreBias,
+    LayerParam::MlpScoreFactors,
+];
+
 /// What a prediction head has besides an ordinary layer.
 pub const HEAD_PARAMS: [LayerParam; 4] =
     [LayerParam::HeadEmbeddingNorm, LayerParam::HeadHiddenNorm, LayerParam::HeadProjection, LayerParam::HeadNorm];
 
-/// The same for a model with several residual streams.
+/// The same for a head that [continues several streams](ModelConfig::final_streams).
 const STREAM_HEAD_PARAMS: [LayerParam; 7] = [
     LayerParam::HeadEmbeddingNorm,
     LayerParam::HeadHiddenNorm,
@@ -166,7 +186,7 @@ const ASSISTANT_PARAMS: [LayerParam; 4] =
     [LayerParam::HeadProjection, LayerParam::HeadNorm, LayerParam::HeadOutput, LayerParam::HeadLogits];
 
 pub(crate) fn head_params(config: &ModelConfig) -> &'static [LayerParam] {
-    match (config.assistant(), config.extras.streams) {
+    match (config.assistant(), config.final_streams()) {
         (Some(_), _) => &ASSISTANT_PARAMS,
         (None, Some(_)) => &STREAM_HEAD_PARAMS,
         (None, None) => &HEAD_PARAMS,
@@ -206,18 +226,19 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
                 .flat_map(|layer| head_params(config).iter().map(move |&p| Param::Layer(layer, p))),
         )
         .chain(config.extras.streams.into_iter().flat_map(|_| stream_params(config)))
+        .chain(LAST_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
 }
 
 impl OptionalParams {
     /// Returns `(rows, cols)` of `param`, or `None` if the model has no such parameter. A vector has one row.
     pub fn shape(&self, config: &ModelConfig, param: Param) -> Option<(usize, usize)> {
         let hidden = config.hidden;
-        let (inputs, width) = (config.extras.token_inputs, config.stream_width());
+        let (inputs, width) = (config.extras.token_inputs, config.final_width());
         let (layer, param) = match param {
             Param::Embedding => return Some((config.input_vocab(), hidden)),
             Param::FinalNorm => return Some((1, width)),
-            Param::FinalReadDown => return config.extras.streams.map(|streams| (streams.rank, width)),
-            Param::FinalReadUp => return config.extras.streams.map(|streams| (width, streams.rank)),
+            Param::FinalReadDown => return config.extras.streams?.rank().map(|rank| (rank, width)),
+            Param::FinalReadUp => return config.extras.streams?.rank().map(|rank| (width, rank)),
             Param::LmHead => return (!config.tied_embeddings).then_some((config.vocab, hidden)),
             Param::TokenInputs => return inputs.map(|inputs| (inputs.vocab, config.model_layers() * inputs.width)),
             Param::ContextInputs => return inputs.map(|inputs| (config.model_layers() * inputs.width, hidden)),
@@ -227,7 +248,7 @@ impl OptionalParams {
         if layer >= config.layers {
             return None;
         }
-        if let Some(shape) = config.extras.streams.and_then(|streams| stream_shape(config, streams, layer, param)) {
+        if let Some(shape) = config.streams_at(layer).and_then(|streams| stream_shape(config, streams, layer, param)) {
             return Some(shape);
         }
         let (hidden, ffn) = (config.layer_hidden(layer), config.dense_ffn(layer));
@@ -308,6 +329,8 @@ impl OptionalParams {
                 P::IndexK => mixer.indexer().map(|index| (index.dim, hidden)),
                 P::IndexWeights => mixer.indexer().map(|index| (index.heads, hidden)),
                 P::IndexNorm | P::IndexNormBias => mixer.indexer().map(|index| (1, index.dim)),
+                P::IndexGates => mixer.indexer().filter(|it| it.has_gates).map(|index| (index.dim, hidden)),
+                P::IndexGateBias => mixer.indexer().filter(|it| it.has_gates).map(|index| (index.pooling, index.dim)),
                 P::QDown => query_rank.map(|rank| (rank, hidden)),
                 P::QDownNorm => query_rank.map(|rank| (1, rank)),
                 P::Q => Some((shape.heads * shape.qk_dim(), query_rank.unwrap_or(hidden))),
@@ -319,6 +342,9 @@ impl OptionalParams {
                 P::O => Some((hidden, shape.heads * shape.value_dim)),
                 _ => None,
             },
+            Mixer::Recurrent(shape) if shape.rule == UpdateRule::DeltaByChannel => {
+                by_channel_shape(&shape, hidden, param)
+            }
             Mixer::Recurrent(shape) => match (param, self.grouped_delta_inputs) {
                 (P::MambaC | P::MambaB, _) if shape.rule == UpdateRule::Mamba2 => Some((shape.key_width(), hidden)),
                 (P::MambaX, _) if shape.rule == UpdateRule::Mamba2 => Some((shape.value_width(), hidden)),
@@ -354,17 +380,45 @@ impl OptionalParams {
     }
 }
 
+/// The shape of a parameter of a delta net with a decay by channel.
+fn by_channel_shape(shape: &DeltaShape, hidden: usize, param: LayerParam) -> Option<(usize, usize)> {
+    use LayerParam as P;
+    Some(match param {
+        P::DeltaQ | P::DeltaK => (shape.key_width(), hidden),
+        P::DeltaV => (shape.value_width(), hidden),
+        P::DeltaQConv | P::DeltaKConv => (shape.key_width(), shape.taps),
+        P::DeltaVConv => (shape.value_width(), shape.taps),
+        P::DeltaADown | P::DeltaZDown => (shape.key_dim, hidden),
+        P::DeltaA => (shape.decays(), shape.key_dim),
+        P::DeltaZ => (shape.value_width(), shape.key_dim),
+        P::DeltaB => (shape.value_heads, hidden),
+        P::DeltaLogRate => (1, shape.value_heads),
+        P::DeltaTimeBias => (1, shape.decays()),
+        P::DeltaNorm => (1, shape.norm_len()),
+        P::DeltaOut => (hidden, shape.value_width()),
+        _ => return None,
+    })
+}
+
 /// The shape of a parameter, if it follows from the model's several residual streams.
 fn stream_shape(config: &ModelConfig, streams: Streams, layer: usize, param: LayerParam) -> Option<(usize, usize)> {
     use LayerParam as P;
     let (hidden, width, ngrams) = (config.hidden, config.stream_width(), config.ngrams(layer));
+    let Mixing::Gated { rank } = streams.mixing else {
+        return match param {
+            P::MixerScores | P::MlpScores => Some((stream_weights(streams.count), width)),
+            P::MixerScoreBias | P::MlpScoreBias => Some((1, stream_weights(streams.count))),
+            P::MixerScoreFactors | P::MlpScoreFactors => Some((1, 3)),
+            _ => None,
+        };
+    };
     if STREAM_HEAD_PARAMS.contains(&param) && config.head_layer() != Some(layer) {
         return None;
     }
     match param {
         P::AttentionNorm | P::MlpNorm | P::HeadHiddenNorm | P::HeadNorm => Some((1, width)),
-        P::MixerReadDown | P::MlpReadDown | P::HeadReadDown => Some((streams.rank, width)),
-        P::MixerReadUp | P::MlpReadUp | P::HeadReadUp => Some((width, streams.rank)),
+        P::MixerReadDown | P::MlpReadDown | P::HeadReadDown => Some((rank, width)),
+        P::MixerReadUp | P::MlpReadUp | P::HeadReadUp => Some((width, rank)),
         P::MixerWrite | P::MlpWrite => Some((streams.count, width)),
         P::HeadProjection | P::HeadStreamProjection => Some((hidden, hidden)),
         P::NgramShard(shard) => ngrams.map(|it| (it.rows_of(shard as usize..shard as usize + 1).len(), it.dim)),

@@ -107,6 +107,16 @@ pub enum LayerParam {
     DeltaTimeBias,
     DeltaNorm,
     DeltaOut,
+    /// With a decay by channel, `q`, `k` and `v` have projections and convolutions of their own.
+    DeltaQ,
+    DeltaK,
+    DeltaV,
+    DeltaQConv,
+    DeltaKConv,
+    DeltaVConv,
+    /// `DeltaA` and `DeltaZ` then read these bottlenecks of `key_dim` elements.
+    DeltaADown,
+    DeltaZDown,
     /// Mamba-2's projections to C, B and x. It also has `DeltaZ`, `DeltaA` and the parameters from `DeltaConv` on, whose
     /// channels it orders x, B, C.
     MambaC,
@@ -119,10 +129,13 @@ pub enum LayerParam {
     IndexQ,
     IndexK,
     IndexWeights,
-    /// The norm of the index key. With pooling, it is an RMSNorm, and the queries have one too.
+    /// The norm of the index key. Outside latent attention, it is an RMSNorm, and the queries have one too.
     IndexNorm,
     IndexNormBias,
     IndexQueryNorm,
+    /// The projection to the [gates](distkv_compute::device::Pooling::Gated) of pooled index keys, and their bias.
+    IndexGates,
+    IndexGateBias,
     /// With several residual streams: how the mixer and the feed-forward block read them, as in [`Param::FinalReadDown`],
     /// and the gates of their outputs, `[streams, streams · hidden]`.
     MixerReadDown,
@@ -131,6 +144,14 @@ pub enum LayerParam {
     MlpReadDown,
     MlpReadUp,
     MlpWrite,
+    /// With [balanced](crate::config::Mixing::Balanced) streams, for the mixer and for the feed-forward block: the projection
+    /// to the scores, their bias, and one factor for each of the three kinds of weights.
+    MixerScores,
+    MixerScoreBias,
+    MixerScoreFactors,
+    MlpScores,
+    MlpScoreBias,
+    MlpScoreFactors,
     /// A part of the table of [n-grams](crate::config::Ngrams).
     NgramShard(u32),
     /// Their projections, the norms of the keys, the streams and the convolution's input, and its weights
@@ -238,6 +259,7 @@ impl Param {
                 matches!(param, P::Q | P::K | P::V | P::O | P::Gate | P::Up | P::Down)
                     || matches!(param, P::QDown | P::KvDown | P::KvUp | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
                     || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
+                    || matches!(param, P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown)
                     || matches!(param, P::MambaC | P::MambaB | P::MambaX | P::ExpertsIn | P::ExpertsOut)
                     || matches!(param, P::IndexQ | P::IndexK | P::IndexWeights)
                     || matches!(param, P::InputGate | P::InputProjection | P::NgramKeys | P::NgramValue)

@@ -12,6 +12,7 @@ from typing import ClassVar
 from plan import (
     FAMILIES,
     GEMMA4,
+    GLM5_NEXT,
     QWEN4,
     ROOT,
     Divisors,
@@ -54,6 +55,12 @@ SIZES: dict[str, Json] = {
     "deepseek-v2-lite": {**LATENT, "n_routed_experts": 2, "num_experts_per_tok": 2},
     "deepseek-v3.2": SPARSE,
     "glm5": {**SPARSE, "indexer_types": ["full", "full"]},
+    GLM5_NEXT: {
+        **SPARSE,
+        "layer_types": ["linear_attention", "indexed_attention"],
+        "mlp_layer_types": ["dense", "dense"],
+        "linear_attn_config": {"num_heads": 2, "head_dim": 32, "gate_lower_bound": -0.25},
+    },
     "nemotron-h": {**ONE_KV_HEAD, "hybrid_override_pattern": "M*-*"},
     "nemotron3": {**TWO_HEADS, "layers_block_type": ["mamba", "attention", "moe", "attention"], "n_routed_experts": 3},
 }

@@ -21,13 +21,13 @@ FAMILIES = {
     "sparse": ["deepseek-v3.2", "glm5"],
     "Mamba-2": ["nemotron-h", "nemotron3"],
 }
-# It replaces the hybrid and sparse families in some seeds, because it is both.
-QWEN4 = "qwen4-exp"
+# These replace the hybrid and sparse families in some seeds, because they are both.
+QWEN4, GLM5_NEXT = "qwen4-exp", "glm5-next"
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3", QWEN4: QWEN4}
 TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
 # The families that have a prediction head.
-HEADS = ["deepseek-v3", "nemotron3", QWEN4, *FAMILIES["hybrid"], *FAMILIES["sparse"]]
+HEADS = ["deepseek-v3", "nemotron3", QWEN4, GLM5_NEXT, *FAMILIES["hybrid"], *FAMILIES["sparse"]]
 # It replaces Gemma 3 in some seeds, and always has an assistant as its head.
 GEMMA4 = "gemma4"
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear", "silent", "lossy"]
@@ -149,9 +149,11 @@ class Plan:
             family = GEMMA4
         if family in FAMILIES["hybrid"] + FAMILIES["sparse"] and random.Random(f"qwen4 {seed}").random() < 0.2:
             family = QWEN4
+        if family in FAMILIES["hybrid"] + FAMILIES["sparse"] and random.Random(f"glm5-next {seed}").random() < 0.2:
+            family = GLM5_NEXT
         if not has_stages(golden_config(family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]
-        is_latent = family in FAMILIES["MLA"] + FAMILIES["sparse"]
+        is_latent = family in [*FAMILIES["MLA"], *FAMILIES["sparse"], GLM5_NEXT]
         divides_tokens = not is_latent and family != QWEN4 and random.Random(f"tokens {seed}").random() < 0.25
         if divides_tokens:
             layouts = ["-tp 2", "-tp 2", *layouts[:1]]
@@ -349,7 +351,7 @@ def write_models(binary: str, family: str, work: Path, config: Json | None = Non
         text = config | {"hidden_size": 32, "num_hidden_layers": 2, "layer_types": config["layer_types"][:2]}
         assistant = {"model_type": "gemma4_assistant", "backbone_hidden_size": config["hidden_size"], "text_config": text}
         return model, synth("draft", assistant), vocab
-    if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], QWEN4]:
+    if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], QWEN4, GLM5_NEXT]:
         # A model that drafts for itself has most of its proposals accepted.
         return model, model, vocab
     # A draft model cannot have recurrent state or index keys.

@@ -11,9 +11,9 @@ use distkv_compute::device::mailbox::LanePort;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf, NgramBuffers,
-    NgramState, NgramTable, Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
-    StreamWrite, Window,
+    AttentionShape, Balancing, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf,
+    NgramBuffers, NgramState, NgramTable, Norm, PartOrder, Pass, Pooling, PositionEncoding, Result, StateLayer,
+    StepImages, StepInput, StreamWrite, Window,
 };
 use distkv_engine::node::device::EngineDevice;
 use distkv_engine::node::{Instance, ModelParts, NodeError};
@@ -167,9 +167,9 @@ impl SparseKernels for Hooked {
         fn index_append(shape: &IndexShape, rope: usize, layer: &IndexLayer, pool: &KvPool, q: &mut Buffer, k: &Buffer);
         fn select_keys(shape: &IndexShape, layer: &IndexLayer, pool: &KvPool, q: &Buffer, weights: Option<&Buffer>,
             selection: &mut Buffer);
-        fn append_pooled(shape: &IndexShape, rope: usize, norm: Norm<'_, Vector>, layer: &IndexLayer, pool: &KvPool,
+        fn append_pooled(shape: &IndexShape, pooling: Pooling<'_, Vector, Buffer>, layer: &IndexLayer, pool: &KvPool,
             k: &Buffer);
-        fn expand_selection(shape: &IndexShape, groups: &Buffer, selection: &mut Buffer);
+        fn expand_selection(shape: &IndexShape, layer: &IndexLayer, groups: &Buffer, selection: &mut Buffer);
         fn append_by_token(shape: &AttentionShape, rope: usize, norms: Option<HeadNorms<'_, Vector>>, layer: KvLayer,
             pool: &KvPool, qkv: &mut Buffer);
         fn merge_selections(layer: &IndexLayer, all: &Buffer, rows: usize, selection: &mut Buffer);
@@ -217,6 +217,8 @@ impl StreamKernels for Hooked {
         fn norm_streams(streams: &Buffer, rows: usize, count: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
         fn scaled_silu(x: &mut Buffer, rows: usize, factor: f32);
         fn mix_streams(gates: &Buffer, normed: &Buffer, rows: usize, out: &mut Buffer);
+        fn balance_streams(balancing: &Balancing<Vector>, rows: usize, scores: &mut Buffer);
+        fn sum_streams(streams: &Buffer, rows: usize, weights: Option<&Buffer>, out: &mut Buffer);
         fn write_streams(x: &Buffer, rows: usize, how: StreamWrite<'_, Buffer>, streams: &mut Buffer);
     }
 }

@@ -12,7 +12,7 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 25] = [
+const MODELS: [&str; 26] = [
     "apertus",
     "apertus1.5",
     "deepseek-v2",
@@ -21,6 +21,7 @@ const MODELS: [&str; 25] = [
     "deepseek-v3.2",
     "glm4-moe-lite",
     "glm5",
+    "glm5-next",
     "granite-moe",
     "granite4",
     "granite4-h",
@@ -60,11 +61,14 @@ fn continue_from(tier: Tier) {
     for model in models() {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), DType::F32);
+        // In the small pool, further index keys would evict the state's checkpoint, so the first request ends right after one.
+        let has_both = files.config.delta_shape().is_some() && files.config.index_shape().is_some();
+        let generated = if tier == Tier::Creditor && has_both { 17 } else { FIRST };
         let pool = if tier == Tier::Creditor { 64 } else { 1024 };
         // A planned move into the small pool could evict the checkpoint.
         let setup = Setup { move_blocks: 0, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[pool]) };
         let cluster = tier.add_to(setup, dir.path()).start(&files);
-        assert_eq!(tokens(cluster.submit(model.prompt.clone(), FIRST, false)), model.greedy[..FIRST]);
+        assert_eq!(tokens(cluster.submit(model.prompt.clone(), generated, false)), model.greedy[..generated]);
         cluster.assert_all_returned();
         tier.demote(&cluster);
 

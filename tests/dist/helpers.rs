@@ -129,9 +129,18 @@ fn helpers_change_nothing(files: &ModelFiles, request: &Request) -> Cluster {
 
 #[test]
 fn idle_engines_pass_on_recurrent_states_windows_and_index_keys() {
-    for name in
-        ["qwen3.5", "granite4-h", "nemotron-h", "gemma3", "gemma4-e", "gpt-oss", "deepseek-v3.2", "glm5", "qwen4-exp"]
-    {
+    for name in [
+        "qwen3.5",
+        "granite4-h",
+        "nemotron-h",
+        "gemma3",
+        "gemma4-e",
+        "gpt-oss",
+        "deepseek-v3.2",
+        "glm5",
+        "glm5-next",
+        "qwen4-exp",
+    ] {
         println!("{name}");
         let dir = tempfile::tempdir().unwrap();
         let files = golden(name, dir.path());

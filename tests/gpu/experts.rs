@@ -104,7 +104,9 @@ impl Case {
             ffn,
             experts,
             biased: random.random(),
-            gating: *[Gating::Silu, Gating::Gelu, Gating::Clamped].choose(random).expect("not empty"),
+            gating: *[Gating::Silu, Gating::Gelu, Gating::Clamped, Gating::Limited(0.75)]
+                .choose(random)
+                .expect("not empty"),
             routing: Routing {
                 chosen: random.random_range(1..=experts.min(6)),
                 logistic: random.random(),

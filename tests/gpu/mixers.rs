@@ -279,6 +279,7 @@ impl DeltaCase {
         let (random, shape, heads) = (&mut ChaCha8Rng::seed_from_u64(2), self.shape, self.shape.value_heads);
         let is_mamba = shape.rule == UpdateRule::Mamba2;
         let net = DeltaNet {
+            least_log_decay: 0.0,
             sigmoid_gate: false,
             shape,
             conv: vector(device, &noise(random, shape.taps * shape.channels(), 1.0))?,
@@ -308,7 +309,7 @@ impl DeltaCase {
             device.put(gates, &projections[1]);
             let input = StepInput { logit_rows: &[], local_groups: &[states], ..step.input() };
             device.begin_step(&PositionEncoding::default(), &input, pool, &[])?;
-            device.gated_delta(&net, layer, pool, DeltaBuffers { qkvz, gates, convolved, out });
+            device.gated_delta(&net, layer, pool, DeltaBuffers { qkvz, gates, by_channel: None, convolved, out });
             device.end_step()?;
             outputs.push(("out", width, device.get(out, rows, width)));
         }

@@ -32,7 +32,8 @@ const DEPTH: usize = 3;
 /// The largest difference of a logit, as a fraction of their range.
 const LIMIT: f32 = 1e-3;
 /// One model for each kind of layer.
-const KINDS: [&str; 7] = ["glm4-moe", "qwen3.5", "qwen4-exp", "deepseek-v3", "glm5", "nemotron3", "gemma4-e"];
+const KINDS: [&str; 8] =
+    ["glm4-moe", "qwen3.5", "qwen4-exp", "deepseek-v3", "glm5", "glm5-next", "nemotron3", "gemma4-e"];
 
 #[derive(Deserialize)]
 struct Golden {
@@ -300,8 +301,14 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
 fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_plain_run() {
     for (name, loses_creditor) in KINDS.into_iter().flat_map(|name| [(name, false), (name, true)]) {
         let dir = narrow_golden(name, 1);
-        let (files, prompt) = (open_short(dir.path()), prompt(1, 160));
-        let (plain, mut node) = (Drafting::plain(&files), Drafting::start(&setup(&[64, 512, 512]), &files));
+        let (mut files, mut length, mut pools) = (open_short(dir.path()), 160, [64, 512, 512]);
+        // Drafts need a second state. It must fit beside the growing index keys, into the quarter of the pool that a
+        // borrowing request leaves free.
+        if files.config.delta_shape().is_some() && files.config.index_shape().is_some() {
+            (files.config.max_positions, length, pools) = (1280, 1000, [1024; 3]);
+        }
+        let prompt = prompt(1, length);
+        let (plain, mut node) = (Drafting::plain(&files), Drafting::start(&setup(&pools), &files));
         // The engine stops at its first logits while this lock is held.
         let logits = node.cluster.logits.clone();
         let (paused, stream) = (logits.lock().unwrap(), node.sample(&prompt, 70));
@@ -317,9 +324,10 @@ fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_pla
             // The step that found the creditor gone was discarded, with its drafts.
             drafts.pop_first();
         }
-        // Qwen4's index keys and KV soon take the blocks of the second state, without which nothing is drafted.
-        let (compared, least) = (plain.assert_plain(&text, &drafts, name), if name == "qwen4-exp" { 0 } else { 30 });
-        assert!(compared > least, "{name}: {compared}");
+        // A wrong entry in the head's KV would show in all later drafts.
+        let drafts = drafts.into_iter().rev().take(if length > 160 { 20 } else { usize::MAX }).collect();
+        let compared = plain.assert_plain(&text, &drafts, name);
+        assert!(compared > 30, "{name}: {compared}");
         node.cluster.assert_all_returned();
         assert_eq!(node.cluster.node.stats().counters.recoveries > 0, loses_creditor, "{name}");
         [plain, node].into_iter().for_each(Drafting::stop);

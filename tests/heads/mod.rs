@@ -18,12 +18,13 @@ use tempfile::TempDir;
 use crate::common::golden::GoldenModel;
 use crate::common::tensors;
 
-const MODELS: [&str; 10] = [
+const MODELS: [&str; 11] = [
     "deepseek-v3",
     "deepseek-v3.2",
     "glm4-moe",
     "glm4-moe-lite",
     "glm5",
+    "glm5-next",
     "nemotron3",
     "qwen3-next",
     "qwen3.5",

@@ -1,4 +1,4 @@
-//! Hybrid models, latent and sparse attention, OLMo, Apertus, Llama 4 and Qwen4.
+//! Hybrid models, latent and sparse attention, OLMo, Apertus, Llama 4, Qwen4 and GLM-5.3-Flash.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -73,6 +73,11 @@ fn streams_n_grams_and_pooled_index_keys_match_the_reference() {
 }
 
 #[test]
+fn balanced_streams_decay_by_channel_and_gated_index_keys_match_the_reference() {
+    check(AMPERE, "goldens lent --models glm5-next");
+}
+
+#[test]
 fn kernels_are_self_tested_on_hopper_too() {
     let folder = tempfile::tempdir().unwrap();
     let model = olmo(folder.path());
@@ -101,6 +106,7 @@ mod long {
             ("qwen3-next", &hybrid[..]),
             ("deepseek-v2-lite", &latent),
             ("glm5", &sparse),
+            ("glm5-next", &["streams_balance", "streams_sum", "streams_write_weighted", "delta_recur_by_channel"]),
             ("nemotron3", &mamba),
             ("llama4-scout", &["weigh_by_best"]),
             (
@@ -117,12 +123,13 @@ mod long {
     /// The GEMM chain computes the narrow gate projections.
     #[test]
     fn models_match_the_reference_on_hopper() {
-        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick,qwen4");
+        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick,qwen4,glm5-next");
     }
 
     #[test]
     fn kv_can_reside_anywhere_and_steps_can_be_split() {
         check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite,deepseek-v3.2,granite4-h,qwen4-exp");
+        check(AMPERE, "borrowed tier halves --models glm5-next");
     }
 
     #[test]
@@ -131,6 +138,7 @@ mod long {
             "apertus",
             "deepseek-v3.2",
             "glm5",
+            "glm5-next",
             "granite4-h",
             "llama4-maverick",
             "nemotron-h",
@@ -143,6 +151,6 @@ mod long {
 
     #[test]
     fn f16_and_fp8_kv_match_the_reference() {
-        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp");
+        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp,glm5-next");
     }
 }

@@ -301,6 +301,12 @@ mod long {
     }
 
     #[test]
+    fn a_config_gives_the_plan_of_the_activations_of_glm_5_3_flash() {
+        let fewer = json!({"num_hidden_layers": 4, "n_routed_experts": 16});
+        assert_planned_from_the_config("glm5.3-flash", Some(Quantization::Fp8(Scaling::Block)), 4, fewer);
+    }
+
+    #[test]
     fn a_config_gives_the_plan_of_4_bit_weights() {
         assert_planned_from_the_config("qwen3-30b-a3b", Some(Quantization::Int4), 1, json!({}));
     }
@@ -394,6 +400,15 @@ mod long {
         let server = Server::start(host.serve(&model, "-tp 2 --step-timeout-ms 0 --host-kv-memory 0"));
         complete(&server.url, 9000).unwrap();
         assert_plan_holds(&server, 12 << 10);
+    }
+
+    #[test]
+    fn glm_5_3_flash_starts_as_planned_on_four_gpus() {
+        let host = with_nccl(Host::new("h200", 4, 250));
+        let model = hollow_with(&host, "glm5.3-flash", Some(Quantization::Fp8(Scaling::Block)), json!({}));
+        let server = Server::start(host.serve(&model, "-tp 4 --step-timeout-ms 0 --host-kv-memory 0"));
+        complete(&server.url, 9000).unwrap();
+        assert_plan_holds(&server, 2816);
     }
 
     #[test]

@@ -42,6 +42,8 @@ pub enum Gating {
     Gelu,
     /// `gate · sigmoid(1.702 · gate) · (up + 1)`, with the gate clamped to at most 7 and up to ±7.
     Clamped,
+    /// `silu(gate) · up`, with the gate clamped to at most this limit, and up to plus or minus it.
+    Limited(f32),
     /// `max(up, 0)²`, without a gate.
     SquaredRelu,
     /// xIELU (arXiv 2411.13010), without a gate: `beta · up`, plus `positive · up²` above 0 and
@@ -51,7 +53,7 @@ pub enum Gating {
 
 impl Gating {
     pub fn has_gate(self) -> bool {
-        matches!(self, Self::Silu | Self::Gelu | Self::Clamped)
+        matches!(self, Self::Silu | Self::Gelu | Self::Clamped | Self::Limited(_))
     }
 
     /// The number of inputs for each output.

@@ -105,6 +105,8 @@ pub enum UpdateRule {
     Delta,
     /// Mamba-2 (arXiv 2405.21060), whose C, B and x are the queries, keys and values, and whose groups are the key heads.
     Mamba2,
+    /// The delta rule with a decay for each element of a key (Kimi Delta Attention, arXiv 2510.26692).
+    DeltaByChannel,
 }
 
 /// The sizes of a gated delta net or of a Mamba-2 layer.
@@ -149,14 +151,24 @@ impl DeltaShape {
     pub const fn gates(&self) -> usize {
         match self.rule {
             UpdateRule::Delta => 2 * self.value_heads,
-            UpdateRule::Mamba2 => self.value_heads,
+            UpdateRule::Mamba2 | UpdateRule::DeltaByChannel => self.value_heads,
         }
+    }
+
+    /// Elements of [`DeltaBuffers::qkvz`].
+    pub const fn inputs(&self) -> usize {
+        self.channels() + if matches!(self.rule, UpdateRule::DeltaByChannel) { 0 } else { self.value_width() }
+    }
+
+    /// The number of factors by which a token decays the state, and the elements of [`DeltaNet::time_bias`].
+    pub const fn decays(&self) -> usize {
+        self.value_heads * if matches!(self.rule, UpdateRule::DeltaByChannel) { self.key_dim } else { 1 }
     }
 
     /// Elements of [`DeltaNet::norm`].
     pub const fn norm_len(&self) -> usize {
         match self.rule {
-            UpdateRule::Delta => self.value_dim,
+            UpdateRule::Delta | UpdateRule::DeltaByChannel => self.value_dim,
             UpdateRule::Mamba2 => self.value_width(),
         }
     }
@@ -200,6 +212,9 @@ impl DeltaShape {
 /// updates a head's matrix: `S ← α S`, `S ← S + β k (v − Sᵀ k)ᵀ`, with `α = exp(rate · softplus(a + time_bias))` and
 /// `β = sigmoid(b)`. The output is `rms_norm(Sᵀ q) · silu(z)`, or has another [gate](Self::sigmoid_gate).
 ///
+/// With a decay by channel, each row of `S` has its own `a`, and `α = exp(least_log_decay · sigmoid(−rate · (a +
+/// time_bias)))`.
+///
 /// Mamba-2 is the same without the scaling and without the correction `Sᵀ k`, and with `β = softplus(a + time_bias)`. Its
 /// output is `rms_norm((Sᵀ q + skip · v) · silu(z))`, where the norm spans the value heads of a key head.
 pub struct DeltaNet<V> {
@@ -212,8 +227,9 @@ pub struct DeltaNet<V> {
     pub skip: Option<V>,
     /// `[value_heads]`, negative.
     pub rate: V,
-    /// `[value_heads]`.
     pub time_bias: V,
+    /// Negative; only a decay by channel uses it.
+    pub least_log_decay: f32,
     pub norm: V,
     pub eps: f32,
     /// The delta rule's output has `sigmoid(z)` in place of `silu(z)`.
@@ -246,10 +262,12 @@ impl StateLayer {
 
 /// The activations of [`MixerKernels::gated_delta`].
 pub struct DeltaBuffers<'a, B> {
-    /// `[channels + value_width]`: all heads of `q`, then of `k`, `v` and `z`.
+    /// All heads of `q`, then of `k`, `v` and `z`.
     pub qkvz: &'a mut B,
     /// f32: `b` of all value heads, unless the rule has none, and then `a`.
     pub gates: &'a mut B,
+    /// With a decay by channel, `a` (in f32) and `z` are here instead.
+    pub by_channel: Option<[&'a B; 2]>,
     /// Scratch space, `[channels]`.
     pub convolved: &'a mut B,
     /// The output, `[value_width]`.

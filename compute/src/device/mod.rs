@@ -74,10 +74,10 @@ pub use mixers::{
 pub use ngrams::{NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable};
 pub use positions::{PositionEncoding, QueryScaling, Rope};
 pub use sampling::{Logprobs, SampleRequest, SampledToken, Sampling};
-pub use sparse::{IndexShape, SparseKernels, selected_positions};
+pub use sparse::{IndexShape, Pooling, SparseKernels, selected_positions};
 pub use steps::{Pass, StepTime, Steps};
 pub use storage::Storage;
-pub use streams::{StreamKernels, StreamWrite};
+pub use streams::{Balancing, MAX_BALANCED_STREAMS, StreamKernels, StreamWrite, stream_weights};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {

@@ -7,10 +7,10 @@
 //! Unused entries are 0 in both parts. Positions are floats so that one buffer holds a whole
 //! selection. While a row has no more keys than it may select, their scores are not computed, and are 0.
 //!
-//! With [pooling](distkv_kv::index), a key stands for a group of tokens, and is the normalized mean of their keys at the
-//! position of the first. A row selects among the complete groups, and also attends to the tokens after the last of them.
+//! With [`Pooling`], a key stands for a group of tokens. A row selects among the complete groups, and also attends to the
+//! tokens after the last of them.
 
-use distkv_kv::index::IndexLayer;
+use distkv_kv::index::{IndexKeys, IndexLayer};
 use distkv_kv::pool::KvPool;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,8 @@ pub struct IndexShape {
     pub top_k: usize,
     /// Tokens per key.
     pub pooling: usize,
+    /// Keys are pooled with [gates](Pooling::Gated).
+    pub has_gates: bool,
     /// See [`Rope::interleaved`](super::Rope::interleaved); it may differ from the layer's attention.
     pub interleaved: bool,
 }
@@ -43,10 +45,24 @@ impl IndexShape {
         (self.top_k + 1) * self.pooling - 1
     }
 
+    /// True if the tiles of `layer` have the planes that these keys need.
+    pub fn fits(&self, layer: &IndexLayer) -> bool {
+        layer.tile_bytes == IndexKeys::planes(self.pooling, self.has_gates) * layer.plane_bytes
+    }
+
     /// Elements per row of a selection of tokens.
     pub const fn selection_width(&self) -> usize {
         2 * self.selected_tokens()
     }
+}
+
+/// How the keys of a group of tokens become one; see [`distkv_kv::index`].
+pub enum Pooling<'a, V, B> {
+    /// Their normalized mean, with the step's RoPE with index `rope` at the position of the first.
+    Mean { rope: usize, norm: Norm<'a, V> },
+    /// Each element is a weighted mean, by the softmax over the group of `gates + bias`. The gates have the shape of the
+    /// keys, and the bias is `[pooling, dim]`.
+    Gated { gates: &'a B, bias: &'a V },
 }
 
 /// The positions in one row of a selection.
@@ -71,12 +87,11 @@ pub trait SparseKernels: Storage {
     );
 
     /// The counterpart of [`index_append`](Self::index_append) with pooling, for the keys alone. Stores the key of each
-    /// group that the step completes.
+    /// group that the step completes, unless another rank has its tokens.
     fn append_pooled(
         &mut self,
         shape: &IndexShape,
-        rope: usize,
-        norm: Norm<'_, Self::Vector>,
+        pooling: Pooling<'_, Self::Vector, Self::Buffer>,
         layer: &IndexLayer,
         pool: &KvPool,
         k: &Self::Buffer,
@@ -96,8 +111,14 @@ pub trait SparseKernels: Storage {
     /// Selects among `all`, the selections of all ranks one after another, and keeps the tokens that this rank has.
     fn merge_selections(&mut self, layer: &IndexLayer, all: &Self::Buffer, rows: usize, selection: &mut Self::Buffer);
 
-    /// Turns a selection of `groups` into a selection of tokens.
-    fn expand_selection(&mut self, shape: &IndexShape, groups: &Self::Buffer, selection: &mut Self::Buffer);
+    /// Turns a selection of this rank's `groups` into a selection of its tokens.
+    fn expand_selection(
+        &mut self,
+        shape: &IndexShape,
+        layer: &IndexLayer,
+        groups: &Self::Buffer,
+        selection: &mut Self::Buffer,
+    );
 
     /// Like [`rope_append`](super::MixerKernels::rope_append), into the layout of a [pool by tokens](KvPool::by_token).
     fn append_by_token(

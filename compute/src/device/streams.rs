@@ -2,6 +2,9 @@
 //!
 //! The streams of a row lie side by side in one f32 buffer. A block reads a mix of them, and its output is added to each
 //! with a weight of its own.
+//!
+//! With [`Balancing`], a row has *weights*, f32 `[(2 + streams) · streams]`: those of each stream in the block's input,
+//! those of the block's output in each stream, and a matrix `[from, to]` by which the streams mix with each other.
 
 use super::{Norm, Storage};
 
@@ -13,6 +16,30 @@ pub enum StreamWrite<'a, B> {
     AddTo(usize),
     /// It is added to stream `s` with the weight `2 · sigmoid(gates[s] / streams)`. The gates are f32.
     Gated(&'a B),
+    /// The streams mix with each other, and it is added to each, as these weights say.
+    Weighted(&'a B),
+}
+
+/// How scores become weights in manifold-constrained hyper-connections (arXiv 2512.24880).
+///
+/// With `x = factors · score + bias`, the input's weights are `sigmoid(x) + eps`, and the output's are `2 · sigmoid(x)`.
+/// The matrix begins as the softmax of each of its rows, plus `eps`. The Sinkhorn-Knopp algorithm then divides it by the
+/// sums of its columns `iterations` times, and by those of its rows in between. `eps` is added to each sum.
+pub struct Balancing<V> {
+    /// The number of streams.
+    pub count: usize,
+    pub factors: V,
+    pub bias: V,
+    pub iterations: usize,
+    pub eps: f32,
+}
+
+/// The most streams that [`Balancing`] supports.
+pub const MAX_BALANCED_STREAMS: usize = 8;
+
+/// The number of weights of a row with `count` streams.
+pub const fn stream_weights(count: usize) -> usize {
+    (2 + count) * count
 }
 
 pub trait StreamKernels: Storage {
@@ -31,6 +58,18 @@ pub trait StreamKernels: Storage {
 
     /// `out[r]` becomes the mean over the streams of `sigmoid(gates[r]) · normed[r]`.
     fn mix_streams(&mut self, gates: &Self::Buffer, normed: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
+
+    /// Turns each row's scores into weights.
+    fn balance_streams(&mut self, balancing: &Balancing<Self::Vector>, rows: usize, scores: &mut Self::Buffer);
+
+    /// `out`, which is f32, becomes a block's input as the `weights` say, or without them the mean of the streams.
+    fn sum_streams(
+        &mut self,
+        streams: &Self::Buffer,
+        rows: usize,
+        weights: Option<&Self::Buffer>,
+        out: &mut Self::Buffer,
+    );
 
     /// `x` is f32, and as wide as one stream.
     fn write_streams(

@@ -10,6 +10,7 @@ use distkv_compute::device::cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, matrix_b
 use distkv_compute::device::gpudirect::GpuDirectLayout;
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
+use distkv_compute::device::{DeltaShape, UpdateRule};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
 use distkv_model::config::{Mixer, ModelConfig, Ngrams};
@@ -209,13 +210,14 @@ fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
     let row = 4 * hidden
         + 2 * (hidden + heads + dense + experts)
         + further_attention_bytes(share)
-        + stream_bytes(&share.config);
+        + stream_bytes(&share.config)
+        + share.config.delta_shape().filter(|it| it.rule == UpdateRule::DeltaByChannel).map_or(0, by_channel_bytes);
     // Ranks gather their logits, and then reorder them.
     let columns = share.vocab.len() + if share.vocab.len() < *vocab { 2 * vocab } else { 0 };
     let logits = if share.is_last_stage() { 4 * schedule.max_logits * columns } else { 0 };
     let rows = schedule.max_rows.next_multiple_of(ROW_MULTIPLE);
     // A prediction head has its own residual stream, its two inputs side by side, and its saved rows.
-    let width = share.config.stream_width();
+    let width = share.config.final_width();
     let head =
         share.config.head_layer().map_or(0, |_| width * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
     let assistant = share.config.assistant().map_or(0, |it| rows * 6 * (it.hidden + it.ffn));
@@ -239,6 +241,12 @@ fn launches_per_layer(share: &Share) -> usize {
 fn stream_bytes(config: &ModelConfig) -> usize {
     let ngrams = config.extras.ngrams.iter().flatten().map(Ngrams::width).max().unwrap_or(0);
     config.extras.streams.map_or(0, |_| 8 * config.stream_width() + 6 * ngrams)
+}
+
+/// What a row needs for a delta net with a decay by channel: its inputs before and after the convolution, the decays in f32,
+/// the output's gate and the output.
+fn by_channel_bytes(shape: DeltaShape) -> usize {
+    4 * (shape.channels() + shape.decays() + shape.value_width())
 }
 
 /// What a row needs for latent and sparse attention, and for merging the partials of ranks.

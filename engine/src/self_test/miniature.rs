@@ -6,8 +6,9 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use distkv_compute::device::experts::Gating;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_model::config::{Head, Mixer, ModelConfig, Ngrams};
+use distkv_model::config::{Head, Mixer, Mixture, ModelConfig, Ngrams};
 use distkv_model::params::OptionalParams;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
 use rand::{Rng, SeedableRng};
@@ -29,6 +30,10 @@ const NGRAM_HEAD_ROWS: u32 = 31;
 const NGRAM_SHARDS: usize = 8;
 /// The longest sliding window and interval of query scaling, in tokens. The test's sequences are longer.
 const SPAN: u32 = 24;
+/// Random activations exceed this limit, and never a published one.
+const ACTIVATION_LIMIT: f32 = 1.5;
+/// Keeps a decay by channel as slow as that of [`LayerParam::DeltaLogRate`] in `random_tensor`.
+const LEAST_LOG_DECAY: f32 = -0.15;
 
 /// Consecutive layers that exchanges and copies need to reuse their buffers.
 const LEADING_LAYERS: usize = 3;
@@ -179,8 +184,21 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
         let mixer = config.mixers.iter().position(|mixer| *mixer == config.mixers[layer]);
         let feed_forward = (config.has_feed_forward(layer), experts_on_host, config.ngrams(layer).is_some());
         let mut is_new = kinds.insert((mixer, config.window(layer), layer < config.kv_layers(), feed_forward));
-        let dense = [P::Q, P::K, P::V, P::O, P::KvDown, P::DeltaQkv, P::MambaX, P::DeltaOut, P::Gate, P::Up, P::Down]
-            .map(|param| (param, false));
+        let dense = [
+            P::Q,
+            P::K,
+            P::V,
+            P::O,
+            P::KvDown,
+            P::DeltaQkv,
+            P::DeltaQ,
+            P::MambaX,
+            P::DeltaOut,
+            P::Gate,
+            P::Up,
+            P::Down,
+        ]
+        .map(|param| (param, false));
         let experts = [P::ExpertGate(0), P::ExpertUp(0), P::ExpertDown(0)].map(|param| (param, true));
         for (param, is_expert) in dense.into_iter().chain(experts) {
             is_new |= formats.get(&Param::Layer(layer, param)).is_some_and(|format| seen.insert((*format, is_expert)));
@@ -200,12 +218,16 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     config.select_tokens(SPAN as usize);
     config.windows = layers.iter().map(|&layer| model.window(layer).map(|window| window.min(SPAN))).collect();
     config.mixture.iter_mut().for_each(|mixture| mixture.dense_layers = count_before(mixture.dense_layers));
+    if let Some(Mixture { gating: Gating::Limited(limit), .. }) = &mut config.mixture {
+        *limit = limit.min(ACTIVATION_LIMIT);
+    }
     reduce(&mut config.vocab, VOCAB, 1);
     let extras = &mut config.extras;
     extras.shared_kv = count_before(model.model_layers()).saturating_sub(count_before(model.kv_layers()));
     extras.feed_forwards = layers.iter().filter_map(|&layer| model.extras.feed_forwards.get(layer).copied()).collect();
     extras.ngrams = layers.iter().map(|&layer| model.ngrams(layer).map(with_small_table)).collect();
     (extras.norm_offset, extras.input_vocab) = (0.0, None);
+    extras.least_log_decay = extras.least_log_decay.max(LEAST_LOG_DECAY);
     extras.head = extras.head.filter(|_| layers.contains(&model.model_layers()));
     extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
     extras.token_inputs.iter_mut().for_each(|inputs| reduce(&mut inputs.vocab, VOCAB, 1));

@@ -9,6 +9,7 @@
 //! [`Rules::per_kernel`], every call of the device ends a stage.
 
 mod device;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

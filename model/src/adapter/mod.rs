@@ -103,6 +103,7 @@ fn is_adaptable(param: P) -> bool {
     matches!(param, P::Q | P::K | P::V | P::O | P::QDown | P::KvDown)
         || matches!(param, P::Gate | P::Up | P::Down | P::SharedGate | P::ExpertsIn | P::ExpertsOut)
         || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
+        || matches!(param, P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown)
         || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
         || matches!(param, P::MambaC | P::MambaB | P::MambaX)
 }

@@ -156,6 +156,10 @@ fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<ParsedConfig> {
     reader.reject_windows()?;
     // A stored token is one attention head, whose size the lanes limit to 1,024.
     let [rank, rope_dim] = [("kv_lora_rank", 896), ("qk_rope_head_dim", 128)].map(|(name, limit)| {
+        // Only a family without RoPE has the default 0.
+        if reader.default(name) == Some(0.0) {
+            return reader.require(name, 0).map(|()| 0);
+        }
         let size = reader.count(name, limit)?;
         if size % 2 == 0 { Ok(size) } else { Err(reader.fields.error(name, format!("{size} is not an even number"))) }
     });

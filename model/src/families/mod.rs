@@ -10,6 +10,7 @@ pub(crate) mod encoders;
 mod gemma3;
 mod gemma4;
 mod glm;
+mod glm5_next;
 mod gpt_oss;
 mod granite;
 mod llama;
@@ -139,6 +140,7 @@ pub(crate) static ALL: &[Description] = &[
     deepseek::MISTRAL4,
     sparse::DEEPSEEK_V32,
     sparse::GLM_MOE_DSA,
+    glm5_next::GLM5_NEXT,
     phi3::PHI3,
     granite::GRANITE,
     granite::GRANITE_MOE,

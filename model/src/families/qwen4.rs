@@ -4,7 +4,7 @@
 use distkv_compute::device::{IndexShape, NgramHash, NgramState};
 
 use super::*;
-use crate::config::{Ngrams, Streams};
+use crate::config::{Mixing, Ngrams, Streams};
 use crate::splitmix::splitmix64;
 
 pub(super) const QWEN4: Description = Description {
@@ -75,7 +75,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
         reader.require("output_gate_type", "silu")?;
     }
     let (count, rank) = (reader.count("hc_count", MAX_STREAMS)?, reader.count("hc_lowrank", MAX_HEAD_DIM)?);
-    model.extras.streams = Some(Streams { count, rank });
+    model.extras.streams = Some(Streams { count, mixing: Mixing::Gated { rank } });
     model.extras.ngrams = ngram_layers(reader, model)?;
     Ok(config)
 }
@@ -85,20 +85,11 @@ const MAX_SHARDS: usize = 1 << 12;
 
 fn index(reader: &Reader<'_>, model: &ModelConfig) -> Result<IndexShape> {
     reader.require("indexer_kv_heads", 1)?;
-    let (budget, pooling) =
-        (reader.count("indexer_budget", MAX_DIM)?, reader.count("indexer_compress_ratio", MAX_DIM)?);
-    if ![2, 4, 8].contains(&pooling) {
-        return Err(reader.fields.error("indexer_compress_ratio", format!("{pooling} is not 2, 4 or 8")));
-    }
-    let (heads, dim) = (
-        reader.count("indexer_n_heads", IndexShape::MAX_HEADS)?,
-        reader.count("indexer_head_dim", IndexShape::MAX_DIM)?,
-    );
-    let index = IndexShape { heads, dim, top_k: budget / pooling, pooling, interleaved: false };
-    if !budget.is_multiple_of(pooling) || index.selected_tokens() > IndexShape::MAX_TOP_K {
-        let problem = format!("{budget} is not a multiple of {pooling} below {}", IndexShape::MAX_TOP_K);
-        return Err(reader.fields.error("indexer_budget", problem));
-    }
+    let index = sparse::pooled_index(
+        reader,
+        ["indexer_n_heads", "indexer_head_dim", "indexer_budget", "indexer_compress_ratio"],
+    )?;
+    let dim = index.dim;
     // An index key gets the RoPE of attention, and must be no wider than a KV head to fit into a block.
     let sizes = 2 * model.rope.inv_freq.len()..=model.attention.head_dim;
     if !sizes.contains(&dim) || !dim.is_multiple_of(16) {

@@ -52,7 +52,7 @@ pub(super) const GLM_MOE_DSA: Description = Description {
     ..DEEPSEEK_V32
 };
 
-const FIELDS: &[&str] = &[
+pub(super) const FIELDS: &[&str] = &[
     "kv_lora_rank",
     "qk_rope_head_dim",
     "rope_interleave",
@@ -83,6 +83,7 @@ fn sparse(reader: &Reader<'_>, interleaved: bool, has_indexer: &[bool]) -> Resul
         dim: reader.count("index_head_dim", IndexShape::MAX_DIM)?,
         top_k: reader.count("index_topk", IndexShape::MAX_TOP_K)?,
         pooling: 1,
+        has_gates: false,
         interleaved,
     };
     let model = &mut config.model;
@@ -101,8 +102,23 @@ fn sparse(reader: &Reader<'_>, interleaved: bool, has_indexer: &[bool]) -> Resul
     Ok(config)
 }
 
+/// An indexer whose keys stand for groups of tokens. The arguments are field names; the `budget` counts tokens.
+pub(super) fn pooled_index(reader: &Reader<'_>, [heads, dim, budget, pooling]: [&str; 4]) -> Result<IndexShape> {
+    let (tokens, group) = (reader.count(budget, MAX_DIM)?, reader.count(pooling, MAX_DIM)?);
+    if ![2, 4, 8].contains(&group) {
+        return Err(reader.fields.error(pooling, format!("{group} is not 2, 4 or 8")));
+    }
+    let (heads, dim) = (reader.count(heads, IndexShape::MAX_HEADS)?, reader.count(dim, IndexShape::MAX_DIM)?);
+    let index = IndexShape { heads, dim, top_k: tokens / group, pooling: group, has_gates: false, interleaved: false };
+    if !tokens.is_multiple_of(group) || index.selected_tokens() > IndexShape::MAX_TOP_K {
+        let problem = format!("{tokens} is not a multiple of {group} below {}", IndexShape::MAX_TOP_K);
+        return Err(reader.fields.error(budget, problem));
+    }
+    Ok(index)
+}
+
 /// Which layers of GLM-5 have an indexer of their own.
-fn indexing_layers(reader: &Reader<'_>) -> Result<Vec<bool>> {
+pub(super) fn indexing_layers(reader: &Reader<'_>) -> Result<Vec<bool>> {
     let (layers, fields) = (reader.layers()?, reader.fields);
     let is_full = |kind: &str| match kind {
         "full" | "F" => Some(true),

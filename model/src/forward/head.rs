@@ -6,7 +6,7 @@
 //!
 //! The layer's KV depends only on its input, so rows that draft nothing skip its attention and its feed-forward block.
 //!
-//! With several residual streams, the hidden state is all of them before the final norm. Each is projected by itself, and
+//! With gated residual streams, the hidden state is all of them before the final norm. Each is projected by itself, and
 //! the projected embedding is added to each. As in vLLM, their norm spans all streams; transformers normalizes each.
 //!
 //! Gemma 4 has [another kind of head](super::assistant).
@@ -53,7 +53,7 @@ pub(crate) struct HeadLayer<D: Device> {
     projection: D::Matrix,
     layer: Layer<D>,
     norm: NormWeights<D>,
-    /// With several residual streams: their projection, and how the LM head reads them.
+    /// With gated residual streams: their projection, and how the LM head reads them.
     streams: Option<(D::Matrix, StreamReader<D>)>,
 }
 
@@ -66,8 +66,11 @@ impl<D: Device> HeadLayer<D> {
             projection: loader.matrix(&[at(P::HeadProjection)])?,
             layer: Layer::load(loader, index, rope)?,
             norm: loader.norm(at(P::HeadNorm), 1.0)?,
-            streams: match StreamReader::load(loader, [P::HeadReadDown, P::HeadReadUp].map(at))? {
-                Some(reader) => Some((loader.matrix(&[at(P::HeadStreamProjection)])?, reader)),
+            streams: match loader.config.final_streams() {
+                Some(streams) => {
+                    let reader = StreamReader::load(loader, streams, [P::HeadReadDown, P::HeadReadUp].map(at))?;
+                    Some((loader.matrix(&[at(P::HeadStreamProjection)])?, reader))
+                }
                 None => None,
             },
         })
@@ -93,9 +96,9 @@ impl<D: Device> HeadBuffers<D> {
         if let Some(assistant) = config.assistant() {
             narrow = Some([device.buffer_f32(rows, assistant.hidden)?, device.buffer(rows, assistant.hidden)?]);
         }
-        let width = config.stream_width();
+        let width = config.final_width();
         let (residual, saved) = (device.buffer_f32(rows, width)?, device.buffer_f32(saved_rows, width)?);
-        let joined = device.buffer(rows, if config.extras.streams.is_some() { width } else { 2 * hidden })?;
+        let joined = device.buffer(rows, if config.final_streams().is_some() { width } else { 2 * hidden })?;
         Ok(Self { hidden, residual, joined, saved, narrow })
     }
 }
@@ -115,7 +118,12 @@ impl<D: Device> Forward<'_, D> {
         let Some((head, norm)) = self.weights.head.as_ref().zip(self.weights.final_norm.as_ref()) else { return };
         let (_head, buffers) = (range(c"head"), self.scratch.head.as_mut().expect(RESERVED));
         match self.weights.final_reader {
-            Some(_) => self.device.copy_slice(&state.residual, rows, 0, &mut buffers.residual),
+            Some(StreamReader::Gated { .. }) => self.device.copy_slice(&state.residual, rows, 0, &mut buffers.residual),
+            Some(StreamReader::Summed(slot)) => {
+                let [mean] = self.scratch.layers.get([slot]);
+                self.device.sum_streams(&state.residual, rows, None, mean);
+                normalize(self.device, mean, rows, norm, &mut buffers.residual);
+            }
             None => normalize(self.device, &state.residual, rows, norm, &mut buffers.residual),
         }
         self.device.save_rows(&buffers.residual, &mut buffers.saved);
@@ -154,9 +162,11 @@ impl<D: Device> Forward<'_, D> {
         } else {
             layer.output.add(device, state.layers.get([mixed])[0], stream, layer.feed_forward_input());
             layer.feed_forward.run(device, stream, layers, &mut state.layers, None);
-            normalize(device, stream.residual, rows, &head.norm, &mut state.residual);
-            device.save_rows(&state.residual, saved);
-            device.copy(&state.residual, rows, stream.normed);
+            // Neither buffer is in use, and this is the one that is as wide as one stream.
+            let output = block.as_mut().unwrap_or(&mut state.residual);
+            normalize(device, stream.residual, rows, &head.norm, output);
+            device.save_rows(output, saved);
+            device.copy(output, rows, stream.normed);
         }
         self.compute_logits(rows);
     }

@@ -24,6 +24,7 @@ const MULTIMODAL: &[(&str, &str)] = &[
     ("smolvlm", "SmolVLMForConditionalGeneration"),
     ("apertus1p5", "Apertus1p5ForConditionalGeneration"),
     ("llama4", "Llama4ForConditionalGeneration"),
+    ("glm5_next", "Glm5NextForConditionalGeneration"),
     ("kimi_k25", "KimiK25ForConditionalGeneration"),
 ];
 

@@ -1,11 +1,11 @@
-//! The indexer of sparse attention, which selects the keys that a layer attends to; see
+//! The indexer of sparse latent attention, which selects the keys that a layer attends to; see
 //! [`SparseKernels`](distkv_compute::device::SparseKernels).
 //!
 //! Tensor-parallel ranks divide the index keys by tokens, like the latents. Each selects among its own, and the best of
 //! all ranks are among those.
 
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{Device, IndexShape};
+use distkv_compute::device::{Device, IndexShape, Pooling};
 use distkv_kv::index::{IndexKeys, IndexLayer};
 use distkv_kv::step::TokenPart;
 
@@ -40,6 +40,25 @@ impl KeyPlace {
     }
 }
 
+/// What an indexer has if its keys stand for groups of tokens. It then has no RoPE.
+struct Groups<D: Device> {
+    gates: D::Matrix,
+    bias: D::Vector,
+    /// The gates, and the selected groups.
+    slots: [Slot; 2],
+}
+
+impl<D: Device> Groups<D> {
+    fn load(loader: &mut Loader<'_, D>, layer: usize, shape: &IndexShape) -> Result<Self, LoadError> {
+        let (at, plan) = (|param| Param::Layer(layer, param), &mut loader.scratch);
+        Ok(Self {
+            slots: [plan.buffer("index gates", shape.dim), plan.buffer_f32("selected groups", 2 * shape.top_k)],
+            gates: loader.matrix(&[at(P::IndexGates)])?,
+            bias: loader.derived(at(P::IndexGateBias), |rows| rows)?,
+        })
+    }
+}
+
 pub struct Indexer<D: Device> {
     shape: IndexShape,
     place: KeyPlace,
@@ -52,6 +71,7 @@ pub struct Indexer<D: Device> {
     slots: [Slot; 4],
     /// With several ranks: the selections of all.
     all: Option<(Slot, Exchange)>,
+    groups: Option<Groups<D>>,
 }
 
 impl<D: Device> Indexer<D> {
@@ -69,7 +89,7 @@ impl<D: Device> Indexer<D> {
                 plan.buffer_f32("index weights", shape.heads),
             ],
             all: (part.count > 1).then(|| {
-                let width = shape.selection_width();
+                let width = 2 * shape.top_k;
                 (plan.buffer_f32("selections", part.count as usize * width), Exchange::new_f32(plan, part, width))
             }),
             q: loader.matrix(&[at(P::IndexQ)])?,
@@ -77,6 +97,7 @@ impl<D: Device> Indexer<D> {
             weights: loader.matrix(&[at(P::IndexWeights)])?,
             norm: NormWeights { weight: loader.vector(&[at(P::IndexNorm)])?, eps: NORM_EPS },
             norm_bias: loader.vector(&[at(P::IndexNormBias)])?,
+            groups: shape.has_gates.then(|| Groups::load(loader, layer, &shape)).transpose()?,
         })
     }
 
@@ -88,10 +109,26 @@ impl<D: Device> Indexer<D> {
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
     ) {
+        pass.device.linear(x, pass.rows, &self.k, None, scratch.get([self.slots[1]])[0]);
+        self.append(pass, rope, x, scratch);
+    }
+
+    /// Normalizes and stores the projected keys, and rotates the queries.
+    fn append(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        rope: usize,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+    ) {
         let (layer, [q, k, normed, _]) = (&self.place.layer(pass), scratch.get(self.slots));
-        pass.device.linear(x, pass.rows, &self.k, None, k);
         pass.device.layer_norm(k, pass.rows, self.norm.view(), &self.norm_bias, normed);
-        pass.device.index_append(&self.shape, rope, layer, pass.pool, q, normed);
+        let Some(Groups { gates: projection, bias, slots }) = &self.groups else {
+            return pass.device.index_append(&self.shape, rope, layer, pass.pool, q, normed);
+        };
+        let [gates, normed] = scratch.get([slots[0], self.slots[2]]);
+        pass.device.linear(x, pass.rows, projection, None, gates);
+        pass.device.append_pooled(&self.shape, Pooling::Gated { gates, bias }, layer, pass.pool, normed);
     }
 
     /// Appends the index keys of the layer's input `x`, and selects with the queries of the normalized `bottleneck`.
@@ -105,19 +142,30 @@ impl<D: Device> Indexer<D> {
         selection: &mut D::Buffer,
     ) {
         let (_indexer, layer) = (range(c"indexer"), &self.place.layer(pass));
-        let (device, rows, pool) = (&mut *pass.device, pass.rows, pass.pool);
-        let [q, k, normed, weights] = self.slots;
-        let [bottleneck, q, k, normed, weights] = scratch.get([bottleneck, q, k, normed, weights]);
-        device.linear(bottleneck, rows, &self.q, None, q);
-        device.linear(x, rows, &self.k, None, k);
+        let (rows, [q, k, _, weights]) = (pass.rows, self.slots);
+        let [bottleneck, queries, k, head_weights] = scratch.get([bottleneck, q, k, weights]);
+        pass.device.linear(bottleneck, rows, &self.q, None, queries);
+        pass.device.linear(x, rows, &self.k, None, k);
         // The reference scales the weights by positive constants, which do not change the order of the scores.
-        device.linear(x, rows, &self.weights, None, weights);
-        device.layer_norm(k, rows, self.norm.view(), &self.norm_bias, normed);
-        device.index_append(&self.shape, rope, layer, pool, q, normed);
-        device.select_keys(&self.shape, layer, pool, q, Some(weights), selection);
-        if let Some(((all, exchange), ranks)) = self.all.zip(ranks) {
-            ranks.collectives.all_gather(device, exchange.parts_of(scratch, selection, all), rows);
-            device.merge_selections(layer, scratch.get([all])[0], rows, selection);
+        pass.device.linear(x, rows, &self.weights, None, head_weights);
+        self.append(pass, rope, x, scratch);
+        let (device, pool) = (&mut *pass.device, pass.pool);
+        if let Some(Groups { slots: [_, groups], .. }) = self.groups {
+            let [q, weights, selected] = scratch.get([q, weights, groups]);
+            device.select_keys(&self.shape, layer, pool, q, Some(weights), selected);
+            if let Some(((all, exchange), ranks)) = self.all.zip(ranks) {
+                ranks.collectives.all_gather(device, exchange.parts(scratch, groups, all), rows);
+                let [all, selected] = scratch.get([all, groups]);
+                device.merge_selections(layer, all, rows, selected);
+            }
+            device.expand_selection(&self.shape, layer, scratch.get([groups])[0], selection);
+        } else {
+            let [q, weights] = scratch.get([q, weights]);
+            device.select_keys(&self.shape, layer, pool, q, Some(weights), selection);
+            if let Some(((all, exchange), ranks)) = self.all.zip(ranks) {
+                ranks.collectives.all_gather(device, exchange.parts_of(scratch, selection, all), rows);
+                device.merge_selections(layer, scratch.get([all])[0], rows, selection);
+            }
         }
         pass.hook.keys_selected(device, selection, rows);
     }

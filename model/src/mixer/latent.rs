@@ -25,9 +25,6 @@ use crate::owned::OwnedTensor;
 use crate::share::StageRanks;
 use crate::weights::{LayerParam as P, Param};
 
-/// The norms of both bottlenecks have this epsilon, whatever the model's other norms have.
-const BOTTLENECK_EPS: f32 = 1e-6;
-
 pub struct LatentAttention<D: Device> {
     rope: usize,
     kv: KvLayer,
@@ -60,9 +57,10 @@ impl<D: Device> LatentAttention<D> {
         rope: usize,
     ) -> Result<Self, LoadError> {
         let (at, heads, absorbed) = (|param| Param::Layer(layer, param), shape.heads, shape.absorbed());
+        let eps = loader.config.extras.bottleneck_eps;
         let q_down = query_rank.map(|rank| {
             let slots = [loader.scratch.buffer_f32("query latent", rank), loader.scratch.buffer("query latent", rank)];
-            let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps: BOTTLENECK_EPS };
+            let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps };
             Ok::<_, LoadError>((loader.linear(&[at(P::QDown)])?, norm, slots))
         });
         let norm = loader.vector(&[at(P::KvDownNorm)])?;
@@ -73,7 +71,7 @@ impl<D: Device> LatentAttention<D> {
             let [absorb, project] = split_heads(&expand, &shape);
             let (absorb, project) =
                 (device.load_heads(heads, absorb.view())?, device.load_heads(heads, project.view())?);
-            Ok(Latent { shape, norm, eps: BOTTLENECK_EPS, expand: device.load_matrix(&[expand])?, absorb, project })
+            Ok(Latent { shape, norm, eps, expand: device.load_matrix(&[expand])?, absorb, project })
         })?;
         let indexer =
             sparse.filter(|sparse| !sparse.is_shared).map(|sparse| Indexer::load(loader, layer, sparse.index));

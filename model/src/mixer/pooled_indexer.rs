@@ -1,9 +1,9 @@
-//! An indexer whose keys stand for groups of tokens; see [`SparseKernels`](distkv_compute::device::SparseKernels).
+//! The indexer of grouped-query attention, whose keys stand for groups of tokens; see [`SparseKernels`](distkv_compute::device::SparseKernels).
 //!
 //! Every tensor-parallel rank has all of it, and so selects the same tokens for its own heads.
 
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{AttentionShape, Device, HeadNorms, IndexShape, KvLayer};
+use distkv_compute::device::{AttentionShape, Device, HeadNorms, IndexShape, KvLayer, Pooling};
 
 use super::MixerPass;
 use super::indexer::KeyPlace;
@@ -56,7 +56,7 @@ impl<D: Device> PooledIndexer<D> {
     ) {
         let (layer, [_, k, _]) = (&self.place.layer(pass), scratch.get(self.slots));
         pass.device.linear(x, pass.rows, &self.k, None, k);
-        pass.device.append_pooled(&self.shape, rope, self.k_norm.view(), layer, pass.pool, k);
+        pass.device.append_pooled(&self.shape, Pooling::Mean { rope, norm: self.k_norm.view() }, layer, pass.pool, k);
     }
 
     /// Also fills the [selection](Self::selection).
@@ -77,7 +77,7 @@ impl<D: Device> PooledIndexer<D> {
         let norms = HeadNorms { q: weight, k: weight, v: None, eps: *eps };
         device.rope_append(&heads, rope, Some(norms), KvLayer::full(0), pass.pool, q);
         device.select_keys(shape, layer, pass.pool, q, None, groups);
-        device.expand_selection(shape, groups, selection);
+        device.expand_selection(shape, layer, groups, selection);
         pass.hook.keys_selected(device, selection, pass.rows);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer, UpdateRule};
 
@@ -10,6 +11,7 @@ use crate::buffers::{Buffers, Slot};
 use crate::hook::LayerHook;
 use crate::linear::Linear;
 use crate::loader::{LoadError, Loader};
+use crate::owned::OwnedTensor;
 use crate::weights::{LayerParam as P, Param};
 
 pub struct Recurrent<D: Device> {
@@ -18,6 +20,8 @@ pub struct Recurrent<D: Device> {
     qkvz: Linear<D>,
     /// Separate from `qkvz`, because checkpoints leave it unquantized and its output needs f32.
     gates: Linear<D>,
+    /// With a decay by channel: the projections to `a` and to `z`.
+    by_channel: Option<[LowRank<D>; 2]>,
     net: DeltaNet<D::Vector>,
     /// The outputs of `qkvz`, of `gates` and of the convolution.
     slots: [Slot; 3],
@@ -29,6 +33,9 @@ impl<D: Device> Recurrent<D> {
         let at = |param| Param::Layer(layer, param);
         let (qkvz, gates) = match shape.rule {
             UpdateRule::Delta => delta_projections(loader, layer, &shape)?,
+            UpdateRule::DeltaByChannel => {
+                (loader.linear(&[P::DeltaQ, P::DeltaK, P::DeltaV].map(at))?, loader.linear(&[at(P::DeltaB)])?)
+            }
             UpdateRule::Mamba2 => (
                 loader.linear(&[P::MambaC, P::MambaB, P::MambaX, P::DeltaZ].map(at))?,
                 loader.linear(&[at(P::DeltaA)])?,
@@ -39,10 +46,23 @@ impl<D: Device> Recurrent<D> {
             let weights = &weights;
             (0..taps).flat_map(|tap| channels.iter().map(move |channel| weights[channel * taps + tap])).collect()
         };
+        let (mut conv, mut by_channel): (&[P], _) = (&[P::DeltaConv], None);
+        if shape.rule == UpdateRule::DeltaByChannel {
+            let [a, z] = [
+                loader.scratch.buffer_f32("decays", shape.decays()),
+                loader.scratch.buffer("output gate", shape.value_width()),
+            ];
+            let a = LowRank::load(loader, [P::DeltaADown, P::DeltaA].map(at), shape.key_dim, a)?;
+            let z = LowRank::load(loader, [P::DeltaZDown, P::DeltaZ].map(at), shape.key_dim, z)?;
+            (conv, by_channel) = (&[P::DeltaQConv, P::DeltaKConv, P::DeltaVConv], Some([a, z]));
+        }
         let conv_bias = loader.has(at(P::MambaConvBias));
         let net = DeltaNet {
             shape,
-            conv: loader.derived(at(P::DeltaConv), |weights| by_tap(shape.taps, weights))?,
+            conv: loader.load(&Vec::from_iter(conv.iter().copied().map(at)), |device, parts| {
+                let weights: Vec<f32> = by_tap(shape.taps, parts.iter().flat_map(dequantize).collect());
+                device.load_vector(&[OwnedTensor::vector(&weights).view()])
+            })?,
             conv_bias: conv_bias.then(|| loader.derived(at(P::MambaConvBias), |bias| by_tap(1, bias))).transpose()?,
             skip: loader.optional(&[at(P::MambaSkip)])?,
             rate: match loader.optional(&[at(P::DeltaRate)])? {
@@ -50,13 +70,14 @@ impl<D: Device> Recurrent<D> {
                 None => loader.derived(at(P::DeltaLogRate), |logs| logs.iter().map(|log| -log.exp()).collect())?,
             },
             time_bias: loader.vector(&[at(P::DeltaTimeBias)])?,
+            least_log_decay: loader.config.extras.least_log_decay,
             norm: loader.vector(&[at(P::DeltaNorm)])?,
             eps: loader.config.extras.recurrent_norm_eps.unwrap_or(loader.config.norm_eps),
             sigmoid_gate: loader.config.extras.sigmoid_recurrent_gate,
         };
         loader.device.reserve_delta(loader.rows, &shape)?;
         let slots = [
-            loader.scratch.buffer("QKVZ", shape.channels() + shape.value_width()),
+            loader.scratch.buffer("QKVZ", shape.inputs()),
             loader.scratch.buffer_f32("delta gates", shape.gates()),
             loader.scratch.buffer("convolved", shape.channels()),
         ];
@@ -64,6 +85,7 @@ impl<D: Device> Recurrent<D> {
             first_row: loader.groups.state_rows(layer).start,
             qkvz,
             gates,
+            by_channel,
             net,
             slots,
             out: loader.kept.buffer("attention", shape.value_width()),
@@ -77,13 +99,44 @@ impl<D: Device> Recurrent<D> {
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
     ) {
-        let ([qkvz, gates, convolved], [out]) = (scratch.get(self.slots), kept.get([self.out]));
+        let ([qkvz, gates, convolved], [out]) = (self.slots, kept.get([self.out]));
+        let ([qkvz, gates, convolved], by_channel) = match &self.by_channel {
+            None => (scratch.get(self.slots), None),
+            Some(projections) => {
+                let [a, z] = projections.each_ref().map(|it| it.apply(pass.device, x, pass.rows, scratch));
+                let [qkvz, gates, convolved, a, z] = scratch.get([qkvz, gates, convolved, a, z]);
+                ([qkvz, gates, convolved], Some([&*a, &*z]))
+            }
+        };
         self.qkvz.apply(pass.device, x, pass.rows, None, qkvz);
         self.gates.apply(pass.device, x, pass.rows, None, gates);
         let _recurrence = range(c"recurrence");
         let blocks = pass.local_groups.state_blocks().expect("a hybrid model has a state");
         let layer = StateLayer { first_row: self.first_row, blocks };
-        pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, convolved, out });
+        pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, by_channel, convolved, out });
+    }
+}
+
+/// A projection through a bottleneck.
+struct LowRank<D: Device> {
+    down: Linear<D>,
+    up: Linear<D>,
+    /// The outputs of both.
+    slots: [Slot; 2],
+}
+
+impl<D: Device> LowRank<D> {
+    fn load(loader: &mut Loader<'_, D>, [down, up]: [Param; 2], rank: usize, out: Slot) -> Result<Self, LoadError> {
+        let slots = [loader.scratch.buffer("delta bottleneck", rank), out];
+        Ok(Self { down: loader.linear(&[down])?, up: loader.linear(&[up])?, slots })
+    }
+
+    /// Returns the buffer with the result.
+    fn apply(&self, device: &mut D, x: &D::Buffer, rows: usize, scratch: &mut Buffers<D>) -> Slot {
+        let [bottleneck, out] = scratch.get(self.slots);
+        self.down.apply(device, x, rows, None, bottleneck);
+        self.up.apply(device, bottleneck, rows, None, out);
+        self.slots[1]
     }
 }
 
@@ -110,7 +163,7 @@ fn delta_projections<D: Device>(
 fn stored_channels(shape: &DeltaShape) -> Vec<usize> {
     let (keys, queries, end) = (shape.value_width(), shape.value_width() + shape.key_width(), shape.channels());
     match shape.rule {
-        UpdateRule::Delta => (0..end).collect(),
+        UpdateRule::Delta | UpdateRule::DeltaByChannel => (0..end).collect(),
         UpdateRule::Mamba2 => (queries..end).chain(keys..queries).chain(0..keys).collect(),
     }
 }

@@ -83,6 +83,9 @@ impl Share {
             }
             (P::KNorm, Mixer::Attention(AttentionKind { norm_spans_heads: true, .. })) => Cut::Columns(kv_heads(cols)),
             (P::MambaC | P::MambaB | P::MambaX, _) => Cut::Rows(heads(&[rows])),
+            (P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaQConv | P::DeltaKConv | P::DeltaVConv, _) => {
+                Cut::Rows(heads(&[rows]))
+            }
             (P::DeltaConv | P::MambaConvBias, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => {
                 let channels = heads(&[shape.value_width(), shape.key_width(), shape.key_width()]);
                 if param == P::DeltaConv { Cut::Rows(channels) } else { Cut::Columns(channels) }

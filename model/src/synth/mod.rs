@@ -7,7 +7,7 @@
 //! - `1 + 0.5·u` for norm weights and scale factors,
 //! - `−3 + 2·u` for the logarithms of decay rates, so that a recurrent state lasts from a few tokens to hundreds,
 //! - `0.2·u` for biases (names that end with `bias`) and the parameters of activations,
-//! - `0.5·u` for the token embedding and attention sinks,
+//! - `0.5·u` for the token embedding, attention sinks, and the biases of residual streams (`_base`),
 //! - `a·u` with `a = √(3·g / in)` for all other matrices, giving a standard deviation of `√(g / in)`. `g` is 4 for Q
 //!   and K, to make attention selective, and 1 otherwise, including for fused QKV tensors.
 //!
@@ -79,7 +79,7 @@ impl Generator {
             _ if tensor.ends_with("bias") || tensor.contains(".act_fn.") => (0.0, 0.2),
             _ if tensor.contains("embed_tokens")
                 || tensor == "model.embeddings.weight"
-                || tensor.ends_with("sinks") =>
+                || ["sinks", "_base"].iter().any(|end| tensor.ends_with(end)) =>
             {
                 (0.0, 0.5)
             }
@@ -322,6 +322,9 @@ fn write_tensors(dir: &Path, tensors: Vec<Planned>, is_hollow: bool) -> Result<u
 fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {
     match param {
         Param::Layer(_, LayerParam::DeltaConv | LayerParam::NgramConv) => vec![rows, 1, cols],
+        Param::Layer(_, LayerParam::DeltaQConv | LayerParam::DeltaKConv | LayerParam::DeltaVConv) => {
+            vec![rows, 1, cols]
+        }
         Param::Layer(_, LayerParam::XieluBeta | LayerParam::XieluEps) => Vec::new(),
         Param::Embedding
         | Param::TokenInputs

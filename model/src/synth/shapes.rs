@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 15] = [
+pub const SHAPES: [&str; 16] = [
     "bench-125m",
     "bench-500m",
     "qwen2.5-0.5b",
@@ -16,6 +16,7 @@ pub const SHAPES: [&str; 15] = [
     "qwen3-235b-a22b",
     "qwen3.5-9b",
     "qwen3.8-flash-next",
+    "glm5.3-flash",
     "deepseek-v2-lite",
     "deepseek-v3",
     "deepseek-v3.2",
@@ -110,6 +111,16 @@ fn qwen(name: &str) -> Option<Value> {
             "rope_parameters": {"rope_type": "default", "rope_theta": 10000000.0, "partial_rotary_factor": 0.25},
             "linear_num_key_heads": 16, "linear_num_value_heads": 32, "linear_key_head_dim": 128,
             "linear_value_head_dim": 128, "linear_conv_kernel_dim": 4
+        }),
+        "glm5.3-flash" => json!({
+            "architectures": ["Glm5NextForCausalLM"], "model_type": "glm5_next_text", "hidden_act": "silu",
+            "rms_norm_eps": 1e-5, "hidden_size": 4096, "num_hidden_layers": 45, "num_attention_heads": 64,
+            "num_key_value_heads": 64, "vocab_size": 154880, "eos_token_id": [154820, 154827, 154829],
+            "max_position_embeddings": 1048576, "tie_word_embeddings": false, "intermediate_size": 12288,
+            "kv_lora_rank": 512, "q_lora_rank": 1536, "qk_nope_head_dim": 256, "qk_rope_head_dim": 0, "v_head_dim": 256,
+            "linear_attn_config": {"num_heads": 64, "head_dim": 128, "short_conv_kernel_size": 4, "gate_lower_bound": -5.0},
+            "n_routed_experts": 288, "num_experts_per_tok": 8, "moe_intermediate_size": 2048, "swiglu_limit": 10.0,
+            "index_n_heads": 32, "index_head_dim": 128, "index_topk": 2048, "index_kpool": 4, "hc_mult": 4
         }),
         "qwen3.8-flash-next" => json!({
             "architectures": ["Qwen4ExpForCausalLM"], "model_type": "qwen4_exp_text", "hidden_act": "silu",

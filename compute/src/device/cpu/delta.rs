@@ -28,13 +28,15 @@ pub(super) fn run(
     net: &DeltaNet<Vector>,
     layer: StateLayer,
     pool: &KvPool,
-    DeltaBuffers { qkvz, gates, convolved, out }: DeltaBuffers<'_, Buffer>,
+    DeltaBuffers { qkvz, gates, by_channel, convolved, out }: DeltaBuffers<'_, Buffer>,
 ) {
     let (shape, rows) = (&net.shape, input.slots.len());
     let (channels, width) = (shape.channels(), shape.value_width());
     assert!(shape.fits(pool.shape()) && shape.key_dim <= MAX_KEY_DIM && shape.taps <= DeltaShape::MAX_TAPS);
     assert!(input.runs.iter().all(|run| run.block < pool.blocks()), "a state's block is outside the pool");
-    assert!(qkvz.cols() == channels + width && convolved.cols() == channels && out.cols() == width);
+    assert!(qkvz.cols() == shape.inputs() && convolved.cols() == channels && out.cols() == width);
+    let widths = (shape.rule == UpdateRule::DeltaByChannel).then_some([shape.decays(), width]);
+    assert!(by_channel.map(|buffers| buffers.map(Buffer::cols)) == widths);
     let (qkvz, gates) = (&*qkvz, &*gates);
     let round_all =
         |values: &mut [f32]| round.into_iter().for_each(|round| values.iter_mut().for_each(|x| *x = round(*x)));
@@ -48,7 +50,7 @@ pub(super) fn run(
         }
     });
     round_all(&mut convolved.as_mut_slice()[..rows * channels]);
-    let (is_delta, target) = (shape.rule == UpdateRule::Delta, Shared::new(convolved.as_mut_slice()));
+    let (is_delta, target) = (shape.rule != UpdateRule::Mamba2, Shared::new(convolved.as_mut_slice()));
     threads.run(if is_delta { rows } else { 0 }, 8, &|_, range| {
         for row in range {
             // SAFETY: only this chunk of the parallel loop accesses row `row`.
@@ -62,11 +64,12 @@ pub(super) fn run(
     });
 
     let (convolved, out) = (&*convolved, &Shared::new(out.as_mut_slice()));
+    let (a, z) = (by_channel.map(|[a, _]| a), |row| by_channel.map_or(&qkvz.row(row)[channels..], |[_, z]| z.row(row)));
     threads.run(input.seqs.len() * shape.value_heads, 1, &|_, range| {
         for item in range {
             let (state, head) = (&state(item / shape.value_heads), item % shape.value_heads);
             // SAFETY: each work item has its own head of its own sequence, in the state and in the output.
-            unsafe { dispatch(isa, Recurrence { net, state, head, convolved, gates, out }) };
+            unsafe { dispatch(isa, Recurrence { net, state, head, convolved, gates, a, out }) };
             if !is_delta {
                 continue;
             }
@@ -77,7 +80,7 @@ pub(super) fn run(
                 round_all(out);
                 norm_in_place(isa, out, Norm { weight: &net.norm, eps: net.eps });
                 let gate = |z: f32| if net.sigmoid_gate { sigmoid(z) } else { z * sigmoid(z) };
-                out.iter_mut().zip(&qkvz.row(row)[channels + at..]).for_each(|(out, &z)| *out *= gate(z));
+                out.iter_mut().zip(&z(row)[at..]).for_each(|(out, &z)| *out *= gate(z));
                 round_all(out);
             }
         }
@@ -156,6 +159,8 @@ struct Recurrence<'a> {
     head: usize,
     convolved: &'a Buffer,
     gates: &'a Buffer,
+    /// Set if the decay is by channel.
+    a: Option<&'a Buffer>,
     out: &'a Shared<'a, f32>,
 }
 
@@ -165,7 +170,7 @@ impl Kernel for Recurrence<'_> {
     /// The compiler vectorizes the loops over columns for the instruction set.
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        let Self { net, state, head, convolved, gates, out } = self;
+        let Self { net, state, head, convolved, gates, a, out } = self;
         let shape @ DeltaShape { key_dim, value_dim, value_heads, .. } = net.shape;
         let mut matrix = [std::ptr::null_mut(); MAX_KEY_DIM];
         for i in 0..key_dim {
@@ -176,14 +181,29 @@ impl Kernel for Recurrence<'_> {
             let len = COLUMNS.min(value_dim - first);
             for row in state.seq.row as usize..(state.seq.row + state.seq.rows) as usize {
                 let (x, gates) = (convolved.row(row), gates.row(row));
-                let time = gates[shape.gates() - value_heads + head] + net.time_bias.as_slice()[head];
-                let softplus = time.max(0.0) + (-time.abs()).exp().ln_1p();
+                let (rate, bias) = (net.rate.as_slice()[head], net.time_bias.as_slice());
+                let (alpha, beta) = if let Some(a) = a {
+                    for (line, i) in matrix[..key_dim].iter().zip(head * key_dim..) {
+                        let alpha = (net.least_log_decay * sigmoid(-rate * (a.row(row)[i] + bias[i]))).exp();
+                        // SAFETY: as above; the columns are inside the row.
+                        let line = unsafe { std::slice::from_raw_parts_mut(line.add(first), len) };
+                        line.iter_mut().for_each(|x| *x *= alpha);
+                    }
+                    (1.0, sigmoid(gates[head]))
+                } else {
+                    let time = gates[shape.gates() - value_heads + head] + bias[head];
+                    let softplus = time.max(0.0) + (-time.abs()).exp().ln_1p();
+                    (
+                        (rate * softplus).exp(),
+                        if shape.rule == UpdateRule::Delta { sigmoid(gates[head]) } else { softplus },
+                    )
+                };
                 let token = Token {
                     q: &x[shape.key_head(head) * key_dim..][..key_dim],
                     k: &x[shape.key_width() + shape.key_head(head) * key_dim..][..key_dim],
                     v: &x[2 * shape.key_width() + head * value_dim + first..][..len],
-                    alpha: (net.rate.as_slice()[head] * softplus).exp(),
-                    beta: if shape.rule == UpdateRule::Delta { sigmoid(gates[head]) } else { softplus },
+                    alpha,
+                    beta,
                     rule: shape.rule,
                 };
                 let at = row * shape.value_width() + head * value_dim + first;
@@ -216,7 +236,7 @@ impl Token<'_> {
     #[inline(always)]
     unsafe fn apply(&self, matrix: &[*mut f32], first: usize, len: usize, out: &mut [f32]) {
         let (mut delta, mut sum) = ([0f32; COLUMNS], [0f32; COLUMNS]);
-        let recalled = if self.rule == UpdateRule::Delta { matrix } else { &[] };
+        let recalled = if self.rule == UpdateRule::Mamba2 { &[] } else { matrix };
         for (row, k) in recalled.iter().zip(self.k) {
             // SAFETY: guaranteed by the caller.
             let row = unsafe { std::slice::from_raw_parts(row.add(first), len) };

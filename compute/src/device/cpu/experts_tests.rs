@@ -56,6 +56,10 @@ fn reference_row(
                 let (gate, up) = (f64::from(up[i]), f64::from(up[FFN + i]));
                 let gated = match layer.gating {
                     Gating::Clamped => gate.min(7.0) * sigmoid(1.702 * gate.min(7.0)) * (up.clamp(-7.0, 7.0) + 1.0),
+                    Gating::Limited(limit) => {
+                        let limit = f64::from(limit);
+                        gate.min(limit) * sigmoid(gate.min(limit)) * up.clamp(-limit, limit)
+                    }
                     Gating::SquaredRelu | Gating::Xielu { .. } => unreachable!("these experts have gates"),
                     _ => gate * sigmoid(gate) * up,
                 };
@@ -103,7 +107,7 @@ first_site: 0,
                 experts: Vec::new(),
                 first: 0,
                 total: experts,
-                gating: if biases { Gating::Clamped } else { Gating::Silu },
+                gating: if biases { Gating::Clamped } else if seed % 2 == 0 { Gating::Silu } else { Gating::Limited(0.5) },
                 routing,
             };
             let mut weights = Vec::new();

@@ -19,7 +19,7 @@ use super::row_kernels::{Rotation, store_kv};
 use super::simd::{Kernel, PANEL, Simd, dispatch};
 use super::{CpuDevice, rows};
 use crate::device::{
-    AttentionShape, AttnSeq, HeadNorms, IndexShape, KvLayer, Norm, Result, SparseKernels, selected_positions,
+    AttentionShape, AttnSeq, HeadNorms, IndexShape, KvLayer, Pooling, Result, SparseKernels, selected_positions,
 };
 
 /// Keys per work item.
@@ -124,14 +124,13 @@ impl SparseKernels for CpuDevice {
     fn append_pooled(
         &mut self,
         shape: &IndexShape,
-        rope: usize,
-        norm: Norm<'_, Vector>,
+        pooling: Pooling<'_, Vector, Buffer>,
         layer: &IndexLayer,
         pool: &KvPool,
         k: &Buffer,
     ) {
         // SAFETY: the kernel checks its sizes, and the step owns the slots of its rows.
-        unsafe { dispatch(self.isa, AppendPooled { step: &self.step, shape, rope, norm, layer, pool, k }) };
+        unsafe { dispatch(self.isa, AppendPooled { step: &self.step, shape, how: pooling, layer, pool, k }) };
     }
 
     fn select_keys(
@@ -206,11 +205,13 @@ impl SparseKernels for CpuDevice {
         }
     }
 
-    fn expand_selection(&mut self, shape: &IndexShape, groups: &Buffer, selection: &mut Buffer) {
+    fn expand_selection(&mut self, shape: &IndexShape, layer: &IndexLayer, groups: &Buffer, selection: &mut Buffer) {
         assert!([groups.cols(), selection.cols()] == [2 * shape.top_k, shape.selection_width()], "wrong selections");
         let slots = self.step.slots();
         rows::for_each_row(&mut self.threads, slots.len(), selection, |row, to| {
-            expand(groups.row(row), shape.pooling, slots[row].position as usize, to);
+            let tokens = slots[row].position as usize + 1;
+            let rest = tokens / shape.pooling * shape.pooling..tokens;
+            expand(groups.row(row), shape.pooling, if layer.holds(tokens / shape.pooling) { rest } else { 0..0 }, to);
         });
     }
 

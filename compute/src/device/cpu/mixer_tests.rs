@@ -191,6 +191,7 @@ fn the_delta_net_continues_in_place_and_from_checkpoints() {
             rule: UpdateRule::Delta,
         };
         let net = DeltaNet {
+            least_log_decay: 0.0,
             sigmoid_gate: false,
             shape,
             conv: Vector::new(noise(1, 4 * shape.channels(), 1.0)),
@@ -225,7 +226,7 @@ fn the_delta_net_continues_in_place_and_from_checkpoints() {
                 .map(|(all, cols)| buffer(&all[chunk.start * cols..chunk.end * cols], cols));
             let [convolved, out] =
                 &mut [shape.channels(), out_width].map(|cols| Buffer::new(chunk.len(), cols).unwrap());
-            device.gated_delta(&net, layer, &pool, DeltaBuffers { qkvz, gates, convolved, out });
+            device.gated_delta(&net, layer, &pool, DeltaBuffers { qkvz, gates, by_channel: None, convolved, out });
             assert_close(out.as_slice(), &want[chunk.start * out_width..chunk.end * out_width]);
         }
     }

@@ -116,6 +116,10 @@ pub(super) unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::
                 up = S::add(S::max(S::min(up, S::splat(CLAMP)), S::splat(-CLAMP)), S::splat(1.0));
                 z = S::mul(gate, S::splat(1.702));
             }
+            Gating::Limited(limit) => {
+                gate = S::min(gate, S::splat(limit));
+                (z, up) = (gate, S::max(S::min(up, S::splat(limit)), S::splat(-limit)));
+            }
             Gating::SquaredRelu => return S::mul(S::max(S::splat(0.0), up), up),
             Gating::Xielu { positive, negative, beta, eps } => {
                 let (above, below) = (S::max(S::splat(0.0), up), S::min(S::splat(0.0), up));

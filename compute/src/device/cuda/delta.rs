@@ -29,9 +29,9 @@ struct Chunked {
 }
 
 impl Chunked {
-    /// The kernels copy 16 bytes of a head at a time.
+    /// The kernels copy 16 bytes of a head at a time, and have one decay per head.
     fn supports(shape: &DeltaShape) -> bool {
-        (shape.key_dim | shape.value_dim).is_multiple_of(8)
+        (shape.key_dim | shape.value_dim).is_multiple_of(8) && shape.rule != UpdateRule::DeltaByChannel
     }
 
     fn slots(rows: usize) -> usize {
@@ -65,6 +65,7 @@ fn grid(x: usize, y: usize, z: usize) -> Grid {
 pub struct DeltaKernels {
     convolve: Kernel,
     recur: Kernel,
+    recur_by_channel: Kernel,
     chunked: Option<Chunked>,
     norm: Kernel,
     sigmoid_norm: Kernel,
@@ -103,6 +104,7 @@ impl DeltaKernels {
         Ok(Self {
             convolve: kernels.typed("delta_convolve", 0)?,
             recur: kernels.typed("delta_recur", 0)?,
+            recur_by_channel: kernels.typed("delta_recur_by_channel", 0)?,
             // Its rounding depends on where a prompt is cut into steps.
             chunked: (options.features.has(Feature::ChunkedDelta) && !options.batch_invariant).then_some(chunked),
             norm: kernels.typed("delta_norm", 0)?,
@@ -135,20 +137,22 @@ impl DeltaKernels {
         net: &DeltaNet<Vector>,
         layer: StateLayer,
         (address, pool): (u64, &KvPool),
-        DeltaBuffers { qkvz, gates, convolved, out }: DeltaBuffers<'_, Buffer>,
+        DeltaBuffers { qkvz, gates, by_channel, convolved, out }: DeltaBuffers<'_, Buffer>,
     ) -> Result<()> {
         let shape @ DeltaShape { value_heads, value_dim, .. } = net.shape;
         check(&shape)?;
         let (channels, width, kv) = (shape.channels(), shape.value_width(), pool.shape());
         let fits = |x: &Buffer, cols| x.cols() == cols && !x.is_f32() && rows <= x.rows();
         assert!(
-            fits(qkvz, channels + width) && fits(convolved, channels) && fits(out, width),
+            fits(qkvz, shape.inputs()) && fits(convolved, channels) && fits(out, width),
             "gated delta net: shape or dtype mismatch"
         );
         assert!(gates.is_f32() && gates.cols() >= shape.gates() && rows <= gates.rows(), "wrong delta gates");
+        let fit = |[a, z]: [&Buffer; 2]| a.is_f32() && a.cols() == shape.decays() && rows <= a.rows() && fits(z, width);
+        assert!(by_channel.map(fit) == (shape.rule == UpdateRule::DeltaByChannel).then_some(true), "wrong decays");
         let lengths = [&net.conv, &net.rate, &net.time_bias, &net.norm].map(Vector::len);
         assert!(
-            lengths == [shape.taps * channels, value_heads, value_heads, shape.norm_len()],
+            lengths == [shape.taps * channels, value_heads, shape.decays(), shape.norm_len()],
             "wrong delta net weights"
         );
         let is_mamba = shape.rule == UpdateRule::Mamba2;
@@ -167,6 +171,8 @@ impl DeltaKernels {
             norm: net.norm.address(),
             conv_bias: net.conv_bias.as_ref().map_or(0, Vector::address),
             skip: net.skip.as_ref().map_or(0, Vector::address),
+            a: by_channel.map_or(0, |[a, _]| a.address()),
+            z: by_channel.map_or(0, |[_, z]| z.address()),
             pool: address,
             chunks: chunked.map_or(Ok(0), |chunked| chunked.scratch(rows, &shape))?,
             step: at.step,
@@ -187,6 +193,8 @@ impl DeltaKernels {
             eps: net.eps,
             length_eps: DeltaNet::<Vector>::LENGTH_EPS,
             chunked_from: chunked.map_or(u32::MAX, |_| CHUNKED_FROM as u32),
+            least_log_decay: net.least_log_decay,
+            reserved: 0,
         };
         let (seqs, tiles) = match info.max_seq_rows {
             1 => (rows, rows),
@@ -197,7 +205,8 @@ impl DeltaKernels {
         unsafe {
             self.convolve.launch_pdl(stream, grid(tiles, channels.div_ceil(VECTOR * threads), 1), &arguments)?;
             if chunked.is_none() || info.min_seq_rows < CHUNKED_FROM {
-                self.recur.launch_pdl(stream, grid(value_dim.div_ceil(columns), value_heads, seqs), &arguments)?;
+                let recur = if by_channel.is_some() { self.recur_by_channel } else { self.recur };
+                recur.launch_pdl(stream, grid(value_dim.div_ceil(columns), value_heads, seqs), &arguments)?;
             }
             if let Some(Chunked { prepare, scan, .. }) = chunked {
                 let groups = value_dim.div_ceil(api::DELTA_SCAN_COLUMNS as usize);

@@ -5,13 +5,18 @@
 use super::driver::kernels::{Grid, Kernel, Kernels};
 use super::rows::elementwise_grid;
 use super::{Buffer, CudaDevice, Vector, api};
-use crate::device::{Norm, Result, StreamKernels, StreamWrite};
+use crate::device::{Balancing, MAX_BALANCED_STREAMS, Norm, Result, StreamKernels, StreamWrite, stream_weights};
+
+const _: () = assert!(MAX_BALANCED_STREAMS == api::MAX_BALANCED_STREAMS as usize);
 
 pub struct Streams {
     norm: Kernel,
     silu: Kernel,
     mix: Kernel,
     write: Kernel,
+    balance: Kernel,
+    sum: Kernel,
+    write_weighted: Kernel,
     pub(super) ngram_lookup: Kernel,
     pub(super) ngram_remember: Kernel,
     pub(super) ngram_gate: Kernel,
@@ -25,6 +30,9 @@ impl Streams {
             silu: kernels.typed("scaled_silu", 0)?,
             mix: kernels.typed("streams_mix", 0)?,
             write: kernels.plain("streams_write", 0)?,
+            balance: kernels.plain("streams_balance", 0)?,
+            sum: kernels.plain("streams_sum", 0)?,
+            write_weighted: kernels.plain("streams_write_weighted", 0)?,
             ngram_lookup: kernels.plain("ngram_lookup", 0)?,
             ngram_remember: kernels.plain("ngram_remember", 0)?,
             ngram_gate: kernels.typed("ngram_gate", 0)?,
@@ -87,16 +95,63 @@ impl StreamKernels for CudaDevice {
         });
     }
 
+    fn balance_streams(&mut self, balancing: &Balancing<Vector>, rows: usize, scores: &mut Buffer) {
+        let (Balancing { count, factors, bias, iterations, eps }, width) = (balancing, stream_weights(balancing.count));
+        let fits = holds(scores, rows, width, true) && [factors.len(), bias.len()] == [width; 2];
+        assert!(fits, "balancing: shape or dtype mismatch");
+        let arguments = api::StreamsBalance {
+            scores: scores.address(),
+            factors: factors.address(),
+            bias: bias.address(),
+            rows: self.counts(),
+            count: *count as u32,
+            iterations: *iterations as u32,
+            eps: *eps,
+            reserved: 0,
+        };
+        // SAFETY: sizes were checked.
+        self.try_launch(|d| unsafe {
+            d.streams.balance.launch_pdl(&d.stream, grid(rows.div_ceil(256), 1), &arguments)
+        });
+    }
+
+    fn sum_streams(&mut self, streams: &Buffer, rows: usize, weights: Option<&Buffer>, out: &mut Buffer) {
+        let (cols, count) = (out.cols(), streams.cols() / out.cols());
+        let fits = holds(streams, rows, count * cols, true) && holds(out, rows, cols, true);
+        assert!(
+            fits && weights.is_none_or(|it| holds(it, rows, stream_weights(count), true)),
+            "sum of streams: shape or dtype mismatch"
+        );
+        let arguments = api::StreamsSum {
+            streams: streams.address(),
+            weights: weights.map_or(0, Buffer::address),
+            out: out.address(),
+            rows: self.counts(),
+            cols: cols as u32,
+            count: count as u32,
+        };
+        let grid = elementwise_grid(rows, 8 * cols);
+        // SAFETY: sizes were checked.
+        self.try_launch(|d| unsafe { d.streams.sum.launch_pdl(&d.stream, grid, &arguments) });
+    }
+
     fn write_streams(&mut self, x: &Buffer, rows: usize, how: StreamWrite<'_, Buffer>, streams: &mut Buffer) {
         let (cols, count) = (x.cols(), streams.cols() / x.cols());
         let (gates, chosen, adds) = match how {
             StreamWrite::Fill => (None, api::ALL_STREAMS, false),
             StreamWrite::AddTo(stream) => (None, stream as u32, true),
-            StreamWrite::Gated(gates) => (Some(gates), api::ALL_STREAMS, true),
+            StreamWrite::Gated(gates) | StreamWrite::Weighted(gates) => (Some(gates), api::ALL_STREAMS, true),
+        };
+        let (kernel, width) = match how {
+            StreamWrite::Weighted(_) => {
+                assert!(count <= MAX_BALANCED_STREAMS, "too many streams");
+                (self.streams.write_weighted, stream_weights(count))
+            }
+            _ => (self.streams.write, count),
         };
         let fits = holds(x, rows, cols, true) && holds(streams, rows, count * cols, true);
         assert!(
-            fits && gates.is_none_or(|it| holds(it, rows, count, true)),
+            fits && gates.is_none_or(|it| holds(it, rows, width, true)),
             "writing to streams: shape or dtype mismatch"
         );
         let arguments = api::StreamsWrite {
@@ -111,6 +166,6 @@ impl StreamKernels for CudaDevice {
         };
         let grid = elementwise_grid(rows, 8 * cols);
         // SAFETY: sizes were checked.
-        self.try_launch(|d| unsafe { d.streams.write.launch_pdl(&d.stream, grid, &arguments) });
+        self.try_launch(|d| unsafe { kernel.launch_pdl(&d.stream, grid, &arguments) });
     }
 }

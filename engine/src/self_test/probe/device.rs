@@ -10,8 +10,7 @@ use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
     AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentBuffers, LatentOf,
-    NgramBuffers, NgramState, NgramTable, Norm, PartOrder, Pass, PositionEncoding, Result, StateLayer, StepImages,
-    StepInput, StreamWrite, Window,
+    Norm, PartOrder, Pass, Pooling, PositionEncoding, Result, StateLayer, StepImages, StepInput, Window,
 };
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::index::IndexLayer;
@@ -323,11 +322,13 @@ impl<D: Probed> MixerKernels for Probe<D> {
         pool: &KvPool,
         buffers: DeltaBuffers<'_, Self::Buffer>,
     ) {
-        let DeltaBuffers { qkvz, gates, convolved, out } = buffers;
+        let DeltaBuffers { qkvz, gates, by_channel, convolved, out } = buffers;
         self.attempt(|probe| {
             probe.check_residual(Stage::Residual)?;
             probe.check_and_force(Stage::Qkv, qkvz, qkvz.cols)?;
             probe.check_and_force(Stage::Qkv, gates, gates.cols)?;
+            by_channel.iter().flatten().try_for_each(|x| probe.check_and_force(Stage::Qkv, x, x.cols))?;
+            let by_channel = by_channel.map(|buffers| buffers.map(Shared::lock));
             probe.device.gated_delta(
                 net,
                 layer,
@@ -335,10 +336,12 @@ impl<D: Probed> MixerKernels for Probe<D> {
                 DeltaBuffers {
                     qkvz: &mut *qkvz.lock(),
                     gates: &mut *gates.lock(),
+                    by_channel: by_channel.as_ref().map(|[a, z]| [&**a, &**z]),
                     convolved: &mut *convolved.lock(),
                     out: &mut *out.lock(),
                 },
             );
+            drop(by_channel);
             probe.check_and_force(Stage::Recurrence, out, out.cols)
         });
     }
@@ -400,22 +403,36 @@ impl<D: Probed> SparseKernels for Probe<D> {
     fn append_pooled(
         &mut self,
         shape: &IndexShape,
-        rope: usize,
-        norm: Norm<'_, D::Vector>,
+        pooling: Pooling<'_, D::Vector, Self::Buffer>,
         layer: &IndexLayer,
         pool: &KvPool,
         k: &Self::Buffer,
     ) {
         self.attempt(|probe| {
             probe.check_and_force(Stage::Qkv, k, k.cols)?;
-            probe.device.append_pooled(shape, rope, norm, layer, pool, &k.lock());
+            match pooling {
+                Pooling::Mean { rope, norm } => {
+                    probe.device.append_pooled(shape, Pooling::Mean { rope, norm }, layer, pool, &k.lock());
+                }
+                Pooling::Gated { gates, bias } => {
+                    probe.check_and_force(Stage::Qkv, gates, gates.cols)?;
+                    let gates = &*gates.lock();
+                    probe.device.append_pooled(shape, Pooling::Gated { gates, bias }, layer, pool, &k.lock());
+                }
+            }
             Ok(())
         });
     }
 
-    fn expand_selection(&mut self, shape: &IndexShape, groups: &Self::Buffer, selection: &mut Self::Buffer) {
+    fn expand_selection(
+        &mut self,
+        shape: &IndexShape,
+        layer: &IndexLayer,
+        groups: &Self::Buffer,
+        selection: &mut Self::Buffer,
+    ) {
         self.attempt(|probe| {
-            probe.device.expand_selection(shape, &groups.lock(), &mut selection.lock());
+            probe.device.expand_selection(shape, layer, &groups.lock(), &mut selection.lock());
             probe.check_selection(selection)
         });
     }
@@ -451,101 +468,6 @@ impl<D: Probed> SparseKernels for Probe<D> {
     forward! {
         fn attend_selected(shape: &AttentionShape, layer: KvLayer, pool: &KvPool, q: &Self::Buffer [read],
             selection: &Self::Buffer [read], o: &mut Self::Buffer [write], lse: &mut Self::Buffer [write]);
-    }
-}
-
-/// Each of these kernels ends a stage, because a GPU launches its queued GEMMs before it anyway.
-impl<D: Probed> StreamKernels for Probe<D> {
-    fn norm_streams(
-        &mut self,
-        streams: &Self::Buffer,
-        rows: usize,
-        count: usize,
-        norm: Norm<'_, D::Vector>,
-        out: &mut Self::Buffer,
-    ) {
-        self.device.norm_streams(&streams.lock(), rows, count, norm, &mut out.lock());
-        self.attempt(|probe| probe.check_and_force(Stage::Norm, out, out.cols));
-    }
-
-    fn scaled_silu(&mut self, x: &mut Self::Buffer, rows: usize, factor: f32) {
-        self.attempt(|probe| {
-            probe.check_and_force(Stage::Qkv, x, x.cols)?;
-            probe.device.scaled_silu(&mut x.lock(), rows, factor);
-            probe.check_and_force(Stage::Elementwise, x, x.cols)
-        });
-    }
-
-    fn mix_streams(&mut self, gates: &Self::Buffer, normed: &Self::Buffer, rows: usize, out: &mut Self::Buffer) {
-        self.attempt(|probe| {
-            probe.check_and_force(Stage::Qkv, gates, gates.cols)?;
-            probe.device.mix_streams(&gates.lock(), &normed.lock(), rows, &mut out.lock());
-            probe.check_and_force(Stage::Elementwise, out, out.cols)
-        });
-    }
-
-    fn write_streams(
-        &mut self,
-        x: &Self::Buffer,
-        rows: usize,
-        how: StreamWrite<'_, Self::Buffer>,
-        streams: &mut Self::Buffer,
-    ) {
-        self.attempt(|probe| {
-            probe.check_and_force(Stage::Residual, x, x.cols)?;
-            let mut write =
-                |how: StreamWrite<'_, _>| probe.device.write_streams(&x.lock(), rows, how, &mut streams.lock());
-            match how {
-                StreamWrite::Gated(gates) => write(StreamWrite::Gated(&*gates.lock())),
-                StreamWrite::AddTo(stream) => write(StreamWrite::AddTo(stream)),
-                StreamWrite::Fill => {
-                    write(StreamWrite::Fill);
-                    (probe.residual, probe.residual_before) = (Some(streams.share()), Vec::new());
-                }
-            }
-            probe.check_residual(Stage::Residual)
-        });
-    }
-}
-
-impl<D: Probed> NgramKernels for Probe<D> {
-    type Table = D::Table;
-
-    forward! {
-        fn load_table(table: NgramTable) -> Result<D::Table>;
-    }
-
-    fn embed_ngrams(&mut self, table: &D::Table, state: &NgramState, pool: &KvPool, out: &mut Self::Buffer) {
-        self.device.embed_ngrams(table, state, pool, &mut out.lock());
-        self.attempt(|probe| probe.check_and_force(Stage::Embedding, out, out.cols));
-    }
-
-    fn gate_ngrams(&mut self, rows: usize, norms: [Norm<'_, D::Vector>; 3], buffers: NgramBuffers<'_, Self::Buffer>) {
-        let NgramBuffers { keys, value, streams, gated } = buffers;
-        self.attempt(|probe| {
-            probe.check_and_force(Stage::Qkv, keys, keys.cols)?;
-            probe.check_and_force(Stage::Qkv, value, value.cols)?;
-            let (keys, value) = (&*keys.lock(), &*value.lock());
-            probe.device.gate_ngrams(
-                rows,
-                norms,
-                NgramBuffers { keys, value, streams: &mut *streams.lock(), gated: &mut *gated.lock() },
-            );
-            probe.check_residual(Stage::Residual)?;
-            probe.check_and_force(Stage::Norm, gated, gated.cols)
-        });
-    }
-
-    fn convolve_ngrams(
-        &mut self,
-        weights: &D::Vector,
-        state: &NgramState,
-        pool: &KvPool,
-        gated: &Self::Buffer,
-        streams: &mut Self::Buffer,
-    ) {
-        self.device.convolve_ngrams(weights, state, pool, &gated.lock(), &mut streams.lock());
-        self.attempt(|probe| probe.check_residual(Stage::Residual));
     }
 }
 

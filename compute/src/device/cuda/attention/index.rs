@@ -16,7 +16,7 @@ use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::gemm::linear::Linears;
 use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::cuda::{Buffer, CudaDevice, Vector, api, pool_address};
-use crate::device::{AttentionShape, DeviceError, HeadNorms, IndexShape, KvLayer, Norm, Result, SparseKernels};
+use crate::device::{AttentionShape, DeviceError, HeadNorms, IndexShape, KvLayer, Pooling, Result, SparseKernels};
 
 /// A step with few rows splits their keys, so that there are up to this many thread blocks per SM.
 const BLOCKS_PER_SM: usize = 2;
@@ -189,30 +189,36 @@ impl SparseKernels for CudaDevice {
     fn append_pooled(
         &mut self,
         shape: &IndexShape,
-        rope: usize,
-        norm: Norm<'_, Vector>,
+        pooling: Pooling<'_, Vector, Buffer>,
         layer: &IndexLayer,
         pool: &KvPool,
         k: &Buffer,
     ) {
-        let (rows, has_planes) = (self.padded_rows(), layer.tile_bytes == (1 + shape.pooling) * layer.plane_bytes);
-        let fits = k.cols() == shape.dim && !k.is_f32() && rows <= k.rows() && norm.weight.len() == shape.dim;
-        assert!(fits && has_planes, "pooling index keys: shape or dtype mismatch");
+        let rows = self.padded_rows();
+        let fits = |x: &Buffer| x.cols() == shape.dim && !x.is_f32() && rows <= x.rows();
+        assert!(fits(k) && shape.fits(layer), "pooling index keys: shape or dtype mismatch");
         self.try_launch(|d| {
-            let (keys, (at, _), rope) =
-                (d.index_keys(shape, layer, pool)?, d.step.group(layer.group)?, d.ropes.table(rope)?);
-            assert!(2 * rope.pairs as usize <= shape.dim && d.indexer()?.shape == *shape, "wrong RoPE or indexer");
-            let arguments = api::IndexPool {
-                keys,
-                k: k.address(),
-                norm: norm.weight.address(),
-                table: rope.table,
-                slots: at.slots,
-                rows: at.step,
-                pairs: rope.pairs,
-                interleaved: shape.interleaved.into(),
-                eps: norm.eps,
-                reserved: 0,
+            let (keys, (at, _)) = (d.index_keys(shape, layer, pool)?, d.step.group(layer.group)?);
+            assert!(d.indexer()?.shape == *shape, "the indexer was reserved for another shape");
+            let common =
+                api::IndexPool { keys, k: k.address(), slots: at.slots, rows: at.step, ..bytemuck::Zeroable::zeroed() };
+            let arguments = match pooling {
+                Pooling::Mean { rope, norm } => {
+                    let (rope, has_norm) = (d.ropes.table(rope)?, norm.weight.len() == shape.dim);
+                    assert!(!shape.has_gates && has_norm && 2 * rope.pairs as usize <= shape.dim, "wrong RoPE or norm");
+                    api::IndexPool {
+                        norm: norm.weight.address(),
+                        table: rope.table,
+                        pairs: rope.pairs,
+                        interleaved: shape.interleaved.into(),
+                        eps: norm.eps,
+                        ..common
+                    }
+                }
+                Pooling::Gated { gates, bias } => {
+                    assert!(shape.has_gates && fits(gates) && bias.len() == shape.pooling * shape.dim, "wrong gates");
+                    api::IndexPool { gates: gates.address(), bias: bias.address(), ..common }
+                }
             };
             // SAFETY: sizes were checked, and the slots were checked against the pool when the step was uploaded.
             unsafe {
@@ -275,13 +281,14 @@ impl SparseKernels for CudaDevice {
         });
     }
 
-    fn expand_selection(&mut self, shape: &IndexShape, groups: &Buffer, selection: &mut Buffer) {
+    fn expand_selection(&mut self, shape: &IndexShape, layer: &IndexLayer, groups: &Buffer, selection: &mut Buffer) {
         let rows = self.padded_rows();
         self.try_launch(|d| {
             let indexer = d.indexer()?;
             indexer.check_selection(rows, shape.top_k, groups);
             indexer.check_selection(rows, shape.selected_tokens(), selection);
             let arguments = api::IndexExpand {
+                keys: token_part(layer),
                 groups: groups.address(),
                 selection: selection.address(),
                 slots: d.metadata.slots,

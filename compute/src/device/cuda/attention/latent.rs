@@ -17,7 +17,7 @@ use crate::device::cuda::{Buffer, CudaDevice, Matrix, api};
 use crate::device::{AttentionShape, DeviceError, LatentOf, LatentShape, Result};
 
 /// The (rank, rotary dimension) pairs that the attention kernel is compiled for.
-const SIZES: [(usize, usize); 3] = [(512, 64), (256, 64), (64, 16)];
+const SIZES: [(usize, usize); 5] = [(512, 64), (256, 64), (64, 16), (512, 0), (64, 0)];
 /// (Row, head) pairs per query tile, for decode with few heads and for everything else.
 const TILE_ROWS: [usize; 2] = [16, 64];
 /// A step uses the small tile if no sequence has more (row, head) pairs than this.
@@ -185,7 +185,8 @@ impl LatentAttention {
     ) -> Result<Self> {
         check_sizes(rank, shape.head_dim.saturating_sub(rank))?;
         let [small, large] = TILE_ROWS.map(|rows| {
-            let name = format!("attention_latent_r{rank}_m{rows}{}", kv_suffix(kv));
+            let nope = if rank == shape.head_dim { "_nope" } else { "" };
+            let name = format!("attention_latent{nope}_r{rank}_m{rows}{}", kv_suffix(kv));
             let kernel = kernels.typed(&name, shared(shape.head_dim, rows))?;
             Ok::<_, DeviceError>(Tile { rows, kernel, blocks_per_sm: kernel.occupancy(THREADS)?.max(1) as usize })
         });

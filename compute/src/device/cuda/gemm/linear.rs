@@ -341,6 +341,7 @@ impl Gating {
             Self::Silu => api::GATING_SILU,
             Self::Gelu => api::GATING_GELU,
             Self::Clamped => api::GATING_CLAMPED,
+            Self::Limited(limit) => limit.to_bits().max(api::GATING_LIMITED),
             Self::SquaredRelu => api::GATING_RELU2,
             Self::Xielu { .. } => api::GATING_XIELU,
         }
