@@ -173,6 +173,19 @@ struct LatentAppend {
     uint32_t interleaved;  // 1: pairs are (2i, 2i + 1); 0: (i, i + pairs)
     float eps;             // of the norm
     uint32_t fp8;          // 1: the pool's elements are e4m3
+    uint32_t padding;      // zeros that follow the D elements of a token in the pool
+    uint32_t reserved;     // 0
+};
+
+// Kernel `scale_heads_<T>`: q[r][head] *= slope[head] * ln(position + 1) + bias[head].
+struct ScaleHeads {
+    void *q;              // T [rows, heads, dim]
+    const float *slope;   // [heads]
+    const float *bias;    // [heads]
+    const Slot *slots;    // [rows]
+    const uint32_t *rows; // active rows
+    uint32_t heads;
+    uint32_t dim;
 };
 
 // Kernel `multiply_heads_<T>`: multiplies the start of each head of x by that head's matrix, and copies the next
@@ -1670,13 +1683,15 @@ struct AttendAhead {
 
 // Kernel `layer_norm_<T>`: out[r] = (x[r] - mean) / std * weight + bias.
 struct LayerNorm {
-    const float *x;       // [rows, cols]
+    const void *x;        // [rows, cols]; T if `is_narrow`, otherwise f32
     const float *weight;  // [cols]
     const float *bias;    // [cols]
     void *out;            // T [rows, cols]
     const uint32_t *rows; // active rows
     uint32_t cols;
     float eps;
+    uint32_t is_narrow;
+    uint32_t reserved;    // 0
 };
 
 // Kernel `gelu_<T>`: x[r] = gelu(x[r]).

@@ -91,19 +91,22 @@ __device__ __forceinline__ void layer_norm(const LayerNorm &p) {
     if (blockIdx.x >= begin_kernel(p.rows)) {
         return;
     }
-    const float *const x = p.x + uint64_t(blockIdx.x) * p.cols;
+    const auto x = [&](uint32_t c) {
+        const uint64_t at = uint64_t(blockIdx.x) * p.cols + c;
+        return p.is_narrow != 0 ? to_float(static_cast<const T *>(p.x)[at]) : static_cast<const float *>(p.x)[at];
+    };
     T *const out = static_cast<T *>(p.out) + uint64_t(blockIdx.x) * p.cols;
     float sum = 0.0f, squares = 0.0f;
     for (uint32_t c = threadIdx.x; c < p.cols; c += blockDim.x) {
-        sum += x[c];
+        sum += x(c);
     }
     const float mean = block_sum(sum) / float(p.cols);
     for (uint32_t c = threadIdx.x; c < p.cols; c += blockDim.x) {
-        squares += (x[c] - mean) * (x[c] - mean);
+        squares += (x(c) - mean) * (x(c) - mean);
     }
     const float factor = rsqrtf(block_sum(squares) / float(p.cols) + p.eps);
     for (uint32_t c = threadIdx.x; c < p.cols; c += blockDim.x) {
-        out[c] = from_float<T>((x[c] - mean) * factor * p.weight[c] + p.bias[c]);
+        out[c] = from_float<T>((x(c) - mean) * factor * p.weight[c] + p.bias[c]);
     }
 }
 

@@ -73,13 +73,15 @@ def weights(name, shape, seed):
     with np.errstate(over="ignore"):
         index = key + np.arange(int(np.prod(shape)), dtype=np.uint64)
     u = (splitmix64(index) >> np.uint64(40)).astype(np.float32) * np.float32(2.0**-23) - np.float32(1)
-    if "norm" in name or name.endswith(("scale", "layer_scalar", ".D")):
+    if name.endswith("softmax_scaling.scale"):
+        base, amplitude = 0.25, 0.125
+    elif "norm" in name or name.endswith(("scale", "layer_scalar", ".D")):
         base, amplitude = 1.0, 0.5
     elif name.endswith("A_log"):
         base, amplitude = -3.0, 2.0
     elif name.endswith("bias") or ".act_fn." in name:
         base, amplitude = 0.0, 0.2
-    elif "embed_tokens" in name or name == "model.embeddings.weight" or name.endswith(("sinks", "_base")):
+    elif "embed_tokens" in name or name == "model.embeddings.weight" or name.endswith(("sinks", "_base", ".alpha")):
         base, amplitude = 0.0, EMBEDDING
     else:
         gain = 4.0 if ".q_proj." in name or ".k_proj." in name else 1.0
@@ -134,6 +136,7 @@ def model_configs():
             "llama4_text": "Llama4",
             "nemotron_h": "NemotronH",
             "glm5_next_text": "Glm5Next",
+            "mistral_large4_text": "MistralLarge4",
             "qwen4_text": "Qwen4",
             "qwen4_exp_text": "Qwen4Exp",
         }
@@ -219,6 +222,17 @@ def model_configs():
     )
     streams = hybrid | mrope | dict(indexer_n_heads=16, indexer_kv_heads=1, indexer_head_dim=32, hc_lowrank=32)
     return {
+        "mistral-large4": config(
+            "mistral_large4_text",
+            **latent,
+            **{name: value for name, value in indexer.items() if name != "q_lora_rank"},
+            num_hidden_layers=5,
+            no_rope_layers=[1, 0, 1, 0, 1],
+            kv_source_layers=[0, 1, 2, 1, 4],
+            indexer_types=["full", "full", "shared", "full", "full"],
+            final_logit_softcapping=3.0,
+            rope_parameters=yarn | dict(rope_theta=10000.0, attention_factor=1.0),
+        ),
         "glm5-next": config(
             "glm5_next_text",
             **latent | dict(qk_nope_head_dim=32, qk_rope_head_dim=0),
@@ -652,8 +666,8 @@ def build_model(config, seed):
     hf = AutoConfig.for_model(config["model_type"], **json.loads(json.dumps(fields)))
     # Mistral Small 4's language model is not among the auto classes.
     build = Mistral4ForCausalLM._from_config if config["model_type"] == "mistral4" else AutoModelForCausalLM.from_config
-    if config["model_type"] == "glm5_next_text":
-        build = glm5_next
+    if config["model_type"] in ("glm5_next_text", "mistral_large4_text"):
+        build = with_lm_head
     model = build(hf, attn_implementation="eager", dtype=torch.float32).float().eval()
     with torch.no_grad():
         kept = ("e_score_correction_bias", "layer_scalar", "act_fn.beta", "act_fn.eps")
@@ -663,14 +677,20 @@ def build_model(config, seed):
     return model
 
 
-def glm5_next(config, **options):
-    """transformers has this language model only together with its vision tower."""
-    from transformers import Glm5NextTextModel, GlmMoeDsaForCausalLM
-    from transformers.models.glm_moe_dsa import modeling_glm_moe_dsa as glm5
+def with_lm_head(config, **options):
+    """For a language model that transformers has only together with its vision tower."""
     from unittest.mock import patch
 
-    with patch.object(glm5, "GlmMoeDsaModel", Glm5NextTextModel):
-        return GlmMoeDsaForCausalLM._from_config(config, **options)
+    import torch
+    import transformers
+    from transformers.models.glm_moe_dsa import modeling_glm_moe_dsa as glm5
+
+    text_model = getattr(transformers, type(config).__name__.replace("Config", "Model"))
+    with patch.object(glm5, "GlmMoeDsaModel", text_model):
+        model = glm5.GlmMoeDsaForCausalLM._from_config(config, **options)
+    if cap := getattr(config, "final_logit_softcapping", None):
+        model.lm_head.register_forward_hook(lambda _module, _inputs, logits: cap * torch.tanh(logits / cap))
+    return model
 
 
 def stored(kind, name, shape, seed):

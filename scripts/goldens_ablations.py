@@ -118,7 +118,26 @@ GLM5_NEXT: Final = {
     "limit of the dense MLPs": patched("Glm5NextTextMLP", lambda mlp: setattr(mlp, "swiglu_limit", 1e9)),
     "limit of the experts": patched("Glm5NextTextExperts", lambda experts: setattr(experts, "swiglu_limit", 1e9)),
 }
+
+
+def without_scaling(module: Any) -> None:
+    module.softmax_scaling.scale.data.zero_()
+    module.softmax_scaling.bias.data.fill_(1)
+
+
+MISTRAL_LARGE4: Final = {
+    "selection": configured(index_topk=256),
+    "shared selection": configured(indexer_types=["full"] * 5),
+    "shared latents": configured(kv_source_layers=list(range(5))),
+    "learned frequencies": zeroed("rotary_emb.alpha"),
+    "indexers without RoPE": patched("MistralLarge4TextIndexer", lambda indexer: setattr(indexer, "use_rope", True)),
+    "scaling of the queries": patched("MistralLarge4TextAttention", without_scaling),
+    "scaling of the index queries": patched("MistralLarge4TextIndexer", without_scaling),
+    "bias of the indexer's input": zeroed("q_input_norm.bias"),
+    "cap on the logits": configured(final_logit_softcapping=1000.0),
+}
 ABLATIONS: Final[dict[str, dict[str, Ablation]]] = {
+    "mistral-large4": MISTRAL_LARGE4,
     "glm5-next": GLM5_NEXT,
     "apertus1.5": {"tokens that only prompts have": patched("Apertus1p5TextForCausalLM", without_further_tokens)},
     "qwen4": QWEN4

@@ -64,6 +64,10 @@ MODELS: Final = {
         ["q_a_proj", "q_b_proj", *within("mlp"), *within("shared_experts"), "kv_a_proj_with_mqa", "o_proj"],
         ["q_b_proj", "kv_a_proj_with_mqa"],
     ),
+    "glm5-next": Targets(
+        ["q_a_proj", "o_proj", "q_proj", "k_proj", "v_proj", "b_proj", "f_a_proj", "f_b_proj", "g_a_proj", "g_b_proj"],
+        ["q_b_proj", "v_proj"],
+    ),
     "granite4-h": Targets(
         [*ATTENTION, "shared_mlp.input_linear", "shared_mlp.output_linear", "in_proj", "out_proj"],
         ["q_proj", "v_proj", "in_proj"],

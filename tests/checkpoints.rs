@@ -171,6 +171,41 @@ fn glm_5_3_flash_loads_as_it_is_published() {
     });
 }
 
+/// Its FP8 weights have scales with a name of their own, and its drafter is not loaded.
+#[test]
+fn mistral_large_4_loads_as_it_is_published() {
+    const NAMES: &str = "model.embed_tokens=tok_embeddings model.rotary_emb=lerope model.= lm_head=output \
+        self_attn=attention input_layernorm=attention_norm post_attention_layernorm=ffn_norm q_proj=wq o_proj=wo \
+        kv_a_proj_with_mqa=wkv_a_with_mqa kv_a_layernorm=kv_a_norm kv_b_proj=wkv_b softmax_scaling.scale=ssmax_scaling.s \
+        softmax_scaling.bias=ssmax_scaling.b gate_proj=w1 down_proj=w2 up_proj=w3 mlp.w=feed_forward.w mlp.= \
+        weight_scale_inv=qscale_weight";
+    let (model, dir) = (golden("mistral-large4"), tempfile::tempdir().unwrap());
+    synth::synth_fp8_to(dir.path(), &model.config, model.seed, synth::Scaling::Block).unwrap();
+    let expected = logits(&model, &load::open(dir.path()).unwrap(), KvDtype::F32);
+    tensors::edit_stored(dir.path(), |tensors| {
+        let renames = || NAMES.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+        let own = |name: String| renames().fold(name, |name, (usual, own)| name.replace(usual, own));
+        *tensors = std::mem::take(tensors).into_iter().map(|(name, tensor)| (own(name), tensor)).collect();
+        for name in
+            ["layers.2.experts.3.w1.qscale_weight", "layers.1.attention.indexer.ssmax_scaling.s", "lerope.alpha"]
+        {
+            assert!(tensors.contains_key(name), "{name}");
+        }
+        tensors.insert("mtp_dspark.backbone.norm.weight".into(), tensors["norm.weight"].clone());
+    });
+    let (at, shard) = (|name: &str| dir.path().join(name), "consolidated-00001-of-00001.safetensors");
+    std::fs::rename(at("model.safetensors"), at(shard)).unwrap();
+    let index = json!({"weight_map": {"norm.weight": shard}});
+    std::fs::write(at("consolidated.safetensors.index.json"), index.to_string()).unwrap();
+    let config = json!({
+        "model_type": "mistral_large4", "architectures": ["MistralLarge4ForConditionalGeneration"],
+        "text_config": model.config, "transformers_weights": "consolidated.safetensors.index.json",
+        "quantization_config": {"quant_method": "fp8", "activation_scheme": "dynamic", "weight_block_size": [128, 128]}
+    });
+    std::fs::write(at("config.json"), config.to_string()).unwrap();
+    assert_eq!(logits(&model, &load::open(dir.path()).unwrap(), KvDtype::F32), expected);
+}
+
 #[test]
 fn a_prompt_may_have_tokens_that_the_lm_head_lacks() {
     let (model, dir) = (golden("apertus1.5"), tempfile::tempdir().unwrap());

@@ -123,6 +123,19 @@ fn assert_fails(command: &mut Command, expected: &str) {
 }
 
 #[test]
+fn the_index_in_mistrals_format_is_used_only_if_there_is_no_other() {
+    const INDEX: &str = "consolidated.safetensors.index.json";
+    let mut files = sharded_model("consolidated-1.safetensors");
+    files.insert(INDEX.into(), [&files["model.safetensors.index.json"][..], b"\n"].concat());
+    let both = Setup::new(files.clone());
+    files.remove("model.safetensors.index.json");
+    for (setup, is_used) in [(both, false), (Setup::new(files), true)] {
+        stdout(&mut setup.download());
+        assert!(setup.cached("consolidated-1.safetensors").exists() && setup.cached(INDEX).exists() == is_used);
+    }
+}
+
+#[test]
 fn a_model_is_downloaded_once_and_then_served_without_the_hub() {
     let setup = Setup::new(model());
     let server = Server::start(setup.serve(NAME));

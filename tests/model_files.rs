@@ -58,7 +58,8 @@ fn rope_and_sliding_windows_match_transformers() {
         let close = |a: f32, b: f32| (a - b).abs() <= 1e-6 * b.abs();
         let rotates =
             |mixer: &Mixer| !matches!(mixer, Mixer::Recurrent(_) | Mixer::Attention(AttentionKind { rope: false, .. }));
-        assert_eq!(config.mixers.iter().any(rotates), model.rope.is_some(), "{}", model.name);
+        let has_rope = config.mixers.iter().any(rotates) && !config.rope.inv_freq.is_empty();
+        assert_eq!(has_rope, model.rope.is_some(), "{}", model.name);
         if let Some(rope) = &model.rope {
             assert_eq!(config.rope.inv_freq.len(), rope.inv_freq.len());
             for (actual, expected) in config.rope.inv_freq.iter().zip(&rope.inv_freq) {

@@ -290,7 +290,7 @@ __device__ __forceinline__ void store_latent(const LatentAppend &p, uint32_t row
     }
     const uint32_t d = p.rank + p.rope_dim;
     const T *const from = static_cast<const T *>(p.kv) + uint64_t(row) * d;
-    K *const to = static_cast<K *>(p.pool) + (uint64_t(slot.block) * p.block_stride * p.block_tokens + slot.offset) * d;
+    K *const to = static_cast<K *>(p.pool) + (uint64_t(slot.block) * p.block_stride * p.block_tokens + slot.offset) * (d + p.padding);
     float sum = 0.0f;
     for (uint32_t i = threadIdx.x; i < p.rank; i += blockDim.x) {
         sum += to_float(from[i]) * to_float(from[i]);
@@ -301,6 +301,9 @@ __device__ __forceinline__ void store_latent(const LatentAppend &p, uint32_t row
     }
     for (uint32_t pair = threadIdx.x; pair < p.rope_dim / 2; pair += blockDim.x) {
         rotate_latent_pair(p, row, pair, from + p.rank, to + p.rank);
+    }
+    for (uint32_t i = threadIdx.x; i < p.padding; i += blockDim.x) {
+        to[d + i] = from_float<K>(0.0f);
     }
 }
 
@@ -321,6 +324,15 @@ __device__ __forceinline__ void latent_append(const LatentAppend &p) {
     }
 }
 
+template <class T>
+__device__ __forceinline__ void scale_heads(const ScaleHeads &p) {
+    for_each_vec<1>(begin_kernel(p.rows), p.heads * p.dim, [&](uint32_t row, uint32_t c) {
+        T &element = static_cast<T *>(p.q)[uint64_t(row) * p.heads * p.dim + c];
+        const float factor = p.slope[c / p.dim] * logf(float(p.slots[row].position) + 1.0f) + p.bias[c / p.dim];
+        element = from_float<T>(to_float(element) * factor);
+    });
+}
+
 } // namespace distkv
 
 // Works with any grid size.
@@ -335,3 +347,5 @@ DISTKV_KERNELS(qk_norm, QkNorm, 1024)
 DISTKV_KERNELS(qk_mean_squares, QkNorm, 1024)
 // Grid: rows along x. Along y, one thread block for the latent, then a thread for each rotary pair of the queries.
 DISTKV_KERNELS(latent_append, LatentAppend, 256)
+// It works with any grid size.
+DISTKV_KERNELS(scale_heads, ScaleHeads, 256)

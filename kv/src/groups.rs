@@ -282,14 +282,16 @@ impl LayerGroups {
         Self { layers, widest, pool_layers, windows, state_rows: Vec::new(), state_row_bytes: 0, index: None }
     }
 
-    /// Puts all layers in group 0, each in a pool layer of its own. Those with their own KV must come first.
+    /// Puts all layers in group 0, and gives each layer with its own KV a pool layer.
     pub fn single(layers: &[LayerAttention]) -> Self {
         let widest = widest(layers);
+        let owners_before =
+            |end: usize| layers.iter().take(end).enumerate().filter(|(index, it)| it.kv == *index).count();
         let assign = |layer: &LayerAttention| {
-            let kv = layer.kv * (widest.kv_width() / layer.heads.kv_width());
+            let kv = owners_before(layer.kv) * (widest.kv_width() / layer.heads.kv_width());
             (Some(LayerAttention { kv, ..*layer }), KvLayer::full(kv))
         };
-        let pool_layers = layers.iter().map(|layer| layer.kv + 1).max().unwrap_or(0);
+        let pool_layers = owners_before(layers.len());
         let layers = layers.iter().map(assign).collect();
         Self {
             layers,

@@ -73,6 +73,7 @@ pub enum Family {
     Qwen4,
     /// GLM-5.3-Flash.
     Glm5Next,
+    MistralLarge4,
     /// This and the following families are [encoders](crate::encoder).
     Bert,
     Roberta,
@@ -267,6 +268,8 @@ pub struct Extras {
     /// Number of trailing layers without their own KV. Each attends to the KV of the last layer that has KV and the
     /// same sliding window.
     pub shared_kv: usize,
+    /// For each layer, or for none: the layer whose latents it attends to, which is the same or an earlier one.
+    pub latent_sources: Vec<usize>,
     /// The KV-sharing layers have an MLP of twice the intermediate size.
     pub wide_ffn: bool,
     /// Value heads go through an RMSNorm without weights.
@@ -309,6 +312,7 @@ impl Default for Extras {
             query_scaling: None,
             full_heads: None,
             shared_kv: 0,
+            latent_sources: Vec::new(),
             wide_ffn: false,
             normed_values: false,
             values_are_keys: false,
@@ -469,9 +473,14 @@ impl ModelConfig {
         crate::share::narrow(self, 0..self.model_layers())
     }
 
-    /// Number of layers with their own KV. These are the leading layers.
+    /// Number of layers before the trailing ones that [share KV](Extras::shared_kv), and before an assistant.
     pub fn kv_layers(&self) -> usize {
         self.layers - self.extras.shared_kv - self.assistant().map_or(0, |assistant| assistant.layers)
+    }
+
+    /// True if `layer` attends to the latents of an earlier layer.
+    pub fn shares_latents(&self, layer: usize) -> bool {
+        self.extras.latent_sources.get(layer).is_some_and(|source| *source != layer)
     }
 
     /// Returns true if `layer` has no V weights and uses its K weights instead.
@@ -494,7 +503,7 @@ impl ModelConfig {
         let heads = self.extras.full_heads.filter(|_| window.is_none()).unwrap_or(self.attention);
         let kv_layers = self.kv_layers();
         let kv = if layer < kv_layers {
-            Some(layer)
+            Some(self.extras.latent_sources.get(layer).copied().unwrap_or(layer))
         } else {
             (0..kv_layers).rev().find(|&before| self.window(before) == window)
         };
@@ -539,6 +548,7 @@ impl ModelConfig {
         let index = |layer: usize| {
             let rope = match self.mixers[layer] {
                 Mixer::Attention(AttentionKind { rope: false, .. }) => &none,
+                Mixer::Latent { shape: LatentShape { padding: 1.., .. }, .. } => &none,
                 _ => self.extras.local_rope.as_ref().filter(|_| self.window(layer).is_some()).unwrap_or(&self.rope),
             };
             if !ropes.contains(rope) {

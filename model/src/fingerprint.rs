@@ -58,6 +58,10 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
         "decay by channel".feed(&mut hasher);
         config.extras.least_log_decay.feed(&mut hasher);
     }
+    if !config.extras.latent_sources.is_empty() {
+        "latent sources".feed(&mut hasher);
+        config.extras.latent_sources.feed(&mut hasher);
+    }
     if config.has_head() {
         "prediction head".feed(&mut hasher);
     }
@@ -203,6 +207,7 @@ feed_numbers! {
         Family::Llama4 => 37,
         Family::Qwen4 => 38,
         Family::Glm5Next => 39,
+        Family::MistralLarge4 => 40,
     };
 }
 
@@ -215,7 +220,7 @@ feed_structs! {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
         wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv;
         rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps, head, numbers_blocks, input_vocab,
-        chunks_attention, sigmoid_recurrent_gate, streams, ngrams, least_log_decay, bottleneck_eps
+        chunks_attention, sigmoid_recurrent_gate, streams, ngrams, least_log_decay, bottleneck_eps, latent_sources
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
     Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent, weighs_inputs }
@@ -224,7 +229,7 @@ feed_structs! {
     QueryScaling { beta, interval; replaces_rope }
     TokenInputs { width, vocab }
     AttentionKind { rope, gated, norm_spans_heads; weightless_norm, index }
-    LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale }
+    LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale; padding }
     DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads; rule }
     IndexShape { heads, dim, top_k, interleaved; pooling, has_gates }
     Streams { count, mixing }

@@ -61,7 +61,7 @@ impl<D: Device> Weights<D> {
         let head = if config.tied_embeddings { (!embeds).then_some(Param::Embedding) } else { Some(Param::LmHead) };
         // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, as
         // it was read and in the device's layout.
-        Ok(Self {
+        let mut weights = Self {
             positions,
             tensor_rank: share.tensor_rank(),
             is_first_stage: is_first,
@@ -82,7 +82,14 @@ impl<D: Device> Weights<D> {
             inputs: PerLayerInputs::load(loader)?,
             head_site: is_last.then(|| loader.head_site()),
             logit_cap: config.extras.logit_cap,
-        })
+        };
+        if loader.has(Param::RopeLogFactors) {
+            let logs = loader.values(Param::RopeLogFactors)?;
+            for rope in &mut weights.positions.ropes {
+                rope.inv_freq.iter_mut().zip(&logs).for_each(|(frequency, log)| *frequency *= log.exp());
+            }
+        }
+        Ok(weights)
     }
 
     /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are

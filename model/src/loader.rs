@@ -160,7 +160,17 @@ impl<'a, D: Device> Loader<'a, D> {
     }
 
     pub fn scalar(&mut self, param: Param) -> Result<f32, LoadError> {
-        self.load(&[param], |_, parts| Ok(dequantize(&parts[0])[0]))
+        Ok(self.values(param)?[0])
+    }
+
+    /// Reads a parameter that stays on the host.
+    pub fn values(&mut self, param: Param) -> Result<Vec<f32>, LoadError> {
+        self.load(&[param], |_, parts| Ok(dequantize(&parts[0])))
+    }
+
+    /// Loads each of `params` as a vector, if the model has the first.
+    pub fn optional_pair(&mut self, params: [Param; 2]) -> Result<Option<[D::Vector; 2]>, LoadError> {
+        self.has(params[0]).then(|| Ok([self.vector(&params[..1])?, self.vector(&params[1..])?])).transpose()
     }
 
     /// Loads `params` as one vector. Returns `None` if the first is absent; otherwise all must be present.

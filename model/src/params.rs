@@ -46,6 +46,8 @@ pub struct OptionalParams {
     pub sinks: bool,
     /// A multiplier of each layer's output.
     pub scaled_layers: bool,
+    /// Learned factors on the RoPE frequencies, and on the queries of latent attention at each position.
+    pub learned_positions: bool,
     /// Tensor naming scheme of a Hugging Face checkpoint.
     pub naming: Naming,
     /// Packing format of INT4 weights.
@@ -164,6 +166,12 @@ const LAST_PARAMS: &[LayerParam] = &[
     LayerParam::MlpScores,
     LayerParam::MlpScoreBias,
     LayerParam::MlpScoreFactors,
+    LayerParam::IndexInputNorm,
+    LayerParam::IndexInputNormBias,
+    LayerParam::QuerySlopes,
+    LayerParam::QueryOffsets,
+    LayerParam::IndexQuerySlopes,
+    LayerParam::IndexQueryOffsets,
 ];
 
 /// What a prediction head has besides an ordinary layer.
@@ -226,6 +234,7 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
                 .flat_map(|layer| head_params(config).iter().map(move |&p| Param::Layer(layer, p))),
         )
         .chain(config.extras.streams.into_iter().flat_map(|_| stream_params(config)))
+        .chain([Param::RopeLogFactors])
         .chain(LAST_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
 }
 
@@ -239,6 +248,7 @@ impl OptionalParams {
             Param::FinalNorm => return Some((1, width)),
             Param::FinalReadDown => return config.extras.streams?.rank().map(|rank| (rank, width)),
             Param::FinalReadUp => return config.extras.streams?.rank().map(|rank| (width, rank)),
+            Param::RopeLogFactors => return self.learned_positions.then_some((1, config.rope.inv_freq.len())),
             Param::LmHead => return (!config.tied_embeddings).then_some((config.vocab, hidden)),
             Param::TokenInputs => return inputs.map(|inputs| (inputs.vocab, config.model_layers() * inputs.width)),
             Param::ContextInputs => return inputs.map(|inputs| (config.model_layers() * inputs.width, hidden)),
@@ -331,6 +341,14 @@ impl OptionalParams {
                 P::IndexNorm | P::IndexNormBias => mixer.indexer().map(|index| (1, index.dim)),
                 P::IndexGates => mixer.indexer().filter(|it| it.has_gates).map(|index| (index.dim, hidden)),
                 P::IndexGateBias => mixer.indexer().filter(|it| it.has_gates).map(|index| (index.pooling, index.dim)),
+                P::IndexInputNorm | P::IndexInputNormBias if query_rank.is_none() => {
+                    mixer.indexer().map(|_| (1, hidden))
+                }
+                P::IndexQuerySlopes | P::IndexQueryOffsets if self.learned_positions => {
+                    mixer.indexer().map(|index| (1, index.heads))
+                }
+                P::QuerySlopes | P::QueryOffsets if self.learned_positions => Some((1, shape.heads)),
+                P::KvDown | P::KvDownNorm if config.shares_latents(layer) => None,
                 P::QDown => query_rank.map(|rank| (rank, hidden)),
                 P::QDownNorm => query_rank.map(|rank| (1, rank)),
                 P::Q => Some((shape.heads * shape.qk_dim(), query_rank.unwrap_or(hidden))),

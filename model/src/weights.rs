@@ -28,6 +28,8 @@ pub enum Param {
     /// the reverse. All norms that read the streams are as wide as they are.
     FinalReadDown,
     FinalReadUp,
+    /// The logarithms of learned factors on the RoPE frequencies.
+    RopeLogFactors,
     /// A parameter of the layer with this index.
     Layer(usize, LayerParam),
 }
@@ -136,6 +138,15 @@ pub enum LayerParam {
     /// The projection to the [gates](distkv_compute::device::Pooling::Gated) of pooled index keys, and their bias.
     IndexGates,
     IndexGateBias,
+    /// Without a query bottleneck, a latent layer's indexer reads the layer's input through this LayerNorm.
+    IndexInputNorm,
+    IndexInputNormBias,
+    /// The slopes and biases by which the heads of attention and of its indexer [scale with the
+    /// position](distkv_compute::device::MixerKernels::scale_heads).
+    QuerySlopes,
+    QueryOffsets,
+    IndexQuerySlopes,
+    IndexQueryOffsets,
     /// With several residual streams: how the mixer and the feed-forward block read them, as in [`Param::FinalReadDown`],
     /// and the gates of their outputs, `[streams, streams · hidden]`.
     MixerReadDown,
@@ -253,6 +264,7 @@ impl Param {
             | Self::FinalNorm
             | Self::TokenInputs
             | Self::InputsNorm
+            | Self::RopeLogFactors
             | Self::FinalReadDown
             | Self::FinalReadUp => false,
             Self::Layer(_, param) => {

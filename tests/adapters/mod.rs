@@ -11,8 +11,17 @@ use serde_json::{Value, json};
 
 use crate::ingress::cluster::Node;
 
-const MODELS: [&str; 8] =
-    ["llama-head-dim", "phi4", "gemma3", "qwen3-moe", "qwen3.5-moe", "qwen3-next", "deepseek-v3", "granite4-h"];
+const MODELS: [&str; 9] = [
+    "llama-head-dim",
+    "phi4",
+    "gemma3",
+    "qwen3-moe",
+    "qwen3.5-moe",
+    "qwen3-next",
+    "deepseek-v3",
+    "granite4-h",
+    "glm5-next",
+];
 pub const LLAMA: &str = MODELS[0];
 /// Stands for no adapter.
 pub const BASE: &str = "base";

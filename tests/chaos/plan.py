@@ -23,6 +23,8 @@ FAMILIES = {
 }
 # These replace the hybrid and sparse families in some seeds, because they are both.
 QWEN4, GLM5_NEXT = "qwen4-exp", "glm5-next"
+# It replaces the sparse families in some seeds.
+MISTRAL_LARGE4 = "mistral-large4"
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3", QWEN4: QWEN4}
 TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
@@ -151,9 +153,11 @@ class Plan:
             family = QWEN4
         if family in FAMILIES["hybrid"] + FAMILIES["sparse"] and random.Random(f"glm5-next {seed}").random() < 0.2:
             family = GLM5_NEXT
+        if family in FAMILIES["sparse"] and random.Random(f"shared latents {seed}").random() < 0.25:
+            family = MISTRAL_LARGE4
         if not has_stages(golden_config(family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]
-        is_latent = family in [*FAMILIES["MLA"], *FAMILIES["sparse"], GLM5_NEXT]
+        is_latent = family in [*FAMILIES["MLA"], *FAMILIES["sparse"], GLM5_NEXT, MISTRAL_LARGE4]
         divides_tokens = not is_latent and family != QWEN4 and random.Random(f"tokens {seed}").random() < 0.25
         if divides_tokens:
             layouts = ["-tp 2", "-tp 2", *layouts[:1]]
@@ -351,7 +355,7 @@ def write_models(binary: str, family: str, work: Path, config: Json | None = Non
         text = config | {"hidden_size": 32, "num_hidden_layers": 2, "layer_types": config["layer_types"][:2]}
         assistant = {"model_type": "gemma4_assistant", "backbone_hidden_size": config["hidden_size"], "text_config": text}
         return model, synth("draft", assistant), vocab
-    if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], QWEN4, GLM5_NEXT]:
+    if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], QWEN4, GLM5_NEXT, MISTRAL_LARGE4]:
         # A model that drafts for itself has most of its proposals accepted.
         return model, model, vocab
     # A draft model cannot have recurrent state or index keys.

@@ -155,6 +155,7 @@ impl MixerKernels for Hooked {
         fn latent_append(latent: &LatentOf<Self>, rope: usize, layer: KvLayer, pool: &KvPool, q: &mut Buffer,
             kv: &mut Buffer);
         fn weigh_partial(lse: &Buffer, rows: usize, part: TokenPart, sinks: Option<&Vector>, o: &mut Buffer);
+        fn scale_heads(slope: &Vector, bias: &Vector, q: &mut Buffer);
         fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
         fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
         fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);

@@ -12,7 +12,7 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 26] = [
+const MODELS: [&str; 27] = [
     "apertus",
     "apertus1.5",
     "deepseek-v2",
@@ -28,6 +28,7 @@ const MODELS: [&str; 26] = [
     "llama4-maverick",
     "llama4-scout",
     "minimax-m2",
+    "mistral-large4",
     "mistral4",
     "nemotron-h",
     "nemotron3",

@@ -139,6 +139,7 @@ fn idle_engines_pass_on_recurrent_states_windows_and_index_keys() {
         "deepseek-v3.2",
         "glm5",
         "glm5-next",
+        "mistral-large4",
         "qwen4-exp",
     ] {
         println!("{name}");

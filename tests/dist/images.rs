@@ -1,12 +1,16 @@
 //! Prompts with images match transformers for each family of towers, wherever their KV is.
 
+use std::sync::Arc;
+
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
+use distkv_model::vision;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 
 use crate::common::cluster::Setup;
+use crate::common::tensors;
 use crate::common::tiers::Tier;
 use crate::common::vision::{MODELS, Trial, VisionModel};
 
@@ -86,5 +90,39 @@ fn stacked_and_transposed_experts_match_transformers() {
     safetensors::serialize_to_file(others.chain(stacked), None, &dir.path().join("model.safetensors")).unwrap();
     std::fs::copy(model.dir.path().join("config.json"), dir.path().join("config.json")).unwrap();
     model.files = ModelFiles { vision: model.files.vision.clone(), ..load::open(dir.path()).unwrap() };
+    model.run(&trial(&model), 512);
+}
+
+/// Mistral Large 4 has Mistral Small's tower, with other names and with RoPE on adjacent rows of Q and K.
+#[test]
+fn a_tower_in_the_format_of_mistral_large_4_matches_transformers() {
+    const NAMES: &str = "vision_tower=vision_encoder multi_modal_projector.norm=pre_mm_projector_norm \
+        multi_modal_projector.linear_1=vision_language_adapter.w_in multi_modal_projector.linear_2=vision_language_adapter.w_out \
+        multi_modal_projector.= q_proj=wq k_proj=wk v_proj=wv o_proj=wo gate_proj=w1 down_proj=w2 up_proj=w3";
+    let mut model = VisionModel::write("mistral3");
+    let (dir, head_dim) = (tempfile::tempdir().unwrap(), model.files.vision.as_ref().unwrap().config.heads.head_dim);
+    for file in std::fs::read_dir(model.dir.path()).unwrap().map(Result::unwrap) {
+        std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
+    }
+    tensors::edit(dir.path(), |tensors| {
+        let tower: Vec<_> =
+            tensors.extract_if(.., |name, _| name.contains("vision_tower") || name.contains("projector")).collect();
+        for (name, (shape, mut values)) in tower {
+            if name.contains(".q_proj") || name.contains(".k_proj") {
+                let rows: Vec<_> = values.chunks(shape[1]).collect();
+                let source = |row: usize| row / head_dim * head_dim + row % 2 * head_dim / 2 + row % head_dim / 2;
+                values = (0..shape[0]).flat_map(|row| rows[source(row)]).copied().collect();
+            }
+            let renames = NAMES.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+            let name =
+                renames.fold(name.trim_start_matches("model.").to_owned(), |name, (from, to)| name.replace(from, to));
+            tensors.insert(name, (shape, values));
+        }
+    });
+    let config = std::fs::read_to_string(dir.path().join("config.json")).unwrap();
+    let config = config.replace("\"mistral3\"", "\"mistral_large4\"").replace("Mistral3For", "MistralLarge4For");
+    std::fs::write(dir.path().join("config.json"), config).unwrap();
+    model.files = load::open(dir.path()).unwrap();
+    model.files.vision = vision::open(&model.files, None, Default::default()).unwrap().map(Arc::new);
     model.run(&trial(&model), 512);
 }

@@ -174,7 +174,8 @@ impl LatentCase {
 /// The append, both projections and absorbed attention, in mixed and decode steps whose KV is split. A chunk that is
 /// large for its context is also expanded, in several slabs.
 pub fn latent(settings: &Settings) -> Result<String, String> {
-    let deepseek = |heads| LatentShape { heads, rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128, scale: 0.15 };
+    let deepseek =
+        |heads| LatentShape { heads, rank: 512, nope_dim: 128, rope_dim: 64, padding: 0, value_dim: 128, scale: 0.15 };
     let mistral = |heads| LatentShape { rank: 256, nope_dim: 64, ..deepseek(heads) };
     let cases = match settings.is_short() {
         true => vec![

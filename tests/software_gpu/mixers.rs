@@ -1,4 +1,4 @@
-//! Hybrid models, latent and sparse attention, OLMo, Apertus, Llama 4, Qwen4 and GLM-5.3-Flash.
+//! Hybrid models, latent and sparse attention, OLMo, Apertus, Llama 4, Qwen4, GLM-5.3-Flash and Mistral Large 4.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -78,6 +78,11 @@ fn balanced_streams_decay_by_channel_and_gated_index_keys_match_the_reference() 
 }
 
 #[test]
+fn shared_and_padded_latents_and_scaled_heads_match_the_reference() {
+    check(AMPERE, "goldens lent --models mistral-large4");
+}
+
+#[test]
 fn kernels_are_self_tested_on_hopper_too() {
     let folder = tempfile::tempdir().unwrap();
     let model = olmo(folder.path());
@@ -107,6 +112,7 @@ mod long {
             ("deepseek-v2-lite", &latent),
             ("glm5", &sparse),
             ("glm5-next", &["streams_balance", "streams_sum", "streams_write_weighted", "delta_recur_by_channel"]),
+            ("mistral-large4", &["scale_heads"]),
             ("nemotron3", &mamba),
             ("llama4-scout", &["weigh_by_best"]),
             (
@@ -123,13 +129,14 @@ mod long {
     /// The GEMM chain computes the narrow gate projections.
     #[test]
     fn models_match_the_reference_on_hopper() {
-        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick,qwen4,glm5-next");
+        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick,qwen4");
+        check(HOPPER, "goldens invariant --models glm5-next,mistral-large4");
     }
 
     #[test]
     fn kv_can_reside_anywhere_and_steps_can_be_split() {
         check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite,deepseek-v3.2,granite4-h,qwen4-exp");
-        check(AMPERE, "borrowed tier halves --models glm5-next");
+        check(AMPERE, "borrowed tier halves --models glm5-next,mistral-large4");
     }
 
     #[test]
@@ -139,6 +146,7 @@ mod long {
             "deepseek-v3.2",
             "glm5",
             "glm5-next",
+            "mistral-large4",
             "granite4-h",
             "llama4-maverick",
             "nemotron-h",
@@ -151,6 +159,6 @@ mod long {
 
     #[test]
     fn f16_and_fp8_kv_match_the_reference() {
-        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp,glm5-next");
+        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp,glm5-next,mistral-large4");
     }
 }

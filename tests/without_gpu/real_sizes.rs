@@ -307,6 +307,15 @@ mod long {
     }
 
     #[test]
+    fn a_config_gives_the_plan_of_the_activations_of_mistral_large_4() {
+        let fewer = json!({
+            "num_hidden_layers": 8, "n_routed_experts": 16, "index_topk_pattern": "FFFFFSSF",
+            "kv_source_layers": [0, 1, 2, 3, 4, 5, 6, 3]
+        });
+        assert_planned_from_the_config("mistral-large-4", Some(Quantization::Fp8(Scaling::Block)), 8, fewer);
+    }
+
+    #[test]
     fn a_config_gives_the_plan_of_4_bit_weights() {
         assert_planned_from_the_config("qwen3-30b-a3b", Some(Quantization::Int4), 1, json!({}));
     }

@@ -36,6 +36,9 @@ pub struct LatentShape {
     /// Elements of a query or key head without RoPE.
     pub nope_dim: usize,
     pub rope_dim: usize,
+    /// Zeros that a token stores in place of the rotated key of the model's other layers, if this one has none. Such a
+    /// layer always uses the absorbed form.
+    pub padding: usize,
     pub value_dim: usize,
     /// Factor on the scores.
     pub scale: f32,
@@ -49,8 +52,8 @@ impl LatentShape {
 
     /// The absorbed form, in which all heads attend to the stored latents directly.
     pub const fn absorbed(&self) -> AttentionShape {
-        let Self { heads, rank, rope_dim, scale, .. } = *self;
-        AttentionShape { heads, kv_heads: 1, head_dim: rank + rope_dim, scale, latent: Some(rank) }
+        let Self { heads, rank, rope_dim, padding, scale, .. } = *self;
+        AttentionShape { heads, kv_heads: 1, head_dim: rank + rope_dim + padding, scale, latent: Some(rank) }
     }
 
     /// The expanded form, with values padded to the size of the keys.
@@ -82,7 +85,7 @@ pub struct Latent<M, V, H> {
     pub eps: f32,
     /// `[heads · (nope_dim + value_dim), rank]`: for each head, its key rows and then its value rows.
     pub expand: M,
-    /// The key rows of `expand`, transposed: `[rank, nope_dim]` per head.
+    /// The key rows of `expand`, transposed and padded: `[rank + padding, nope_dim]` per head.
     pub absorb: H,
     /// The value rows of `expand`: `[value_dim, rank]` per head.
     pub project: H,
@@ -353,6 +356,10 @@ pub trait MixerKernels: Storage {
         kv: &mut Self::Buffer,
     );
 
+    /// Multiplies each head of the step's queries by `slope[head] · ln(position + 1) + bias[head]` (scalable softmax, arXiv
+    /// 2501.19399).
+    fn scale_heads(&mut self, slope: &Self::Vector, bias: &Self::Vector, q: &mut Self::Buffer);
+
     /// Turns queries into the input of [`attention`](Self::attention) with the [absorbed](LatentShape::absorbed) shape: each
     /// head's unrotated part is multiplied by [`Latent::absorb`], and its rotated part is copied.
     fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Self::Buffer, rows: usize, absorbed: &mut Self::Buffer);
@@ -407,7 +414,8 @@ mod tests {
 
     #[test]
     fn only_large_chunks_and_prompt_starts_are_expanded() {
-        let v3 = LatentShape { heads: 128, rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128, scale: 1.0 };
+        let v3 =
+            LatentShape { heads: 128, rank: 512, nope_dim: 128, rope_dim: 64, padding: 0, value_dim: 128, scale: 1.0 };
         let chunks = [(0, 1), (0, 2), (100_000, 1), (100_000, 180), (100_000, 190)];
         assert_eq!(
             chunks.map(|(position, rows)| v3.prefers_expanded(position, rows)),

@@ -263,7 +263,7 @@ fn further_attention_bytes(share: &Share) -> usize {
     let [queries, values] = [shape.qk_dim(), shape.value_dim].map(|dim| shape.heads * dim);
     let form = match config.index_shape() {
         // The indexer's queries, and the selections of all ranks in both orders.
-        Some(index) => 2 * index.heads * index.dim + 4 * (1 + 2 * ranks) * index.selection_width(),
+        Some(index) => 2 * index.heads * index.dim + 4 * index.selection_width() + 16 * ranks * index.top_k,
         // The expanded keys and values, and the f32 sums of their slabs.
         None => 4 * (queries + values) + 4 * values,
     };

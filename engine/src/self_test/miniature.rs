@@ -32,8 +32,8 @@ const NGRAM_SHARDS: usize = 8;
 const SPAN: u32 = 24;
 /// Random activations exceed this limit, and never a published one.
 const ACTIVATION_LIMIT: f32 = 1.5;
-/// Keeps a decay by channel as slow as that of [`LayerParam::DeltaLogRate`] in `random_tensor`.
-const LEAST_LOG_DECAY: f32 = -0.15;
+/// Keeps a decay by channel slow, for the reason that `random_tensor` gives for [`LayerParam::DeltaLogRate`].
+const LEAST_LOG_DECAY: f32 = -0.3;
 
 /// Consecutive layers that exchanges and copies need to reuse their buffers.
 const LEADING_LAYERS: usize = 3;
@@ -115,6 +115,7 @@ impl Miniature {
             sinks: true,
             scaled_layers: true,
             shared_gate: true,
+            learned_positions: true,
             grouped_delta_inputs: has(LayerParam::DeltaQkvz),
             grouped_delta_gates: has(LayerParam::DeltaBa),
             delta_rates: has(LayerParam::DeltaRate),
@@ -136,6 +137,10 @@ impl Miniature {
             let random = &mut ChaCha8Rng::seed_from_u64(version << 32 | seed as u64);
             let tensor = match (size, param) {
                 (Size::Small | Size::Full, Param::Layer(_, LayerParam::ExpertScales)) => {
+                    Tensor::plain(format.dtype, shape, &vec![1.0; shape.1])
+                }
+                // With these rates, the decays of a head's channels span their whole range.
+                (_, Param::Layer(_, LayerParam::DeltaLogRate)) if config.extras.least_log_decay < 0.0 => {
                     Tensor::plain(format.dtype, shape, &vec![1.0; shape.1])
                 }
                 (_, Param::Layer(_, LayerParam::DeltaOut)) if head.is_some() => {
@@ -183,7 +188,8 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
         let experts_on_host = config.experts(layer).map(|_| layer < subject.host_experts);
         let mixer = config.mixers.iter().position(|mixer| *mixer == config.mixers[layer]);
         let feed_forward = (config.has_feed_forward(layer), experts_on_host, config.ngrams(layer).is_some());
-        let mut is_new = kinds.insert((mixer, config.window(layer), layer < config.kv_layers(), feed_forward));
+        let has_kv = layer < config.kv_layers() && !config.shares_latents(layer);
+        let mut is_new = kinds.insert((mixer, config.window(layer), has_kv, feed_forward));
         let dense = [
             P::Q,
             P::K,
@@ -228,6 +234,11 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     extras.ngrams = layers.iter().map(|&layer| model.ngrams(layer).map(with_small_table)).collect();
     (extras.norm_offset, extras.input_vocab) = (0.0, None);
     extras.least_log_decay = extras.least_log_decay.max(LEAST_LOG_DECAY);
+    // A layer whose source is left out takes the first layer without RoPE, which is of a kind of its own.
+    let has_padding = |layer: &usize| matches!(model.mixers[*layer], Mixer::Latent { shape, .. } if shape.padding > 0);
+    let source = |source: &usize| layers.binary_search(source).ok().or_else(|| layers.iter().position(has_padding));
+    extras.latent_sources =
+        layers.iter().filter_map(|&layer| source(model.extras.latent_sources.get(layer)?)).collect();
     extras.head = extras.head.filter(|_| layers.contains(&model.model_layers()));
     extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
     extras.token_inputs.iter_mut().for_each(|inputs| reduce(&mut inputs.vocab, VOCAB, 1));
@@ -304,6 +315,8 @@ fn random_tensor(
         Param::Layer(_, P::Router | P::SharedGate) => {
             return Tensor::matrix(random, Format { dtype: DType::Bf16, scale_block: None }, shape, 1.0);
         }
+        Param::Layer(_, P::QuerySlopes | P::IndexQuerySlopes) => noise(random, cols, 0.05),
+        Param::RopeLogFactors | Param::Layer(_, P::IndexInputNormBias) => noise(random, cols, 0.5),
         Param::Layer(_, P::RouterBias | P::RouterCorrection) => vec![0.0; cols],
         _ if rows > 1 => return Tensor::matrix(random, format, shape, 1.0),
         Param::Layer(_, P::QBias | P::KBias | P::VBias | P::OBias | P::GateBias | P::UpBias | P::DownBias)

@@ -57,7 +57,7 @@ impl Fit {
             return invalid("unsupported: a vision tower cannot be updated; start with --language-model-only");
         }
         let has = |name: &str| path.join(name).exists();
-        let has_only_weights = !has("config.json") && (has("model.safetensors") || has("model.safetensors.index.json"));
+        let has_only_weights = !has("config.json") && distkv_model::safetensors::WEIGHT_FILES.into_iter().any(has);
         let files = match self.first.params.filter(|_| has_only_weights) {
             Some(params) => load::open_weights(path, &self.first.config, params),
             None => load::open_with(path, &self.first.overrides),

@@ -152,6 +152,8 @@ fn matrix<'a>(tensor: &TensorView<'a>) -> std::result::Result<RawTensor<'a>, Inv
 /// The name of `module` in a causal language model, whatever class wraps that.
 fn usual_name(reader: &AdapterReader, module: &str) -> String {
     let name = language_model_name(module).unwrap_or_else(|| module.into());
+    // Only transformers has a module around the projections to GLM-5.3-Flash's decays.
+    let name = name.replace(".self_attn.forget_gate.", ".self_attn.");
     let below_root = reader.params.naming.root.and_then(|root| name.strip_prefix(root));
     below_root.or(name.starts_with("layers.").then_some(&name)).map_or(name.clone(), |rest| format!("model.{rest}"))
 }

@@ -113,7 +113,10 @@ pub(super) const KEYS: &[GgufKey] = &[
 
 /// DeepSeek-V3's architecture, in which `mlp_layer_types` may say which layers are dense.
 pub(super) fn with_listed_mlps(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    let mut config = (V3.describe)(reader)?;
+    list_mlps(reader, (V3.describe)(reader)?)
+}
+
+pub(super) fn list_mlps(reader: &Reader<'_>, mut config: ParsedConfig) -> Result<ParsedConfig> {
     let is_dense = |kind: &Value| ["sparse", "dense"].iter().position(|name| kind == name).map(|index| index == 1);
     if let Some((types, mixture)) = reader.layer_flags("mlp_layer_types", is_dense)?.zip(config.model.mixture.as_mut())
     {
@@ -151,7 +154,7 @@ fn has_correction(reader: &Reader<'_>) -> bool {
     reader.layers().is_ok_and(|layers| reader.has_tensor(layers - 1, "exp_probs_b.bias"))
 }
 
-fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<ParsedConfig> {
+pub(super) fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<ParsedConfig> {
     reader.require("attention_bias", false)?;
     reader.reject_windows()?;
     // A stored token is one attention head, whose size the lanes limit to 1,024.
@@ -171,7 +174,7 @@ fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<ParsedConfig> {
     }
     let (heads, value_dim) =
         (reader.count("num_attention_heads", MAX_HEAD_DIM)?, reader.count("v_head_dim", MAX_HEAD_DIM)?);
-    let shape = LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale: scale as f32 };
+    let shape = LatentShape { heads, rank, nope_dim, rope_dim, padding: 0, value_dim, scale: scale as f32 };
     let mut config = reader.decoder(shape.absorbed(), rotary)?;
     config.model.mixers.fill(Mixer::Latent {
         shape,

@@ -18,6 +18,7 @@ mod llama4;
 mod mamba;
 mod minimax;
 mod mistral;
+mod mistral_large4;
 mod moe;
 mod nemotron;
 mod olmo;
@@ -141,6 +142,7 @@ pub(crate) static ALL: &[Description] = &[
     sparse::DEEPSEEK_V32,
     sparse::GLM_MOE_DSA,
     glm5_next::GLM5_NEXT,
+    mistral_large4::MISTRAL_LARGE4,
     phi3::PHI3,
     granite::GRANITE,
     granite::GRANITE_MOE,

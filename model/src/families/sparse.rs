@@ -74,7 +74,16 @@ fn sparse(reader: &Reader<'_>, interleaved: bool, has_indexer: &[bool]) -> Resul
     reader.require("indexer_rope_interleave", interleaved)?;
     // The indexer's queries come from the bottleneck.
     reader.fields.required("q_lora_rank", reader.nullable("q_lora_rank", MAX_DIM)?)?;
-    let mut config = deepseek::with_listed_mlps(reader)?;
+    with_indexers(reader, deepseek::with_listed_mlps(reader)?, interleaved, has_indexer)
+}
+
+/// Makes all layers of a model with latent attention sparse.
+pub(super) fn with_indexers(
+    reader: &Reader<'_>,
+    mut config: ParsedConfig,
+    interleaved: bool,
+    has_indexer: &[bool],
+) -> Result<ParsedConfig> {
     // Routers compute in f32. Some quantized checkpoints repeat the number of experts.
     reader.require("moe_router_dtype", "float32")?;
     reader.require("num_experts", config.model.mixture.as_ref().map_or(0, |mixture| mixture.experts))?;

@@ -42,6 +42,7 @@ pub struct Locator<'a> {
     pub has_tensor: &'a dyn Fn(&str) -> bool,
 }
 
+const NOT_LARGE_4: &str = "Mistral Large 4 is never read from GGUF";
 const NO_STREAMS: &str = "a model with several residual streams is never read from GGUF";
 
 impl Locator<'_> {
@@ -54,6 +55,7 @@ impl Locator<'_> {
             Param::TokenInputs => "per_layer_token_embd.weight",
             Param::ContextInputs => "per_layer_model_proj.weight",
             Param::InputsNorm => "per_layer_proj_norm.weight",
+            Param::RopeLogFactors => unreachable!("{NOT_LARGE_4}"),
             Param::FinalReadDown | Param::FinalReadUp => unreachable!("{NO_STREAMS}"),
             Param::Layer(layer, P::HeadNorm) if !(self.has_tensor)(&self.in_layer(layer, P::HeadNorm, rows).tensor) => {
                 "output_norm.weight"
@@ -186,6 +188,10 @@ impl Locator<'_> {
             P::NgramConvNorm | P::NgramConv | P::HeadStreamProjection => unreachable!("{NO_STREAMS}"),
             P::HeadReadDown | P::HeadReadUp | P::IndexGates | P::IndexGateBias => unreachable!("{NO_STREAMS}"),
             P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown => unreachable!("{NO_STREAMS}"),
+            P::IndexInputNorm | P::IndexInputNormBias | P::QuerySlopes | P::QueryOffsets => {
+                unreachable!("{NOT_LARGE_4}")
+            }
+            P::IndexQuerySlopes | P::IndexQueryOffsets => unreachable!("{NOT_LARGE_4}"),
             P::DeltaQConv | P::DeltaKConv | P::DeltaVConv => unreachable!("{NO_STREAMS}"),
             P::MixerScores | P::MixerScoreBias | P::MixerScoreFactors => unreachable!("{NO_STREAMS}"),
             P::MlpScores | P::MlpScoreBias | P::MlpScoreFactors => unreachable!("{NO_STREAMS}"),

@@ -10,6 +10,7 @@ use crate::fields::{Fields, show};
 /// `model_type` and class of multimodal models, whose language model is configured in `text_config`.
 const MULTIMODAL: &[(&str, &str)] = &[
     ("mistral3", "Mistral3ForConditionalGeneration"),
+    ("mistral_large4", "MistralLarge4ForConditionalGeneration"),
     ("gemma3", "Gemma3ForConditionalGeneration"),
     ("gemma4", "Gemma4ForConditionalGeneration"),
     ("gemma4_unified", "Gemma4UnifiedForConditionalGeneration"),

@@ -21,7 +21,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use distkv_support::log::status_line;
 
 use crate::load::{self, ModelFiles};
-use crate::safetensors::{HEAD_FILES, weight_files};
+use crate::safetensors::{HEAD_FILES, WEIGHT_FILES, weight_files};
 use crate::vision::preferred_mmproj;
 use cache::{Check, Repository};
 use client::{Client, Listing, RemoteFile, Unreachable};
@@ -31,7 +31,6 @@ pub use adapter::locate_adapter;
 pub use name::HubModel;
 
 const CONFIG: &str = "config.json";
-const SAFETENSORS: [&str; 2] = ["model.safetensors", "model.safetensors.index.json"];
 /// Sanity limit on a file that is not weights, since it is read into memory.
 const MAX_METADATA_BYTES: u64 = 256 << 20;
 
@@ -139,7 +138,7 @@ pub fn preview(model: &HubModel) -> Result<ModelFiles> {
 
 /// Chooses among a revision's files: the parts of a GGUF model, or `None` for the Hugging Face format.
 fn choose(files: &[&str], model: &HubModel) -> Result<Option<Vec<String>>> {
-    let has_safetensors = files.contains(&CONFIG) && SAFETENSORS.iter().any(|name| files.contains(name));
+    let has_safetensors = files.contains(&CONFIG) && WEIGHT_FILES.iter().any(|name| files.contains(name));
     if model.tag.is_none() && (has_safetensors || !files.iter().any(|file| gguf::is_model(file))) {
         return Ok(None);
     }
@@ -160,7 +159,9 @@ impl Listing {
     fn metadata(&self) -> Vec<&RemoteFile> {
         let tokenizer = load::TOKENIZER_FILES.iter().find_map(|name| self.file(name).ok());
         let files = load::METADATA_FILES.iter().filter_map(|name| self.file(name).ok());
-        files.chain(tokenizer).chain(self.of_dense_modules(CONFIG)).collect()
+        // Mistral's older repositories have both indexes, and caches of them lack the one that is not needed.
+        let index = WEIGHT_FILES.iter().find_map(|name| self.file(name).ok()).filter(|it| it.path == WEIGHT_FILES[2]);
+        files.chain(tokenizer).chain(index).chain(self.of_dense_modules(CONFIG)).collect()
     }
 
     /// The files with this name in the folders of sentence-transformers' `Dense` modules.
@@ -179,10 +180,10 @@ impl Listing {
         let file_name = |path: &PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let names = match gguf_parts {
             Some(parts) => parts.to_vec(),
-            None if self.file(SAFETENSORS[0]).is_ok() => vec![SAFETENSORS[0].to_owned()],
+            None if self.file(WEIGHT_FILES[0]).is_ok() => vec![WEIGHT_FILES[0].to_owned()],
             None => weight_files(snapshot)?.iter().map(file_name).collect(),
         };
-        let dense = self.of_dense_modules(SAFETENSORS[0]).filter(|_| gguf_parts.is_none());
+        let dense = self.of_dense_modules(WEIGHT_FILES[0]).filter(|_| gguf_parts.is_none());
         names.iter().map(|name| self.file(name)).chain(dense.map(Ok)).collect()
     }
 }
@@ -322,8 +323,8 @@ impl<'a> Remote<'a> {
             return gguf::preview(client, &listing.weights(Some(parts), &snapshot)?, self.model.overrides.wants_head);
         }
         listing.file(CONFIG)?;
-        if SAFETENSORS.iter().all(|name| listing.file(name).is_err()) {
-            bail!("the repository has neither {} nor a .gguf file", SAFETENSORS.join(" nor "));
+        if WEIGHT_FILES.iter().all(|name| listing.file(name).is_err()) {
+            bail!("the repository has neither {} nor a .gguf file", WEIGHT_FILES[..2].join(" nor "));
         }
         let metadata = listing.metadata();
         if let Some(file) = metadata.iter().find(|file| file.size > MAX_METADATA_BYTES) {

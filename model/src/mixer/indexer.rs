@@ -5,7 +5,7 @@
 //! all ranks are among those.
 
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{Device, IndexShape, Pooling};
+use distkv_compute::device::{Device, IndexShape, Norm, Pooling};
 use distkv_kv::index::{IndexKeys, IndexLayer};
 use distkv_kv::step::TokenPart;
 
@@ -17,7 +17,7 @@ use crate::loader::{LoadError, Loader, NormWeights};
 use crate::share::StageRanks;
 use crate::weights::{LayerParam as P, Param};
 
-/// The epsilon of the key's LayerNorm.
+/// The epsilon of the LayerNorms.
 const NORM_EPS: f32 = 1e-6;
 
 /// Where an indexer's keys are.
@@ -72,6 +72,10 @@ pub struct Indexer<D: Device> {
     /// With several ranks: the selections of all.
     all: Option<(Slot, Exchange)>,
     groups: Option<Groups<D>>,
+    /// Without a query bottleneck: the weights and the bias of the LayerNorm that takes its place, and its output.
+    input_norm: Option<([D::Vector; 2], Slot)>,
+    /// The slopes and biases by which the queries scale with their position.
+    scaling: Option<[D::Vector; 2]>,
 }
 
 impl<D: Device> Indexer<D> {
@@ -98,6 +102,9 @@ impl<D: Device> Indexer<D> {
             norm: NormWeights { weight: loader.vector(&[at(P::IndexNorm)])?, eps: NORM_EPS },
             norm_bias: loader.vector(&[at(P::IndexNormBias)])?,
             groups: shape.has_gates.then(|| Groups::load(loader, layer, &shape)).transpose()?,
+            input_norm: (loader.optional_pair([P::IndexInputNorm, P::IndexInputNormBias].map(at))?)
+                .map(|norm| (norm, loader.scratch.buffer("index input", loader.config.hidden))),
+            scaling: loader.optional_pair([P::IndexQuerySlopes, P::IndexQueryOffsets].map(at))?,
         })
     }
 
@@ -131,20 +138,27 @@ impl<D: Device> Indexer<D> {
         pass.device.append_pooled(&self.shape, Pooling::Gated { gates, bias }, layer, pass.pool, normed);
     }
 
-    /// Appends the index keys of the layer's input `x`, and selects with the queries of the normalized `bottleneck`.
+    /// Appends the index keys of the layer's input `x`, and selects with the queries of the normalized `bottleneck`, if the
+    /// layer has one.
     pub(super) fn select(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         ranks: Option<&mut StageRanks<'_, D>>,
         rope: usize,
-        (x, bottleneck): (&D::Buffer, Slot),
+        (x, bottleneck): (&D::Buffer, Option<Slot>),
         scratch: &mut Buffers<D>,
         selection: &mut D::Buffer,
     ) {
         let (_indexer, layer) = (range(c"indexer"), &self.place.layer(pass));
         let (rows, [q, k, _, weights]) = (pass.rows, self.slots);
-        let [bottleneck, queries, k, head_weights] = scratch.get([bottleneck, q, k, weights]);
-        pass.device.linear(bottleneck, rows, &self.q, None, queries);
+        let input = bottleneck.unwrap_or_else(|| {
+            let ([weight, bias], slot) = self.input_norm.as_ref().expect("a norm takes the place of the bottleneck");
+            pass.device.layer_norm(x, rows, Norm { weight, eps: NORM_EPS }, bias, scratch.get([*slot])[0]);
+            *slot
+        });
+        let [input, queries, k, head_weights] = scratch.get([input, q, k, weights]);
+        pass.device.linear(input, rows, &self.q, None, queries);
+        self.scaling.iter().for_each(|[slope, bias]| pass.device.scale_heads(slope, bias, queries));
         pass.device.linear(x, rows, &self.k, None, k);
         // The reference scales the weights by positive constants, which do not change the order of the scores.
         pass.device.linear(x, rows, &self.weights, None, head_weights);

@@ -32,7 +32,10 @@ pub struct LatentAttention<D: Device> {
     /// The queries' bottleneck, its norm, and the outputs of both.
     q_down: Option<(Linear<D>, NormWeights<D>, [Slot; 2])>,
     q: Linear<D>,
-    kv_down: Linear<D>,
+    /// The slopes and biases by which the queries scale with their position.
+    scaling: Option<[D::Vector; 2]>,
+    /// `None` if the layer attends to the latents of an earlier one. It then has no RoPE.
+    kv_down: Option<Linear<D>>,
     latent: LatentOf<D>,
     /// For sparse attention: the selection, which stays in its buffer for the layers that share it.
     selection: Option<Slot>,
@@ -63,7 +66,11 @@ impl<D: Device> LatentAttention<D> {
             let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps };
             Ok::<_, LoadError>((loader.linear(&[at(P::QDown)])?, norm, slots))
         });
-        let norm = loader.vector(&[at(P::KvDownNorm)])?;
+        let has_latents = !loader.config.shares_latents(layer);
+        let norm = match has_latents {
+            true => loader.vector(&[at(P::KvDownNorm)])?,
+            false => loader.weightless_norm(at(P::KvDownNorm), shape.rank)?.weight,
+        };
         let up: &[Param] = if loader.has(at(P::KvUp)) { &[at(P::KvUp)] } else { &[at(P::KeyUp), at(P::ValueUp)] };
         let latent = loader.load(up, |device, parts| {
             let joined = parts.get(1).map(|values| join_heads(&parts[0], values, &shape));
@@ -88,7 +95,7 @@ impl<D: Device> LatentAttention<D> {
             indexer,
             inputs: [
                 scratch.buffer("queries", heads * shape.qk_dim()),
-                scratch.buffer("latent", absorbed.head_dim),
+                scratch.buffer("latent", shape.rank + shape.rope_dim),
                 scratch.buffer("absorbed queries", absorbed.q_width()),
             ],
             outputs: [
@@ -101,7 +108,8 @@ impl<D: Device> LatentAttention<D> {
             pooled: loader.groups.pooled_index(layer),
             q_down: q_down.transpose()?,
             q: loader.linear(&[at(P::Q)])?,
-            kv_down: loader.linear(&[at(P::KvDown)])?,
+            scaling: loader.optional_pair([P::QuerySlopes, P::QueryOffsets].map(at))?,
+            kv_down: has_latents.then(|| loader.linear(&[at(P::KvDown)])).transpose()?,
             latent,
         })
     }
@@ -122,7 +130,7 @@ impl<D: Device> LatentAttention<D> {
         let (rows, pool) = (pass.rows, pass.pool);
         let projected = self.own_queries.map_or(self.inputs[0], |(own, _)| own);
         let [q, kv] = scratch.get([projected, self.inputs[1]]);
-        self.kv_down.apply(pass.device, x, rows, None, kv);
+        self.kv_down.iter().for_each(|down| down.apply(pass.device, x, rows, None, kv));
         if let Some((linear, norm, [down, normed])) = &self.q_down {
             let [down, normed, q] = scratch.get([*down, *normed, projected]);
             linear.apply(pass.device, x, rows, None, down);
@@ -134,12 +142,15 @@ impl<D: Device> LatentAttention<D> {
         if let Some(((own, exchange), ranks)) = self.own_queries.zip(ranks.as_mut()) {
             ranks.collectives.all_gather(pass.device, exchange.parts(scratch, own, self.inputs[0]), rows);
         }
-        if let (Some(indexer), Some(selection), Some((.., [_, normed]))) = (&self.indexer, self.selection, &self.q_down)
-        {
-            indexer.select(pass, ranks, self.rope, (x, *normed), scratch, kept.get([selection])[0]);
+        if let Some((indexer, selection)) = self.indexer.as_ref().zip(self.selection) {
+            let bottleneck = self.q_down.as_ref().map(|(.., [_, normed])| *normed);
+            indexer.select(pass, ranks, self.rope, (x, bottleneck), scratch, kept.get([selection])[0]);
         }
         let [q, kv, absorbed] = scratch.get(self.inputs);
-        pass.device.latent_append(&self.latent, self.rope, self.kv, pool, q, kv);
+        self.scaling.iter().for_each(|[slope, bias]| pass.device.scale_heads(slope, bias, q));
+        if self.kv_down.is_some() {
+            pass.device.latent_append(&self.latent, self.rope, self.kv, pool, q, kv);
+        }
         if self.is_absorbed(pass.is_local) {
             pass.device.absorb_queries(&self.latent, q, rows, absorbed);
         }
@@ -171,7 +182,8 @@ impl<D: Device> LatentAttention<D> {
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
     ) {
-        self.kv_down.apply(pass.device, x, pass.rows, None, scratch.get([self.inputs[1]])[0]);
+        let kv_down = self.kv_down.as_ref().expect("a prediction head has its own latents");
+        kv_down.apply(pass.device, x, pass.rows, None, scratch.get([self.inputs[1]])[0]);
         self.indexer.iter().for_each(|indexer| indexer.store(pass, self.rope, x, scratch));
         let [q, kv, _] = scratch.get(self.inputs);
         pass.device.latent_append(&self.latent, self.rope, self.kv, pass.pool, q, kv);
@@ -216,6 +228,7 @@ fn split_heads(expand: &RawTensor<'_>, shape: &LatentShape) -> [OwnedTensor; 2] 
     for head in dequantize(expand).chunks_exact((nope_dim + value_dim) * rank) {
         let (keys, values) = head.split_at(nope_dim * rank);
         absorb.extend((0..rank).flat_map(|column| keys[column..].iter().step_by(rank)));
+        absorb.resize(absorb.len() + shape.padding * nope_dim, 0.0);
         project.extend_from_slice(values);
     }
     [OwnedTensor::dense(expand.dtype, nope_dim, &absorb), OwnedTensor::dense(expand.dtype, rank, &project)]

@@ -1,5 +1,6 @@
 //! Weights in Hugging Face safetensors format, in one file or sharded.
 
+mod consolidated;
 mod fp4;
 mod fused_experts;
 mod head;
@@ -167,13 +168,17 @@ pub fn has_lm_head(dir: &Path) -> Result<bool> {
     Ok(found.keys().any(|name| name.contains("lm_head.")))
 }
 
+/// The file with all weights, or else the indexes of shards, in order of preference. The last is Mistral's.
+pub const WEIGHT_FILES: [&str; 3] =
+    ["model.safetensors", "model.safetensors.index.json", "consolidated.safetensors.index.json"];
+
 /// Lists the checkpoint's files, without duplicates.
 pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
-    let single = dir.join("model.safetensors");
-    if single.exists() {
-        return Ok(vec![single]);
+    let first = WEIGHT_FILES.into_iter().find(|name| dir.join(name).exists()).unwrap_or(WEIGHT_FILES[1]);
+    if first == WEIGHT_FILES[0] {
+        return Ok(vec![dir.join(first)]);
     }
-    let index = dir.join("model.safetensors.index.json");
+    let index = dir.join(first);
     let name = index.display().to_string();
     let text = match std::fs::read(&index) {
         Ok(text) => text,
@@ -235,6 +240,9 @@ fn assign(
     params: OptionalParams,
 ) -> Result<Assigned> {
     let mut assigned = Assigned::default();
+    if found.contains_key(consolidated::EMBEDDING) {
+        found = found.into_iter().filter_map(|(name, it)| Some((consolidated::usual_name(&name)?, it))).collect();
+    }
     if found.keys().any(|name| language_model_name(name).is_some_and(|usual| usual != *name)) {
         found = found.into_iter().filter_map(|(name, tensor)| Some((language_model_name(&name)?, tensor))).collect();
     }

@@ -77,6 +77,7 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         Param::InputsNorm => return "model.per_layer_projection_norm.weight".into(),
         Param::FinalReadDown => return "model.hyper_connection_mixer.input_mix_weight_down.weight".into(),
         Param::FinalReadUp => return "model.hyper_connection_mixer.input_mix_weight_up.weight".into(),
+        Param::RopeLogFactors => return "model.rotary_emb.alpha".into(),
         Param::Layer(layer, param) => (layer, param),
     };
     match naming.renamed.iter().find(|(of, _)| *of == param) {
@@ -144,14 +145,11 @@ fn usual_name(naming: Naming, layer: usize, param: P) -> String {
         P::MambaC | P::MambaB | P::MambaX => "linear_attn.in_proj.weight",
         P::MambaConvBias => "linear_attn.conv1d.bias",
         P::MambaSkip => "linear_attn.D",
-        P::IndexQ => "self_attn.indexer.wq_b.weight",
-        P::IndexK => "self_attn.indexer.wk.weight",
-        P::IndexWeights => "self_attn.indexer.weights_proj.weight",
-        P::IndexNorm => "self_attn.indexer.k_norm.weight",
-        P::IndexNormBias => "self_attn.indexer.k_norm.bias",
-        P::IndexQueryNorm => "self_attn.indexer.q_layernorm.weight",
-        P::IndexGates => "self_attn.indexer.index_kpool_compress_gate",
-        P::IndexGateBias => "self_attn.indexer.index_kpool_compress_ape",
+        P::IndexQ | P::IndexK | P::IndexWeights | P::IndexNorm | P::IndexNormBias => of_indexer(param),
+        P::IndexQueryNorm | P::IndexGates | P::IndexGateBias | P::IndexQuerySlopes => of_indexer(param),
+        P::IndexQueryOffsets | P::IndexInputNorm | P::IndexInputNormBias => of_indexer(param),
+        P::QuerySlopes => "self_attn.softmax_scaling.scale",
+        P::QueryOffsets => "self_attn.softmax_scaling.bias",
         P::MixerScores | P::MixerScoreBias | P::MixerScoreFactors | P::MixerWrite => of_streams(param),
         P::MlpScores | P::MlpScoreBias | P::MlpScoreFactors | P::MlpWrite => of_streams(param),
         P::MixerReadDown | P::MixerReadUp | P::MlpReadDown | P::MlpReadUp => of_streams(param),
@@ -177,6 +175,24 @@ fn usual_name(naming: Naming, layer: usize, param: P) -> String {
         P::InputPostNorm => "post_per_layer_input_norm.weight",
     };
     format!("model.layers.{layer}.{name}")
+}
+
+fn of_indexer(param: P) -> &'static str {
+    match param {
+        P::IndexQ => "self_attn.indexer.wq_b.weight",
+        P::IndexK => "self_attn.indexer.wk.weight",
+        P::IndexWeights => "self_attn.indexer.weights_proj.weight",
+        P::IndexNorm => "self_attn.indexer.k_norm.weight",
+        P::IndexNormBias => "self_attn.indexer.k_norm.bias",
+        P::IndexQueryNorm => "self_attn.indexer.q_layernorm.weight",
+        P::IndexGates => "self_attn.indexer.index_kpool_compress_gate",
+        P::IndexGateBias => "self_attn.indexer.index_kpool_compress_ape",
+        P::IndexQuerySlopes => "self_attn.indexer.softmax_scaling.scale",
+        P::IndexQueryOffsets => "self_attn.indexer.softmax_scaling.bias",
+        P::IndexInputNorm => "self_attn.indexer.q_input_norm.weight",
+        P::IndexInputNormBias => "self_attn.indexer.q_input_norm.bias",
+        _ => unreachable!("{param:?} does not belong to an indexer"),
+    }
 }
 
 fn of_streams(param: P) -> &'static str {

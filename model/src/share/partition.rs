@@ -128,7 +128,8 @@ impl Partition {
         // Otherwise each stage has its own layer groups.
         let is_uniform = kinds.len() == self.model.layers
             && kinds.iter().all(|kind| *kind == kinds[0])
-            && !self.model.mixers.iter().any(Mixer::shares_selection);
+            && !self.model.mixers.iter().any(Mixer::shares_selection)
+            && !(0..self.model.layers).any(|layer| self.model.shares_latents(layer));
         let cuts = self.stages.iter().skip(1).filter(|_| !is_uniform).map(|layers| layers.start as u64);
         let mut format: Vec<_> = std::iter::once(self.split.ranks as u64).chain(cuts).collect();
         // Latents have one layout only. No stage begins at layer 0, so that separates the two lists.

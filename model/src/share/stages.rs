@@ -7,12 +7,14 @@ use crate::error::Indivisible;
 
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
-    let may_lead = |mixer: &&Mixer| !matches!(mixer, Mixer::Recurrent(_)) && !mixer.shares_selection();
-    if why_indivisible(config).is_some() {
-        1
-    } else {
-        config.mixers[..=last_start(config)].iter().filter(may_lead).count()
-    }
+    let may_lead = |layer: &usize| !matches!(config.mixers[*layer], Mixer::Recurrent(_)) && may_begin(config, *layer);
+    if why_indivisible(config).is_some() { 1 } else { (0..=last_start(config)).filter(may_lead).count() }
+}
+
+/// Neither a selection nor latents pass from one stage to the next.
+fn may_begin(config: &ModelConfig, layer: usize) -> bool {
+    let sources = config.extras.latent_sources.get(layer..).unwrap_or_default();
+    !config.mixers[layer].shares_selection() && sources.iter().all(|source| *source >= layer)
 }
 
 /// The last layer at which a stage may begin. A prediction head stays with the model's last layer, and an assistant also
@@ -28,7 +30,11 @@ pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), Indivisib
         (0, ..) => Err("an instance needs at least one stage".into()),
         (2.., Some(reason), _) => Err(reason.into()),
         (_, _, max) if stages > max => {
-            let needed = if config.index_shape().is_some() { "an indexer" } else { "an attention layer" };
+            let needed = match config.index_shape() {
+                Some(_) if config.extras.latent_sources.is_empty() => "an indexer",
+                Some(_) => "an indexer whose layer and all later ones use no latents of earlier layers",
+                None => "an attention layer",
+            };
             Err(Indivisible(format!("each stage needs {needed}, and the model has {max}")))
         }
         _ => Ok(()),
@@ -54,6 +60,8 @@ pub(crate) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
     config.kv_scales = model.kv_scales.get(layers.clone()).unwrap_or_default().to_vec();
     config.extras.feed_forwards = model.extras.feed_forwards.get(layers.clone()).unwrap_or_default().to_vec();
     config.extras.ngrams = model.extras.ngrams.get(layers.clone()).unwrap_or_default().to_vec();
+    let sources = model.extras.latent_sources.get(layers.clone()).unwrap_or_default();
+    config.extras.latent_sources = sources.iter().map(|source| source - layers.start).collect();
     if let Some(mixture) = &mut config.mixture {
         mixture.dense_layers = mixture.dense_layers.saturating_sub(layers.start);
     }
@@ -73,17 +81,20 @@ pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u6
     let (count, last_start) = (config.layers, last_start(config));
     // Every layer counts, even if its size is unknown.
     let bytes = prefix_sums(weights.layers.iter().map(|&bytes| bytes.max(1)));
-    let has_kv = |layer| !matches!(config.mixers[layer], Mixer::Recurrent(_)) && config.assistant_at(layer).is_none();
+    let has_kv = |layer| {
+        !matches!(config.mixers[layer], Mixer::Recurrent(_))
+            && config.assistant_at(layer).is_none()
+            && !config.shares_latents(layer)
+    };
     let attending = prefix_sums((0..count).map(|layer| u64::from(has_kv(layer))));
     let memory: Vec<f64> = memory.iter().map(|&bytes| bytes.max(1) as f64).collect();
     // A stage's weight bytes and attention layers.
     let contents = |Range { start, end }: Range<usize>| {
         let ends = u64::from(start == 0) * weights.embedding + u64::from(end == count) * weights.head;
         let attention = attending[end] - attending[start];
-        // A selection does not pass from one stage to the next.
         // A prediction head does not attend in the model's steps, so its stage needs another layer that does.
         let attends = attending[end.min(config.model_layers())] > attending[start];
-        (attends && start <= last_start && !config.mixers[start].shares_selection())
+        (attends && start <= last_start && may_begin(config, start))
             .then(|| ((bytes[end] - bytes[start] + ends) as f64, attention as f64))
     };
     let kv_load = |stage: usize, layers| {

@@ -119,6 +119,7 @@ fn load_order(param: Param) -> (usize, bool) {
         | Param::TokenInputs
         | Param::ContextInputs
         | Param::InputsNorm
+        | Param::RopeLogFactors
         | Param::FinalReadDown
         | Param::FinalReadUp => (usize::MAX, false),
     }

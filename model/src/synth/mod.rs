@@ -5,9 +5,11 @@
 //! splitmix64(seed ^ fnv1a64(t))`, and element `i` (row-major) has `u = (splitmix64(key + i) >> 40) · 2⁻²³ − 1`,
 //! uniform in [−1, 1). Its value, computed in f32 and then rounded to the dtype, is
 //! - `1 + 0.5·u` for norm weights and scale factors,
+//! - `0.25 + 0.125·u` for the slopes by which queries grow with the logarithm of their position,
 //! - `−3 + 2·u` for the logarithms of decay rates, so that a recurrent state lasts from a few tokens to hundreds,
 //! - `0.2·u` for biases (names that end with `bias`) and the parameters of activations,
-//! - `0.5·u` for the token embedding, attention sinks, and the biases of residual streams (`_base`),
+//! - `0.5·u` for the token embedding, attention sinks, the biases of residual streams (`_base`), and the logarithms of
+//!   factors on RoPE (`alpha`),
 //! - `a·u` with `a = √(3·g / in)` for all other matrices, giving a standard deviation of `√(g / in)`. `g` is 4 for Q
 //!   and K, to make attention selective, and 1 otherwise, including for fused QKV tensors.
 //!
@@ -74,12 +76,13 @@ struct Generator {
 impl Generator {
     fn new(seed: u64, tensor: &str, cols: usize) -> Self {
         let (base, amplitude) = match tensor {
+            _ if tensor.ends_with("softmax_scaling.scale") => (0.25, 0.125),
             _ if tensor.contains("norm") || FACTORS.iter().any(|name| tensor.ends_with(name)) => (1.0, 0.5),
             _ if tensor.ends_with("A_log") => (-3.0, 2.0),
             _ if tensor.ends_with("bias") || tensor.contains(".act_fn.") => (0.0, 0.2),
             _ if tensor.contains("embed_tokens")
                 || tensor == "model.embeddings.weight"
-                || ["sinks", "_base"].iter().any(|end| tensor.ends_with(end)) =>
+                || ["sinks", "_base", ".alpha"].iter().any(|end| tensor.ends_with(end)) =>
             {
                 (0.0, 0.5)
             }

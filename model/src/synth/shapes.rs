@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 16] = [
+pub const SHAPES: [&str; 17] = [
     "bench-125m",
     "bench-500m",
     "qwen2.5-0.5b",
@@ -17,6 +17,7 @@ pub const SHAPES: [&str; 16] = [
     "qwen3.5-9b",
     "qwen3.8-flash-next",
     "glm5.3-flash",
+    "mistral-large-4",
     "deepseek-v2-lite",
     "deepseek-v3",
     "deepseek-v3.2",
@@ -111,6 +112,17 @@ fn qwen(name: &str) -> Option<Value> {
             "rope_parameters": {"rope_type": "default", "rope_theta": 10000000.0, "partial_rotary_factor": 0.25},
             "linear_num_key_heads": 16, "linear_num_value_heads": 32, "linear_key_head_dim": 128,
             "linear_value_head_dim": 128, "linear_conv_kernel_dim": 4
+        }),
+        "mistral-large-4" => json!({
+            "architectures": ["MistralLarge4ForCausalLM"], "model_type": "mistral_large4_text", "hidden_act": "silu",
+            "rms_norm_eps": 1e-5, "hidden_size": 6144, "num_hidden_layers": 72, "num_attention_heads": 64,
+            "num_key_value_heads": 64, "vocab_size": 204800, "max_position_embeddings": 1048576,
+            "tie_word_embeddings": false, "intermediate_size": 24576, "kv_lora_rank": 512, "qk_nope_head_dim": 64,
+            "qk_rope_head_dim": 64, "v_head_dim": 128, "n_routed_experts": 128, "num_experts_per_tok": 4,
+            "moe_intermediate_size": 6144, "index_topk_pattern": "F".repeat(16) + &"FSSF".repeat(14),
+            "kv_source_layers": Vec::from_iter((0..72).map(|it| if it > 35 && it % 4 == 3 { 35 } else { it })),
+            "rope_parameters": {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 2048.0, "beta_fast": 32.0,
+                "beta_slow": 1.0, "original_max_position_embeddings": 512, "attention_factor": 1.0}
         }),
         "glm5.3-flash" => json!({
             "architectures": ["Glm5NextForCausalLM"], "model_type": "glm5_next_text", "hidden_act": "silu",

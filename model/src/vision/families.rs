@@ -28,13 +28,15 @@ pub(crate) struct Description {
     pub(super) layer_names: (&'static str, &'static [(&'static str, &'static str)]),
     /// The special tokens of an image. The first is the placeholder.
     pub tokens: [&'static str; 3],
+    /// See [`ImageLayout::row_token`](super::ImageLayout::row_token).
+    pub row_token: Option<u32>,
     /// What chat templates write for an image.
     pub marker: &'static str,
     /// The text that replaces the marker, with this placeholder.
     pub(super) expand: fn(&Geometry, &str) -> String,
 }
 
-pub(super) static ALL: [Description; 5] = [IDEFICS3, QWEN3_VL, GEMMA3, GEMMA4, PIXTRAL];
+pub(super) static ALL: [Description; 6] = [IDEFICS3, QWEN3_VL, GEMMA3, GEMMA4, PIXTRAL, MISTRAL_LARGE4];
 
 const SIGLIP_LAYER: &[(&str, &str)] = &[
     ("ln1", "layer_norm1"),
@@ -77,6 +79,7 @@ const IDEFICS3: Description = Description {
     ],
     layer_names: ("vision_model.encoder.layers", SIGLIP_LAYER),
     tokens: ["<image>", "<fake_token_around_image>", "<global-img>"],
+    row_token: None,
     marker: "<image>",
     expand: |geometry, placeholder| {
         let ([_, separator, global], Size { width, height }) = (IDEFICS3.tokens, geometry.tiles);
@@ -125,6 +128,7 @@ const QWEN3_VL: Description = Description {
         ],
     ),
     tokens: ["<|image_pad|>", "<|vision_start|>", "<|vision_end|>"],
+    row_token: None,
     marker: "<|vision_start|><|image_pad|><|vision_end|>",
     expand: |geometry, placeholder| format!("<|vision_start|>{}<|vision_end|>", placeholder.repeat(geometry.tokens())),
 };
@@ -191,6 +195,7 @@ const GEMMA3: Description = Description {
     ],
     layer_names: ("vision_tower.encoder.layers", SIGLIP_LAYER),
     tokens: ["<image_soft_token>", "<start_of_image>", "<end_of_image>"],
+    row_token: None,
     marker: "<start_of_image>",
     expand: |geometry, placeholder| {
         format!("\n\n<start_of_image>{}<end_of_image>\n\n", placeholder.repeat(geometry.tokens()))
@@ -237,6 +242,8 @@ const GEMMA4: Description = Description {
         ],
     ),
     tokens: ["<|image|>", "<|image>", "<image|>"],
+    // Its padding token, with which it looks up the per-layer inputs of images.
+    row_token: Some(0),
     marker: "<|image|>",
     expand: |geometry, placeholder| format!("<|image>{}<image|>", placeholder.repeat(geometry.tokens())),
 };
@@ -281,7 +288,7 @@ const PIXTRAL: Description = Description {
         ("patch_size", 16),
         ("spatial_merge_size", 2),
     ],
-    describe: pixtral,
+    describe: |reader| pixtral(reader, reader.is_gguf),
     names: &[
         ("v.patch_embd", "vision_tower.patch_conv", Layout::Kernel),
         ("v.pre_ln", "vision_tower.ln_pre", Layout::Plain),
@@ -305,13 +312,43 @@ const PIXTRAL: Description = Description {
         ],
     ),
     tokens: ["[IMG]", "[IMG_BREAK]", "[IMG_END]"],
+    row_token: None,
     marker: "[IMG]",
     expand: |geometry, placeholder| {
         vec![placeholder.repeat(geometry.grid.width); geometry.grid.height].join("[IMG_BREAK]") + "[IMG_END]"
     },
 };
 
-fn pixtral(reader: &Reader<'_>) -> Result<(TowerConfig, Processor)> {
+/// The same tower with Mistral's own names, and with the rows of Q and K in their original order.
+const MISTRAL_LARGE4: Description = Description {
+    model_types: &["mistral_large4"],
+    describe: |reader| pixtral(reader, true),
+    names: &[
+        ("v.patch_embd", "vision_encoder.patch_conv", Layout::Kernel),
+        ("v.pre_ln", "vision_encoder.ln_pre", Layout::Plain),
+        ("mm.input_norm", "pre_mm_projector_norm", Layout::Plain),
+        ("mm.patch_merger", "patch_merger.merging_layer", Layout::Plain),
+        ("mm.1", "vision_language_adapter.w_in", Layout::Plain),
+        ("mm.2", "vision_language_adapter.w_out", Layout::Plain),
+    ],
+    layer_names: (
+        "vision_encoder.transformer.layers",
+        &[
+            ("ln1", "attention_norm"),
+            ("ln2", "ffn_norm"),
+            ("attn_q", "attention.wq"),
+            ("attn_k", "attention.wk"),
+            ("attn_v", "attention.wv"),
+            ("attn_out", "attention.wo"),
+            ("ffn_gate", "feed_forward.w1"),
+            ("ffn_up", "feed_forward.w3"),
+            ("ffn_down", "feed_forward.w2"),
+        ],
+    ),
+    ..PIXTRAL
+};
+
+fn pixtral(reader: &Reader<'_>, interleaves_rope: bool) -> Result<(TowerConfig, Processor)> {
     let Reader { root, vision, .. } = reader;
     let mut tower = reader.transformer(LAYERS_AND_HEADS, reader.count(root, "spatial_merge_size")?)?;
     // The gate has GELU's approximation with tanh, which is within 0.0005.
@@ -320,7 +357,7 @@ fn pixtral(reader: &Reader<'_>) -> Result<(TowerConfig, Processor)> {
     (tower.has_biases, tower.has_pre_norm, tower.eps) = (false, true, 1e-5);
     let all = frequencies(reader.theta(10_000.0)?, tower.heads.head_dim);
     let [even, odd] = [0, 1].map(|first| all.iter().copied().skip(first).step_by(2).collect::<Vec<_>>());
-    tower.rope = axial([(0, &even), (1, &odd)], reader.is_gguf);
+    tower.rope = axial([(0, &even), (1, &odd)], interleaves_rope);
     reader.activation(root, "projector_hidden_act", &["gelu"])?;
     if root.raw("vision_feature_layer").is_some_and(|layer| *layer != -1) {
         return Err(root.error("vision_feature_layer", "only the last layer, -1, is supported"));

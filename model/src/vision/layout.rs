@@ -57,10 +57,9 @@ impl ImageLayout {
         Self { fingerprint, ..self }
     }
 
-    /// The token that the language model gets in an image's rows, if it is not the placeholder. Gemma 4 looks up their
-    /// per-layer inputs with its padding token.
+    /// The token that the language model gets in an image's rows, if it is not the placeholder.
     pub fn row_token(&self) -> Option<u32> {
-        self.family.model_types.contains(&"gemma4").then_some(0)
+        self.family.row_token
     }
 
     /// Makes the background of `options` that of requests which set none.

@@ -356,6 +356,16 @@ impl MixerKernels for CpuDevice {
         latent::append(&mut self.threads, self.isa, &self.step, latent, rope, layer, pool, q, kv);
     }
 
+    fn scale_heads(&mut self, slope: &Vector, bias: &Vector, q: &mut Buffer) {
+        let (slots, dim) = (self.step.slots(), q.cols() / slope.as_slice().len());
+        rows::for_each_row(&mut self.threads, slots.len(), q, |row, q| {
+            let log = (slots[row].position as f32 + 1.0).ln();
+            for ((head, slope), bias) in q.chunks_exact_mut(dim).zip(slope.as_slice()).zip(bias.as_slice()) {
+                head.iter_mut().for_each(|x| *x *= slope * log + bias);
+            }
+        });
+    }
+
     fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
         self.latent_kernels(latent).absorb(q, 0..rows, absorbed);
     }

@@ -52,7 +52,7 @@ impl LatentScratch {
         if known.as_ref().is_some_and(|known| known.shape == shape && known.rows >= rows) {
             return Ok(());
         }
-        let by_head = || Buffer::new(heads * rows, rank.max(shape.nope_dim).max(shape.value_dim));
+        let by_head = || Buffer::new(heads * rows, shape.absorbed().head_dim.max(shape.qk_dim()).max(shape.value_dim));
         let (kv_heads, head_dim, block_tokens) = (heads as u32, shape.qk_dim() as u32, PIECE_TOKENS as u32);
         let pool =
             KvPool::new(KvShape { layers: 1, kv_heads, head_dim, block_tokens, dtype: KvDtype::F32 }, PIECES as u32);
@@ -83,7 +83,7 @@ pub(super) fn append(
 ) {
     let (shape, slots) = (&latent.shape, &step.groups[layer.group].slots);
     let (view, q_width, kv_width) = (KvView::new(pool, layer.index, &shape.absorbed()), q.cols(), kv.cols());
-    assert!(q_width == shape.heads * shape.qk_dim() && kv_width == view.head_dim);
+    assert!(q_width == shape.heads * shape.qk_dim() && kv_width + shape.padding == view.head_dim);
     let (q, kv) = (Shared::new(q.as_mut_slice()), Shared::new(kv.as_mut_slice()));
     threads.run(step.rows(), rows::grain(q_width), &|_, range| {
         for r in range {
@@ -110,7 +110,7 @@ struct RotateAndStore<'a> {
     rotation: Rotation<'a>,
     q: &'a mut [f32],
     kv: &'a mut [f32],
-    /// Holds as many elements as `kv`.
+    /// Holds the elements of `kv` and the padding.
     to: Option<*mut u8>,
     dtype: KvDtype,
 }
@@ -120,7 +120,7 @@ impl Kernel for RotateAndStore<'_> {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        let LatentShape { rank, nope_dim, rope_dim, .. } = *self.shape;
+        let LatentShape { rank, nope_dim, rope_dim, padding, .. } = *self.shape;
         // SAFETY: each rotated slice has `rope_dim` elements; the caller guarantees `to`.
         unsafe {
             for head in self.q.chunks_exact_mut(nope_dim + rope_dim) {
@@ -129,6 +129,7 @@ impl Kernel for RotateAndStore<'_> {
             self.rotation.apply::<S>(self.kv[rank..rank + rope_dim].as_mut_ptr(), rope_dim);
             if let Some(to) = self.to {
                 store_kv::<S>(self.kv.as_ptr(), self.kv.len(), to, self.dtype);
+                to.add(self.kv.len() * self.dtype.size()).write_bytes(0, padding * self.dtype.size());
             }
         }
     }
@@ -184,9 +185,9 @@ impl LatentKernels<'_> {
         let (shape, cols) = (self.weights.shape, absorbed.cols());
         self.multiply_heads(&self.weights.absorb, q, rows.clone(), absorbed);
         for row in rows {
-            let to = absorbed.as_mut_slice()[row * cols..][..cols].chunks_exact_mut(shape.rank + shape.rope_dim);
+            let to = absorbed.as_mut_slice()[row * cols..][..cols].chunks_exact_mut(cols / shape.heads);
             for (to, from) in to.zip(q.row(row).chunks_exact(shape.qk_dim())) {
-                to[shape.rank..].copy_from_slice(&from[shape.nope_dim..]);
+                to[shape.rank..][..shape.rope_dim].copy_from_slice(&from[shape.nope_dim..]);
             }
         }
     }

@@ -88,7 +88,8 @@ fn begin(
 #[test]
 fn both_forms_of_latent_attention_match_expanded_keys_and_values() {
     const TOKENS: usize = 341;
-    let shape = LatentShape { heads: 2, rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128, scale: 0.2 };
+    let shape =
+        LatentShape { heads: 2, rank: 512, nope_dim: 128, rope_dim: 64, padding: 0, value_dim: 128, scale: 0.2 };
     let (mut device, expand) = (device(), noise(1, 2 * 256 * 512, 0.08));
     let rows = |first: usize| expand.chunks(256 * 512).flat_map(move |head| &head[first * 512..][..128 * 512]).copied();
     let keys: Vec<f32> = rows(0).collect();

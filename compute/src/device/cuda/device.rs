@@ -456,6 +456,11 @@ impl MixerKernels for CudaDevice {
         });
     }
 
+    fn scale_heads(&mut self, slope: &Vector, bias: &Vector, q: &mut Buffer) {
+        let rows = self.padded_rows();
+        self.try_launch(|d| d.latent.scale_heads(&d.stream, &d.metadata, rows, [slope, bias], q));
+    }
+
     fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
         let (heads, weights) = (latent.shape.heads, &latent.absorb);
         self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, q, weights, absorbed));

@@ -150,7 +150,7 @@ impl ImageKernels for CudaDevice {
     fn layer_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, bias: &Vector, out: &mut Buffer) {
         let cols = x.cols();
         let is_shaped = [out.cols(), norm.weight.len(), bias.len()] == [cols; 3] && rows <= x.rows().min(out.rows());
-        assert!(is_shaped && x.is_f32() && !out.is_f32(), "LayerNorm: shape or dtype mismatch");
+        assert!(is_shaped && x.deferred_norm.is_none() && !out.is_f32(), "LayerNorm: shape or dtype mismatch");
         out.deferred_norm = None;
         let arguments = api::LayerNorm {
             x: x.address(),
@@ -160,6 +160,8 @@ impl ImageKernels for CudaDevice {
             rows: self.counts(),
             cols: cols as u32,
             eps: norm.eps,
+            is_narrow: u32::from(!x.is_f32()),
+            reserved: 0,
         };
         let grid = Grid::new(rows, (32 * cols.div_ceil(256)).min(256) as u32);
         // SAFETY: sizes were checked.

@@ -255,6 +255,14 @@ impl<D: Probed> MixerKernels for Probe<D> {
         }
     }
 
+    fn scale_heads(&mut self, slope: &D::Vector, bias: &D::Vector, q: &mut Self::Buffer) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, q, q.cols)?;
+            probe.device.scale_heads(slope, bias, &mut q.lock());
+            probe.check_and_force(Stage::Queries, q, q.cols)
+        });
+    }
+
     fn latent_append(
         &mut self,
         latent: &LatentOf<D>,

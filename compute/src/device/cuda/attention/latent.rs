@@ -12,8 +12,9 @@ use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::rope::RopeTable;
+use crate::device::cuda::rows::elementwise_grid;
 use crate::device::cuda::step::{Addresses, StepInfo};
-use crate::device::cuda::{Buffer, CudaDevice, Matrix, api};
+use crate::device::cuda::{Buffer, CudaDevice, Matrix, Vector, api};
 use crate::device::{AttentionShape, DeviceError, LatentOf, LatentShape, Result};
 
 /// The (rank, rotary dimension) pairs that the attention kernel is compiled for.
@@ -28,7 +29,7 @@ const MERGE_BLOCKS: usize = 4;
 
 /// Rejects sizes that the kernels do not support.
 pub fn check(shape: &LatentShape) -> Result<()> {
-    check_sizes(shape.rank, shape.rope_dim)?;
+    check_sizes(shape.rank, shape.rope_dim + shape.padding)?;
     if !shape.nope_dim.is_multiple_of(8) || !shape.value_dim.is_multiple_of(8) {
         return Err(DeviceError::Unsupported(format!(
             "CUDA: latent attention has key and value heads of {} and {} elements; they must be multiples of 8",
@@ -50,12 +51,17 @@ fn check_sizes(rank: usize, rope_dim: usize) -> Result<()> {
 /// The kernels around the attention, which need a layer's weights.
 pub struct LatentKernels {
     append: Kernel,
+    scale_heads: Kernel,
     multiply_heads: Kernel,
 }
 
 impl LatentKernels {
     pub fn new(kernels: &Kernels) -> Result<Self> {
-        Ok(Self { append: kernels.typed("latent_append", 0)?, multiply_heads: kernels.typed("multiply_heads", 0)? })
+        Ok(Self {
+            append: kernels.typed("latent_append", 0)?,
+            scale_heads: kernels.typed("scale_heads", 0)?,
+            multiply_heads: kernels.typed("multiply_heads", 0)?,
+        })
     }
 
     /// Rotates `q`, and appends the rows of `kv` to the pool layer at address `layer`.
@@ -77,7 +83,8 @@ impl LatentKernels {
         );
         assert!(rows <= q.rows() && rows <= kv.rows(), "latent append: too many rows");
         assert!(latent.norm.len() == rank && 2 * rope.pairs as usize <= rope_dim, "latent append: wrong norm or RoPE");
-        let (_, spread) = pool.with_heads(1, kv.cols() / 2).expect("the layer was located in the pool");
+        let (_, spread) =
+            pool.with_heads(1, shape.absorbed().stored_head_dim()).expect("the layer was located in the pool");
         let arguments = api::LatentAppend {
             q: q.address(),
             kv: kv.address(),
@@ -96,10 +103,37 @@ impl LatentKernels {
             interleaved: rope.interleaved.into(),
             eps: latent.eps,
             fp8: u32::from(pool.dtype == KvDtype::Fp8),
+            padding: shape.padding as u32,
+            reserved: 0,
         };
         let blocks = (rows.max(1) as u32, 1 + (heads as u32 * rope.pairs).div_ceil(THREADS), 1);
         // SAFETY: sizes were checked; the KV slots were checked against the pool when the step was uploaded.
         unsafe { self.append.launch_pdl(stream, Grid { blocks, threads: THREADS, cluster: 1 }, &arguments) }
+    }
+
+    /// See [`MixerKernels::scale_heads`](crate::device::MixerKernels::scale_heads).
+    pub fn scale_heads(
+        &self,
+        stream: &Stream,
+        at: &Addresses,
+        rows: usize,
+        [slope, bias]: [&Vector; 2],
+        q: &Buffer,
+    ) -> Result<()> {
+        let heads = slope.len();
+        let fits = bias.len() == heads && q.cols().is_multiple_of(heads) && !q.is_f32() && rows <= q.rows();
+        assert!(fits, "scaling heads: shape or dtype mismatch");
+        let arguments = api::ScaleHeads {
+            q: q.address(),
+            slope: slope.address(),
+            bias: bias.address(),
+            slots: at.slots,
+            rows: at.step,
+            heads: heads as u32,
+            dim: (q.cols() / heads) as u32,
+        };
+        // SAFETY: sizes were checked.
+        unsafe { self.scale_heads.launch_pdl(stream, elementwise_grid(rows, 8 * q.cols()), &arguments) }
     }
 
     /// Multiplies the start of each head of `x` by that head's matrix. If a head of `out` is longer than the product,
