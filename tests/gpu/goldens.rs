@@ -150,19 +150,19 @@ pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
     let mut passed = Vec::new();
     for model in Model::selected(settings) {
         let mut checkpoint = model.write_conditioned(Format::BF16)?;
-        limit_context(&mut checkpoint.files, PROMPT_TOKENS + 32);
-        let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
         // A recurrent state has its first checkpoint where the KV is about an eighth of its size.
         let (groups, shape) =
             (checkpoint.files.config.layer_groups(), checkpoint.files.config.kv_shape(16, KvDtype::Bf16));
         let state_tokens = groups.state_bytes() / shape.token_bytes();
+        // A small pool has no room for a checkpoint in the first step, so the prompt's must come later.
+        let longer = if state_tokens > 0 { (state_tokens / 4).max(64) } else { 0 };
+        limit_context(&mut checkpoint.files, PROMPT_TOKENS + longer + 32);
+        let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
         for tier in Tier::ALL {
             let dir = tempfile::tempdir().map_err(text)?;
             let tokens = vec![if tier == Tier::Creditor { 64 } else { 1024 + 2 * state_tokens }];
             let setup = Setup { tokens, taps: false, move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
             let cluster = tier.add_to(setup, dir.path()).start(&checkpoint.files);
-            // A small pool has no room for a checkpoint in the first step, so the prompt's must come later.
-            let longer = if state_tokens > 0 { (state_tokens / 4).max(64) } else { 0 };
             let mut history = prompt(model.seed, PROMPT_TOKENS + longer);
             history.extend(Pending::submit(&cluster.node, greedy(history.clone(), 6))?.finish()?.tokens);
             cluster.assert_all_returned();

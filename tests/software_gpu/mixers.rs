@@ -83,6 +83,12 @@ fn shared_and_padded_latents_and_scaled_heads_match_the_reference() {
 }
 
 #[test]
+fn the_self_test_passes_with_index_keys_in_fp8() {
+    let folder = tempfile::tempdir().unwrap();
+    succeeds(generate(&golden(folder.path(), "glm5-next", json!({})), "a").args(["--kv-dtype", "fp8"]));
+}
+
+#[test]
 fn kernels_are_self_tested_on_hopper_too() {
     let folder = tempfile::tempdir().unwrap();
     let model = olmo(folder.path());

@@ -22,7 +22,7 @@ use distkv_compute::device::prelude::*;
 use distkv_compute::device::{AttentionShape, Device, DeviceError, KvLayer, Norm, Result, RowSlot, selected_positions};
 use distkv_compute::e4m3;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::KvDtype;
+use distkv_kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};
 
 use super::{blame, system};
@@ -365,6 +365,13 @@ impl<D: Probed> Probe<D> {
             bytes[at..at + dtype.size()].copy_from_slice(&encode(dtype, value)[..dtype.size()]);
         }
         pool.write(start, &bytes).map_err(system)
+    }
+
+    /// The pool as the indexer's kernels see it. Index keys are not forced, so the reference stores them in the GPU's type
+    /// too, where they fill only the beginning of each plane.
+    fn index_view(&self, pool: &KvPool) -> KvPool {
+        let (shape, dtype) = (*pool.shape(), self.rules.kv);
+        pool.reshaped(KvShape { dtype, head_dim: shape.head_dim * (shape.dtype.size() / dtype.size()) as u32, ..shape })
     }
 
     /// Checks and forces a selection. Near-ties may fall differently, which changes few positions and hardly any of the

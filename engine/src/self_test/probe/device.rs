@@ -380,7 +380,7 @@ impl<D: Probed> SparseKernels for Probe<D> {
         self.attempt(|probe| {
             probe.check_and_force(Stage::Qkv, q, q.cols)?;
             probe.check_and_force(Stage::Qkv, k, k.cols)?;
-            probe.device.index_append(shape, rope, layer, pool, &mut q.lock(), &k.lock());
+            probe.device.index_append(shape, rope, layer, &probe.index_view(pool), &mut q.lock(), &k.lock());
             probe.check_and_force(Stage::Queries, q, q.cols)
         });
     }
@@ -399,7 +399,7 @@ impl<D: Probed> SparseKernels for Probe<D> {
             probe.device.select_keys(
                 shape,
                 layer,
-                pool,
+                &probe.index_view(pool),
                 &q.lock(),
                 weights.map(Shared::lock).as_deref(),
                 &mut selection.lock(),
@@ -418,6 +418,7 @@ impl<D: Probed> SparseKernels for Probe<D> {
     ) {
         self.attempt(|probe| {
             probe.check_and_force(Stage::Qkv, k, k.cols)?;
+            let pool = &probe.index_view(pool);
             match pooling {
                 Pooling::Mean { rope, norm } => {
                     probe.device.append_pooled(shape, Pooling::Mean { rope, norm }, layer, pool, &k.lock());
