@@ -199,11 +199,23 @@ fn mistral_large_4_loads_as_it_is_published() {
     std::fs::write(at("consolidated.safetensors.index.json"), index.to_string()).unwrap();
     let config = json!({
         "model_type": "mistral_large4", "architectures": ["MistralLarge4ForConditionalGeneration"],
-        "text_config": model.config, "transformers_weights": "consolidated.safetensors.index.json",
+        "text_config": model.config, "tie_word_embeddings": true, "transformers_weights": "consolidated.safetensors.index.json",
         "quantization_config": {"quant_method": "fp8", "activation_scheme": "dynamic", "weight_block_size": [128, 128]}
     });
     std::fs::write(at("config.json"), config.to_string()).unwrap();
     assert_eq!(logits(&model, &load::open(dir.path()).unwrap(), KvDtype::F32), expected);
+}
+
+#[test]
+fn more_indexers_than_a_block_has_room_for_are_refused() {
+    let (mut config, dir) = (golden("mistral-large4").config.clone(), tempfile::tempdir().unwrap());
+    (config["index_head_dim"], config["indexer_types"]) = (json!(64), json!(vec!["full"; 5]));
+    synth::synth_to(dir.path(), &config, 1, DType::F32).unwrap();
+    synth::write_tokenizer(dir.path(), 320).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    let output = command.arg("generate").arg(dir.path()).args(["--device", "cpu", "--prompt", "a"]).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && said.contains("the index keys of 5 layers take more"), "{said}");
 }
 
 #[test]

@@ -129,6 +129,9 @@ fn the_index_in_mistrals_format_is_used_only_if_there_is_no_other() {
     files.insert(INDEX.into(), [&files["model.safetensors.index.json"][..], b"\n"].concat());
     let both = Setup::new(files.clone());
     files.remove("model.safetensors.index.json");
+    let mut config: serde_json::Value = serde_json::from_slice(&files["config.json"]).unwrap();
+    config["transformers_weights"] = INDEX.into();
+    files.insert("config.json".into(), config.to_string().into());
     for (setup, is_used) in [(both, false), (Setup::new(files), true)] {
         stdout(&mut setup.download());
         assert!(setup.cached("consolidated-1.safetensors").exists() && setup.cached(INDEX).exists() == is_used);

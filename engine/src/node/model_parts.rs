@@ -7,6 +7,7 @@ use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::cuda::{Features, LendingOptions};
 use distkv_kv::groups::LocalGroups;
+use distkv_kv::index::IndexKeys;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_model::adapter::Targets;
 use distkv_model::config::ModelConfig;
@@ -224,6 +225,12 @@ impl ModelParts {
                 "an rBlock of {} tokens cannot hold index keys that each stand for {} tokens; use --block-tokens 16",
                 shape.block_tokens, keys.pooling
             );
+            return Err(DeviceError::Unsupported(problem).into());
+        }
+        // A layer that shares latents can have an indexer, but adds no room for its keys to a block.
+        let tiles = |keys: &IndexKeys| IndexKeys { layers: 1, ..*keys }.span(&shape);
+        if let Some(keys) = config.layer_groups().index_keys().filter(|keys| keys.layers > tiles(keys)) {
+            let problem = format!("the index keys of {} layers take more memory than the latents", keys.layers);
             return Err(DeviceError::Unsupported(problem).into());
         }
         match self.device {

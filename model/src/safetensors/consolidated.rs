@@ -1,5 +1,11 @@
 //! Mistral's own tensor names, which Mistral Large 4 has in its files for transformers too.
 
+use std::path::Path;
+
+use serde_json::Value;
+
+pub(super) const INDEX: &str = "consolidated.safetensors.index.json";
+pub(super) const LM_HEAD: &str = "output.weight";
 /// The tensor by which such a checkpoint is recognized.
 pub(super) const EMBEDDING: &str = "tok_embeddings.weight";
 
@@ -33,6 +39,16 @@ const PARTS: [(&str, &str); 19] = [
     ("w3", "up_proj"),
     ("qscale_weight", "weight_scale_inv"),
 ];
+
+/// True if the model in `dir` takes its weights from [`INDEX`]. Mistral's older models have such files too, with other names
+/// and another order of rows.
+pub(super) fn is_used(dir: &Path) -> bool {
+    let config = std::fs::read(dir.join("config.json")).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    config.is_some_and(|config: Value| {
+        config["transformers_weights"] == INDEX
+            || config["model_type"].as_str().is_some_and(|name| name.starts_with("mistral_large4"))
+    })
+}
 
 /// The name that transformers gives to a tensor; `None` outside the language model.
 pub(super) fn usual_name(name: &str) -> Option<String> {

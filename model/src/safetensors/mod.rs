@@ -165,16 +165,17 @@ pub fn has_lm_head(dir: &Path) -> Result<bool> {
         let mapping = Mapping::open(&path)?;
         read_header((mapping.name(), mapping.bytes()), 0, &mut found)?;
     }
-    Ok(found.keys().any(|name| name.contains("lm_head.")))
+    Ok(found.keys().any(|name| name.contains("lm_head.") || name == consolidated::LM_HEAD))
 }
 
 /// The file with all weights, or else the indexes of shards, in order of preference. The last is Mistral's.
-pub const WEIGHT_FILES: [&str; 3] =
-    ["model.safetensors", "model.safetensors.index.json", "consolidated.safetensors.index.json"];
+pub const WEIGHT_FILES: [&str; 3] = ["model.safetensors", "model.safetensors.index.json", consolidated::INDEX];
 
 /// Lists the checkpoint's files, without duplicates.
 pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
-    let first = WEIGHT_FILES.into_iter().find(|name| dir.join(name).exists()).unwrap_or(WEIGHT_FILES[1]);
+    let is_usable =
+        |name: &&str| dir.join(name).exists() && (*name != consolidated::INDEX || consolidated::is_used(dir));
+    let first = WEIGHT_FILES.into_iter().find(is_usable).unwrap_or(WEIGHT_FILES[1]);
     if first == WEIGHT_FILES[0] {
         return Ok(vec![dir.join(first)]);
     }

@@ -431,3 +431,13 @@ proptest! {
         prop_assert!(check_file("x", &bytes, &config.model, config.params).is_err());
     }
 }
+
+#[test]
+fn mistrals_own_files_are_not_taken_for_the_weights_of_its_older_models() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join(consolidated::INDEX), r#"{"weight_map": {"norm.weight": "shard"}}"#).unwrap();
+    for (model_type, is_used) in [("mistral3", false), ("mistral_large4", true)] {
+        std::fs::write(dir.path().join("config.json"), format!(r#"{{"model_type": "{model_type}"}}"#)).unwrap();
+        assert_eq!(weight_files(dir.path()).is_ok(), is_used, "{model_type}");
+    }
+}

@@ -37,7 +37,8 @@ pub(super) fn open(path: &Path, text: &ModelConfig, overrides: Map<String, Value
     let kind = ["clip.vision.projector_type", "clip.projector_type"].iter().find_map(|key| gguf.get(key)?.as_str());
     let kind = kind.ok_or_else(|| ModelError::path(path, "this is not an mmproj file with a vision tower"))?;
     let Some(family) = ALL.iter().find(|family| family.projector_type == kind) else {
-        let supported: Vec<_> = ALL.iter().map(|family| family.projector_type).collect();
+        let mut supported: Vec<_> = ALL.iter().map(|family| family.projector_type).collect();
+        supported.dedup();
         let problem = format!("\"{kind}\" is not supported; supported: {}", supported.join(", "));
         return Err(ModelError::field(gguf.file, "clip.projector_type", problem));
     };
