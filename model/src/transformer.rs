@@ -265,8 +265,18 @@ impl<D: Device> Transformer<D> {
     /// share's own local groups. This is for benchmarks and checks: the results are meaningless. CUDA graphs are
     /// discarded before and after, so either all ranks of a stage call this between the same two steps, or none.
     pub fn run_alone<T>(&mut self, device: &mut D, run: impl FnOnce(&mut D, &mut Self) -> T) -> device::Result<T> {
+        self.run_alone_with(device, None, run)
+    }
+
+    /// Like [`run_alone`](Self::run_alone), with other local `groups` if they are given.
+    pub fn run_alone_with<T>(
+        &mut self,
+        device: &mut D,
+        groups: Option<LocalGroups>,
+        run: impl FnOnce(&mut D, &mut Self) -> T,
+    ) -> device::Result<T> {
         device.forget_graphs()?;
-        let local_groups = self.local_groups.take();
+        let local_groups = std::mem::replace(&mut self.local_groups, groups);
         self.is_alone = true;
         let result = run(device, self);
         (self.local_groups, self.is_alone) = (local_groups, false);

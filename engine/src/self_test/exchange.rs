@@ -174,7 +174,7 @@ pub fn run_steps<D: Probed>(
     let layers = &config.layer_groups().pooled().collect::<Vec<_>>();
     let mut plan_id = 0;
     for (step, borrows) in steps {
-        let step = step.with_local_groups(config, pool);
+        let step = step.with_groups(model.local_groups(pool.shape()), pool);
         let borrows = borrows && !creditors.is_empty();
         let held_by = |holder| step.with_runs(|seq, run| creditor_of(seq, run).filter(|_| borrows) == holder);
         let creditors = creditors.iter_mut().enumerate().filter(|_| borrows);

@@ -12,6 +12,7 @@ use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_compute::device::cuda::driver::launch_log::LaunchLog;
 use distkv_compute::device::cuda::{CudaOptions, Feature, Features};
 use distkv_compute::device::prelude::*;
+use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::config::ModelConfig;
@@ -133,7 +134,14 @@ pub(super) fn compare_steps(
     let rows = if has_adapters { adapters::ROWS } else { [PREFILL, LONG_PREFILL][usize::from(is_long)] };
     let full = SEQUENCES * (rows + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
     let shape = |dtype| config.kv_shape(BLOCK_TOKENS, dtype);
-    let groups = |dtype| partition.local_groups(BLOCK_TOKENS, dtype);
+    // The long context repeats rBlocks, so its index keys depend on the span, which depends on the type.
+    let groups = |dtype| match [dtype, subject.kv_dtype].map(|dtype| partition.local_groups(BLOCK_TOKENS, dtype)) {
+        [LocalGroups::StateAndIndex { blocks, .. }, LocalGroups::StateAndIndex { span, .. }] => {
+            LocalGroups::StateAndIndex { blocks, span }
+        }
+        [_, of_gpu @ LocalGroups::Index { .. }] => of_gpu,
+        [own, _] => own,
+    };
     let blocks = |dtype| groups(dtype).pool_blocks(full, SEQUENCES);
     let is_hopper = rig.gpu.kernel_code().is_hopper();
     let rules = Rules {
@@ -155,7 +163,7 @@ pub(super) fn compare_steps(
         adapters::load(subject, (&mut reference, &mut model), miniature)?;
     }
     let pool = Arc::new(KvPool::new(shape(KvDtype::F32), blocks(KvDtype::F32) as u32)?);
-    model.run_alone(&mut reference, |probe, model| {
+    model.run_alone_with(&mut reference, Some(groups(KvDtype::F32)), |probe, model| {
         run_steps(probe, model, steps(config, rows, is_hopper), &pool, &mut [])
     })??;
     let (tape, _) = reference.finish();

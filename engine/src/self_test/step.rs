@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use distkv_compute::device::{AttnSeq, HeadRows, RowSlot, StepImages, StepInput};
+use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 use distkv_kv::step::GroupInput;
@@ -75,7 +76,11 @@ impl Step {
 
     /// Adds the model's local groups, in a pool of [this size](distkv_kv::groups::LocalGroups::pool_blocks).
     pub fn with_local_groups(self, config: &ModelConfig, pool: &KvPool) -> Self {
-        let groups = config.layer_groups().local(pool.shape());
+        self.with_groups(config.layer_groups().local(pool.shape()), pool)
+    }
+
+    /// The same with other local `groups` than the pool's shape gives.
+    pub fn with_groups(self, groups: LocalGroups, pool: &KvPool) -> Self {
         Self { local_groups: groups.unscheduled(&self.input(), pool.blocks(), self.sequences.iter().copied()), ..self }
     }
 
