@@ -222,6 +222,13 @@ fn inspect_counts_quantization_and_recommends_layouts() {
         let report = inspect("qwen3-235b-a22b", Value::Null, &format!("--max-model-len {tokens}"));
         assert!(report.contains(expected), "{report}");
     }
+    let report = inspect("glm5.3-flash", Value::Null, "--tensor-parallel-size 8 --json");
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let share = report["longest_context"].as_f64().unwrap() / report["memory_plan"]["pool_tokens"].as_f64().unwrap();
+    // Its index blocks take half as much as its latents.
+    assert!((0.65..0.67).contains(&share), "{report}");
+    let report = inspect("qwen3.8-flash-next", Value::Null, "--tensor-parallel-size 2 --host-memory 64GiB");
+    assert!(report.contains("the n-gram table takes 95.") && report.contains("more than one host has"), "{report}");
 }
 
 /// For `scripts/test --long`.

@@ -77,6 +77,7 @@ struct Recommended {
     sizes: Sizes,
     gpus: usize,
     pool_tokens: usize,
+    longest_context: usize,
 }
 
 /// What `inspect` adds to its report.
@@ -84,6 +85,12 @@ struct Recommended {
 pub struct Plan {
     /// Of the rank that holds the fewest tokens, with the default options.
     memory_plan: MemoryPlan,
+    /// The tokens of the pool that remain beside index keys and a recurrent state.
+    longest_context: usize,
+    /// The n-gram table, of all ranks together.
+    host_weights: usize,
+    #[serde(skip)]
+    host_memory: usize,
     /// The context that `layouts` hold.
     layouts_context: usize,
     /// Those with the fewest GPUs.
@@ -95,13 +102,19 @@ impl Plan {
         line("memory", self.memory_plan.to_string());
         if self.memory_plan.pool_tokens == 0 {
             line("", "the model does not fit with these sizes".into());
+        } else if self.longest_context < self.memory_plan.pool_tokens {
+            line("", format!("beside its index keys or state, a context can have {} tokens", self.longest_context));
+        }
+        if self.host_weights > 0 {
+            let excess = if self.host_weights > self.host_memory { ", which is more than one host has" } else { "" };
+            line("", format!("the n-gram table takes {} of host memory{excess}", Bytes(self.host_weights)));
         }
         let context = self.layouts_context;
         let Some(Recommended { gpus, .. }) = self.layouts.first() else {
             return line("layouts", format!("none holds {context} tokens; borrow KV memory, or use --kv-dtype fp8"));
         };
         line("layouts", format!("a context of {context} tokens needs {gpus} GPU{}", if *gpus == 1 { "" } else { "s" }));
-        self.layouts.iter().for_each(|it| line("", format!("{}: {} tokens", it.sizes, it.pool_tokens)));
+        self.layouts.iter().for_each(|it| line("", format!("{}: {} tokens", it.sizes, it.longest_context)));
     }
 }
 
@@ -118,8 +131,8 @@ impl Planner<'_> {
         Partition::new(&self.config, self.weights, layout, &vec![self.gpu as u64; layout.pipeline])
     }
 
-    /// The plan of the rank that holds the fewest tokens, and whether a context of `tokens` fits.
-    fn plan(&self, partition: Partition, token_ranks: usize, tokens: usize) -> Result<(MemoryPlan, bool), LayoutError> {
+    /// The plan of the rank that holds the fewest tokens, and the longest context that fits.
+    fn plan(&self, partition: Partition, token_ranks: usize) -> Result<(MemoryPlan, usize), LayoutError> {
         let partition = partition.divide(self.weights, Division { token_ranks, ..Division::GPU })?;
         let (layout, first) = (partition.layout(), partition.share(0));
         let (ranks, gpus) = (layout.ranks(), self.gpus.unwrap_or(layout.ranks()));
@@ -142,7 +155,7 @@ impl Planner<'_> {
         let plan = (0..layout.pipeline).map(of_stage).min_by_key(|plan| plan.pool_tokens).expect("there is a stage");
         let block_tokens = DEFAULT_BLOCK_TOKENS * first.token_part().count as usize;
         let groups = partition.local_groups(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16);
-        Ok((plan, groups.scheduled_blocks(tokens.div_ceil(block_tokens), 1) <= plan.pool_tokens / block_tokens))
+        Ok((plan, groups.longest(plan.pool_tokens / block_tokens, block_tokens) * block_tokens))
     }
 
     /// The layouts with the fewest GPUs that hold a context of `tokens`. They divide tokens only as far as they must.
@@ -153,13 +166,14 @@ impl Planner<'_> {
         let that_fits = |layout: Layout| {
             let partition = self.partition(layout).ok()?;
             partition.token_sizes().into_iter().find_map(|token_ranks| {
-                let (plan, _) = self.plan(partition.clone(), token_ranks, tokens).ok().filter(|(_, fits)| *fits)?;
+                let planned = self.plan(partition.clone(), token_ranks).ok();
+                let (plan, longest_context) = planned.filter(|(_, longest)| *longest >= tokens)?;
                 let sizes = Sizes {
                     tensor_parallel_size: layout.tensor,
                     pipeline_parallel_size: layout.pipeline,
                     decode_context_parallel_size: token_ranks,
                 };
-                Some(Recommended { sizes, gpus: layout.ranks(), pool_tokens: plan.pool_tokens })
+                Some(Recommended { sizes, gpus: layout.ranks(), pool_tokens: plan.pool_tokens, longest_context })
             })
         };
         let with = |gpus: usize| {
@@ -187,11 +201,14 @@ impl PlanOptions {
         config.extras.keeps_all_kv = !config.windows.is_empty();
         let context =
             self.max_model_len.filter(|tokens| *tokens > 0).map_or(config.max_positions, |tokens| tokens as usize);
+        let (host_weights, host_memory) = (Share::whole(&config).host_bytes(&*weights) as usize, host.usable());
         let planner = Planner { config, weights: &*weights, gpu, gpus: self.gpus.map(usize::from), host };
         let [tensor, pipeline, token_ranks] =
             [self.tensor_parallel_size, self.pipeline_parallel_size, self.decode_context_parallel_size]
                 .map(|size| size.map_or(1, usize::from));
-        let (memory_plan, _) = planner.plan(planner.partition(Layout { tensor, pipeline })?, token_ranks, context)?;
-        Ok(Some(Plan { memory_plan, layouts_context: context, layouts: planner.smallest(context) }))
+        let (memory_plan, longest_context) =
+            planner.plan(planner.partition(Layout { tensor, pipeline })?, token_ranks)?;
+        let layouts = planner.smallest(context);
+        Ok(Some(Plan { memory_plan, longest_context, host_weights, host_memory, layouts_context: context, layouts }))
     }
 }
