@@ -211,7 +211,9 @@ fn survives(layout: &[&str], disturb: impl Fn(&Node)) {
     let expected = single.stream(request.clone()).finish().text;
     let first = engine(dir.path(), &cluster, 4096, None, layout);
     let second = engine(dir.path(), &cluster, 4096, Some(&first), layout);
-    let debtor = engine(dir.path(), &cluster, OWN_TOKENS, Some(&first), &[layout, &["--min-members", "2"]].concat());
+    // A migration could empty the chosen creditor before it is struck, or be about to fill it.
+    let options = [layout, &["--min-members", "2", "--move-tokens", "0"]].concat();
+    let debtor = engine(dir.path(), &cluster, OWN_TOKENS, Some(&first), &options);
     let stream = debtor.stream(request);
     stream.wait_for_events(1);
     // Up to 8 blocks of a creditor may be an empty reservation, whose loss needs no recovery.
