@@ -514,6 +514,10 @@ fn functions_are_within_the_line_limit() {
         let lines: Vec<&str> = file.text.lines().collect();
         for (at, line) in lines.iter().enumerate() {
             let Some(name) = function(line) else { continue };
+            // A trait's method may have no body.
+            if lines[at..].iter().find(|line| line.ends_with(['{', ';'])).is_some_and(|line| line.ends_with(';')) {
+                continue;
+            }
             // In rustfmt's layout, a function ends at the first closing brace with the same indentation.
             let end = format!("{}}}", &line[..line.len() - line.trim_start().len()]);
             let len = lines[at..].iter().position(|line| *line == end).map_or(0, |len| len + 1);

@@ -81,7 +81,10 @@ fn assert_all_match(cluster: &Cluster, model: &GoldenModel) {
 fn for_each_model(check: impl Fn(&GoldenModel, &ModelFiles)) {
     for model in GoldenModel::all().iter().filter(|model| MODELS.contains(&&*model.name)) {
         let dir = tempfile::tempdir().unwrap();
-        check(model, &model.open(dir.path(), DType::F32));
+        let mut files = model.open(dir.path(), DType::F32);
+        // A sparse model's pool is sized for the index keys of this length.
+        files.config.max_positions = model.prompt.len() + expected(&model.name)[BASE].greedy.len() + 1;
+        check(model, &files);
     }
 }
 

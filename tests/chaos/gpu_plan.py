@@ -161,9 +161,9 @@ class GpuPlan(Plan):
     def block_options(self) -> list[str]:
         return ["--sliding-window-kv", self.sliding_window_kv]
 
-    def engine_options(self, index: int, draft: Path, token_bytes: int) -> list[str]:
+    def engine_options(self, index: int, draft: Path, token_bytes: int, state_bytes: int) -> list[str]:
         """Also turns features off by name, so that a seed does not depend on the defaults."""
-        options = super().engine_options(index, draft, token_bytes)
+        options = super().engine_options(index, draft, token_bytes, state_bytes)
         for name, off in [("--share-prompts", "0"), ("--split-steps", "never")]:
             options += [name, off] * (name not in options)
         options += ["--speculative-tokens", str(self.speculative_tokens)]

@@ -1,6 +1,8 @@
 """The models of a run: their files, and their oracles."""
 
+import json
 import shutil
+import subprocess
 from pathlib import Path
 
 from oracle import Oracle
@@ -20,6 +22,8 @@ class Model:
         self.oracle = Oracle(binary, self.checkpoints, plan, work)
         # The KV of a token, which is known once the oracle has started.
         self.token_bytes = 0
+        report = subprocess.check_output([binary, "model", "inspect", str(self.path), "--json"])
+        self.state_bytes = int(json.loads(report)["state_bytes"] or 0)
 
     def start_oracle(self) -> None:
         for node in self.oracle.nodes:
@@ -50,4 +54,4 @@ class Model:
         return [self.path / "config.json", self.path / "tokenizer.json", *of_draft * 3]
 
     def options(self, index: int) -> list[str]:
-        return self.plan.engine_options(index, self.draft, self.token_bytes)
+        return self.plan.engine_options(index, self.draft, self.token_bytes, self.state_bytes)

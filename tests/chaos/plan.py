@@ -261,11 +261,15 @@ class Plan:
         disk = ["--kv-disk", str(work / "disk"), "--kv-disk-size", str(DISK_BYTES)]
         return ["--fabric", self.fabric, *disk * self.disk]
 
-    def engine_options(self, index: int, draft: Path, token_bytes: int) -> list[str]:
+    def engine_options(self, index: int, draft: Path, token_bytes: int, state_bytes: int) -> list[str]:
         """The further options of an instance with a model."""
         layout = self.layouts[index]
         # `--kv-tokens` would add memory for the windows or states of all sequences.
         memory = self.pool_tokens * token_bytes // (2 if layout else 1)
+        if self.family in [QWEN4, GLM5_NEXT]:
+            # What a state and its checkpoint leave of the pool limits the index keys, and so the context. A stage reserves as
+            # many blocks for them as the other does, which may be twice as large.
+            memory += state_bytes * (4 if "-pp" in layout else 2)
         options = f"""{layout} --kv-memory {memory} --block-tokens {self.block_tokens}
             --chunk-tokens {self.chunk_tokens} --max-sequences {self.max_sequences} --lend {self.lend}
             --kv-replicas {self.replicas} --place {self.place}""".split()

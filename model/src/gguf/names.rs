@@ -188,10 +188,8 @@ impl Locator<'_> {
             P::NgramConvNorm | P::NgramConv | P::HeadStreamProjection => unreachable!("{NO_STREAMS}"),
             P::HeadReadDown | P::HeadReadUp | P::IndexGates | P::IndexGateBias => unreachable!("{NO_STREAMS}"),
             P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown => unreachable!("{NO_STREAMS}"),
-            P::IndexInputNorm | P::IndexInputNormBias | P::QuerySlopes | P::QueryOffsets => {
-                unreachable!("{NOT_LARGE_4}")
-            }
-            P::IndexQuerySlopes | P::IndexQueryOffsets => unreachable!("{NOT_LARGE_4}"),
+            P::IndexInputNorm | P::IndexInputNormBias | P::QuerySlopes => unreachable!("{NOT_LARGE_4}"),
+            P::QueryOffsets | P::IndexQuerySlopes | P::IndexQueryOffsets => unreachable!("{NOT_LARGE_4}"),
             P::DeltaQConv | P::DeltaKConv | P::DeltaVConv => unreachable!("{NO_STREAMS}"),
             P::MixerScores | P::MixerScoreBias | P::MixerScoreFactors => unreachable!("{NO_STREAMS}"),
             P::MlpScores | P::MlpScoreBias | P::MlpScoreFactors => unreachable!("{NO_STREAMS}"),
