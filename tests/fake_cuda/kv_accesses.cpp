@@ -138,7 +138,7 @@ std::vector<Range> kv_writes(const Launch &launch) {
     if (const auto *p = launch.of<RopeAppend>("rope_append_"))
         return slots_of(heads_layer(p->pool, *p, p->head_dim, p->fp8, p->block_stride), p->slots, *p->rows);
     if (const auto *p = launch.of<LatentAppend>("latent_append_"))
-        return slots_of(latent_layer(p->pool, *p, p->rank + p->rope_dim, p->fp8), p->slots, *p->rows);
+        return slots_of(latent_layer(p->pool, *p, p->rank + p->rope_dim + p->padding, p->fp8), p->slots, *p->rows);
     if (const auto *p = launch.of<IndexAppend>("index_append_"))
         return slots_of(index_layer(p->keys), p->slots, *p->rows);
     return {};
