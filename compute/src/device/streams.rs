@@ -3,8 +3,9 @@
 //! The streams of a row lie side by side in one f32 buffer. A block reads a mix of them, and its output is added to each
 //! with a weight of its own.
 //!
-//! With [`Balancing`], a row has *weights*, f32 `[(2 + streams) · streams]`: those of each stream in the block's input,
-//! those of the block's output in each stream, and a matrix `[from, to]` by which the streams mix with each other.
+//! With [`Balancing`], a row has *weights*, f32 `[(2 + streams) · streams]`, in three parts. The first weights each stream
+//! in the block's input, and the second weights the block's output in each stream. The third is a matrix `[from, to]` by
+//! which the streams mix with each other.
 
 use super::{Norm, Storage};
 
@@ -23,8 +24,8 @@ pub enum StreamWrite<'a, B> {
 /// How scores become weights in manifold-constrained hyper-connections (arXiv 2512.24880).
 ///
 /// With `x = factors · score + bias`, the input's weights are `sigmoid(x) + eps`, and the output's are `2 · sigmoid(x)`.
-/// The matrix begins as the softmax of each of its rows, plus `eps`. The Sinkhorn-Knopp algorithm then divides it by the
-/// sums of its columns `iterations` times, and by those of its rows in between. `eps` is added to each sum.
+/// The matrix begins as the softmax of each of its rows, plus `eps`. The Sinkhorn-Knopp algorithm then normalizes its
+/// columns `iterations` times, and its rows in between. `eps` is added to each divisor.
 pub struct Balancing<V> {
     /// The number of streams.
     pub count: usize,
