@@ -262,38 +262,41 @@ fn drafts_after_accepted_and_rejected_ones_equal_those_after_a_prompt() {
     }
 }
 
-/// The second request repeats the first, with its output. The third shares 192 tokens with them. Its last shared block
-/// must not be reused, because the head's KV of that block depends on the token that differs.
+/// The second request repeats the first, with its output. The third shares all but the last token of the first prompt. Its
+/// last shared block must not be reused, because the head's KV of that block depends on the token that differs.
 #[test]
 fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
     for name in KINDS {
         let dir = narrow_golden(name, 1);
-        let (files, first) = (open_short(dir.path()), prompt(1, 193));
-        let plain = Drafting::plain(&files);
         for tier in Tier::ALL {
-            let (disk, pool) = (tempfile::tempdir().unwrap(), if tier == Tier::Creditor { 128 } else { 1024 });
-            let node = Drafting::start(&tier.add_to(setup(&[pool]), disk.path()), &files);
-            // In a full pool, the second state of a verification would evict a hybrid model's checkpoint, so its
-            // first request ends right after one.
-            let generated = match tier {
-                Tier::Creditor if files.config.delta_shape().is_some() => 17,
-                // Its checkpoints are 48 tokens apart, and a peer is asked only for the last two that a prefix could have.
-                Tier::Peer if name == "qwen4-exp" => 50,
-                _ => 40,
+            let mut files = open_short(dir.path());
+            let has_state = files.config.delta_shape().is_some();
+            let has_both = has_state && files.config.index_shape().is_some();
+            // In a full pool, the second state of a verification evicts the last checkpoint, unless write-back happens to
+            // be faster. A hybrid model's first request therefore ends right after a checkpoint. With growing index keys,
+            // a full pool would not even take that one, so the quarter that a borrowing request leaves free must hold both.
+            let (pool, shared, generated) = match tier {
+                Tier::Creditor if has_both => (1024, 960, 50),
+                Tier::Creditor => (128, 192, if has_state { 17 } else { 40 }),
+                // Checkpoints are up to 48 tokens apart, and a peer is asked only for the last two that a prefix could have.
+                _ => (1024, 192, if has_both { 50 } else { 40 }),
             };
+            files.config.max_positions = files.config.max_positions.max(shared + 64);
+            let (disk, first) = (tempfile::tempdir().unwrap(), prompt(1, shared + 1));
+            let plain = Drafting::plain(&files);
+            let node = Drafting::start(&tier.add_to(setup(&[pool]), disk.path()), &files);
             let history = [first.clone(), tokens(node.sample(&first, generated))].concat();
             node.cluster.assert_all_returned();
             node.take();
             tier.demote(&node.cluster);
-            for prompt in [history, [&first[..192], &[first[192] ^ 1, 7]].concat()] {
+            for prompt in [history, [&first[..shared], &[first[shared] ^ 1, 7]].concat()] {
                 let text = [prompt.clone(), tokens(node.sample(&prompt, 12))].concat();
                 assert!(plain.assert_plain(&text, &node.take()[0], &format!("{name} {tier:?}")) > 0);
             }
             node.cluster.assert_all_returned();
             assert!(tier.hits(&node.cluster.node.stats().counters.cache) > 0, "{name} {tier:?}");
-            node.stop();
+            [node, plain].into_iter().for_each(Drafting::stop);
         }
-        plain.stop();
     }
 }
 
