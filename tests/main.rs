@@ -12,6 +12,7 @@ mod dist;
 mod doctor;
 mod doctor_cluster;
 mod embeddings;
+mod fingerprints;
 mod heads;
 mod hub;
 mod images;

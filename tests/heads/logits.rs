@@ -21,7 +21,9 @@ use distkv_model::weights::{LayerParam, Param, WeightSource};
 use distkv_schedule::sequence::SeqId;
 use serde::Deserialize;
 
-use super::{ASSISTED, LIKELY, MODELS, assistant_config, assistant_of, golden_file, narrow_golden, open, with_head};
+use super::{
+    ASSISTED, LIKELY, MODELS_WITH_HEADS, assistant_config, assistant_of, golden_file, narrow_golden, open, with_head,
+};
 use crate::common::cluster::{Cluster, Setup, greedy, prompt, tokens, until};
 use crate::common::golden::difference;
 use crate::common::tensors::{self, Tensors};
@@ -166,7 +168,7 @@ fn assert_matches_transformers(name: &str, change: impl FnOnce(&Path, &mut Tenso
 
 #[test]
 fn heads_with_the_published_names_match_transformers() {
-    for name in MODELS {
+    for name in MODELS_WITH_HEADS {
         assert_matches_transformers(name, |_, tensors| {
             let missing: Vec<_> = golden(name).tensors.into_iter().filter(|it| !tensors.contains_key(it)).collect();
             assert!(missing.is_empty(), "{name}: {missing:?}");

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use crate::common::golden::GoldenModel;
 use crate::common::tensors;
 
-const MODELS: [&str; 11] = [
+pub const MODELS_WITH_HEADS: [&str; 11] = [
     "deepseek-v3",
     "deepseek-v3.2",
     "glm4-moe",
@@ -41,6 +41,13 @@ pub fn with_head(name: &str) -> GoldenModel {
     let mut model = GoldenModel::all().into_iter().find(|model| model.name == name).unwrap();
     model.config["num_nextn_predict_layers"] = 1.into();
     model
+}
+
+/// Writes a golden model with its head to `dir`, and opens both.
+pub fn open_with_head(name: &str, dir: &Path) -> ModelFiles {
+    let model = with_head(name);
+    synth_to(dir, &model.config, model.seed, DType::F32).unwrap();
+    open(dir)
 }
 
 fn open(dir: &Path) -> ModelFiles {
