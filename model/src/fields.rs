@@ -127,6 +127,14 @@ impl<'a> Fields<'a> {
         value.ok_or_else(|| self.error(name, problem))
     }
 
+    /// Reads a list of layer numbers, which is empty if the field is absent.
+    pub fn layers(&self, name: &str) -> Result<Vec<usize>> {
+        let layer = |v: &Value| as_integer(v).and_then(|n| usize::try_from(n).ok());
+        Ok(self
+            .typed(name, "a list of layer numbers", |v| v.as_array()?.iter().map(layer).collect())?
+            .unwrap_or_default())
+    }
+
     /// Reads one token id or a list of token ids.
     pub fn tokens(&self, name: &str) -> Result<Option<Vec<u32>>> {
         let id = |v: &Value| as_integer(v).and_then(|n| u32::try_from(n).ok());

@@ -57,7 +57,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
 
 fn latent_sources(reader: &Reader<'_>, has_rope: &[bool]) -> Result<Vec<usize>> {
     const FIELD: &str = "kv_source_layers";
-    let sources: Vec<_> = reader.fields.tokens(FIELD)?.into_iter().flatten().map(|source| source as usize).collect();
+    let sources = reader.fields.layers(FIELD)?;
     if !sources.is_empty() && sources.len() != has_rope.len() {
         return Err(reader
             .fields
@@ -115,5 +115,7 @@ mod tests {
             let error = parsed(json!({field: value})).unwrap_err().to_string();
             assert!(error.contains(field), "{field}: {error}");
         }
+        let error = parsed(json!({"kv_source_layers": [-1]})).unwrap_err().to_string();
+        assert!(error.contains("a list of layer numbers"), "{error}");
     }
 }

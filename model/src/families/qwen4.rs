@@ -100,7 +100,7 @@ fn index(reader: &Reader<'_>, model: &ModelConfig) -> Result<IndexShape> {
 }
 
 fn ngram_layers(reader: &Reader<'_>, model: &ModelConfig) -> Result<Vec<Option<Ngrams>>> {
-    let mut numbers = reader.fields.tokens("ple_layer_ids")?.unwrap_or_default();
+    let mut numbers = reader.fields.layers("ple_layer_ids")?;
     numbers.sort_unstable();
     numbers.dedup();
     let mut layers = vec![None; if numbers.is_empty() { 0 } else { model.layers }];
@@ -108,7 +108,7 @@ fn ngram_layers(reader: &Reader<'_>, model: &ModelConfig) -> Result<Vec<Option<N
     let is_prime = |n: &u32| *n > 1 && (2..=n.isqrt()).all(|divisor| !n.is_multiple_of(divisor));
     let mut primes = (reader.count("ngram_vocab_size_base", MAX_DIM)? as u32..).filter(is_prime);
     for (ordinal, number) in (0..).zip(numbers) {
-        let layer = (number as usize).wrapping_sub(1);
+        let layer = number.wrapping_sub(1);
         if !matches!(model.mixers.get(layer), Some(Mixer::Recurrent(shape)) if shape.value_dim >= NgramHash::MAX_TOKENS)
         {
             let problem = format!("{number} is not the number of a delta net layer, counted from 1");
