@@ -241,7 +241,12 @@ impl Client {
 
     /// Waits for the stream to finish with reason `length`, and returns everything received.
     pub fn finish(&self) -> Seen {
-        until("the stream to end", || !self.is_running());
+        // The deadline is for each event, because a long stream on a busy machine is slow without hanging.
+        let events = || self.seen.lock().unwrap().events;
+        while self.is_running() {
+            let before = events();
+            until("the stream's next event", || events() > before || !self.is_running());
+        }
         let seen = self.seen();
         assert_eq!(seen.end, Some(Ok("length".into())), "{}", seen.text);
         seen
