@@ -405,7 +405,8 @@ impl RBlockTable {
             let mut block = low(head.0.load(Ordering::Acquire));
             let mut depth = self.depth(block);
             while block != NIL {
-                let seen = on_list.get_mut(block as usize).ok_or(format!("a free list leads to block {block}"))?;
+                let seen =
+                    on_list.get_mut(block as usize).ok_or_else(|| format!("a free list leads to block {block}"))?;
                 if std::mem::replace(seen, true) {
                     return Err(BrokenInvariant(format!("block {block} is on the free lists twice")));
                 }

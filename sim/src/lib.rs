@@ -76,3 +76,8 @@ mod stage_tests;
 mod tests;
 #[cfg(test)]
 mod update_tests;
+
+/// The program's allocator. The system's would add a tenth to the time of a simulation.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -9,8 +9,8 @@ use crate::config::Paths;
 use crate::fault::{Fault, Timed};
 use crate::world::{Config, Outcome, World};
 
-/// Runs a simulation with faults that expose `bug`. The bug is enabled only if `planted` is true.
-fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
+/// A simulation with faults that expose `bug`, or `None` if those that the seed draws are enough.
+fn exposing(seed: u64, bug: Bug) -> Option<Config> {
     let mut config = Config::small(seed);
     let nodes = config.instances;
     let mut often = |every_ms: u64, fault: fn(usize) -> Fault| {
@@ -35,19 +35,25 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
             config = Config { paths, faults, ..Config::new(seed, 1, setup, jobs) };
             config.name_jobs(|index| index);
         }
-        _ => {}
+        _ => return None,
     }
-    let run = || World::new(config).run();
+    Some(config)
+}
+
+/// The bug is enabled only if `planted` is true.
+fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
+    let run = || World::new(exposing(seed, bug).unwrap_or_else(|| Config::small(seed))).run();
     if planted { with_bug(bug, run) } else { run() }
 }
 
-/// Asserts that the checker detects `bug` within `seeds` seeds, and that the seeds up to the detecting one pass without
-/// it.
+/// Asserts that the checker detects `bug` within `seeds` seeds, and that the same simulations pass without it.
 fn assert_detected(bug: Bug, seeds: u64) {
     let first = (0..seeds).find_map(|seed| Some((seed, world(seed, bug, true).report.violation?)));
     let (seed, violation) = first.unwrap_or_else(|| panic!("{bug:?} was not found in {seeds} seeds"));
     println!("{bug:?}: seed {seed}, event {}: {}: {}", violation.event, violation.what, violation.broken);
-    for seed in 0..=seed {
+    // `tests/sim.rs` runs the earlier seeds with the faults that they draw.
+    let earliest = if exposing(seed, bug).is_some() { 0 } else { seed };
+    for seed in earliest..=seed {
         assert_eq!(world(seed, bug, false).report.violation, None, "seed {seed}, without the planted bug");
     }
 }
