@@ -106,7 +106,6 @@ def full(is_long: bool) -> list[Step]:
         script("swaps", "the resources of a node that swaps", "swaps --swaps 40", share=LIGHT),
         script("mpirun", "three ranks under mpirun", "mpirun-serve", share=LIGHT),
         script("doctor", "the cluster check under mpirun", "doctor-cluster", unittest, LIGHT),
-        script("softroce", "RDMA in a SoftRoCE guest", f"softroce-suite{long}", closing_line),
         script("api-specs", "requests generated from the API specifications", "test-descriptions", unittest),
         script("kill-creditor", "a creditor that is killed", "kill-creditor"),
         script("drain-creditor", "a creditor that drains", "drain-creditor"),
@@ -118,6 +117,8 @@ def full(is_long: bool) -> list[Step]:
         script("long-prompt", "a long prompt on three nodes", "long-prompt"),
         scenario("demo", "the demo, with the test build", "scripts/demo"),
         script("longest-context", "the longest context of a cluster", "longest-context"),
+        # The guest's timers run in real time. Links and members time out if its emulated CPUs wait for a core.
+        script("softroce", "RDMA in a SoftRoCE guest", f"softroce-suite{long}", closing_line, ALONE),
         # If a rank lags for 2 s, the others repeat its reads.
         script("startup", "loading from a shared file system", "startup", unittest, ALONE),
         in_idle_time("benches", "the benchmark scripts", "python3 -m unittest discover -s tests/benches", unittest),
