@@ -185,6 +185,9 @@ pub(super) fn compare_steps(
     let device = probe.device();
     device.finish_loading()?;
     let pool = Arc::new(device.pool(shape(subject.kv_dtype), blocks(subject.kv_dtype))?);
+    if groups(subject.kv_dtype).index().is_some() {
+        clear_index_blocks(&pool, full)?;
+    }
     let mut creditors = Creditor::all(device, config, rows)?;
     model.run_alone(&mut probe, |probe, model| {
         run_steps(probe, model, steps(config, rows, is_hopper), &pool, &mut creditors)
@@ -194,6 +197,12 @@ pub(super) fn compare_steps(
     }
     let launched = std::mem::take(&mut probe.launched);
     Ok(Comparison { errors: probe.finish().1, launched })
+}
+
+/// The long context reads parts of index blocks that no step has written. The reference's pool has zeros there.
+fn clear_index_blocks(pool: &KvPool, count: usize) -> Result<()> {
+    let (zeros, mut layers) = (vec![0; count * pool.shape().layer_bytes()], 0..pool.shape().layers as usize);
+    Ok(layers.try_for_each(|layer| pool.write(pool.offset(layer, pool.blocks() / 2), &zeros))?)
 }
 
 /// The steps, each with whether creditors hold part of its KV. The first has `first` rows.
