@@ -324,7 +324,8 @@ struct IndexAppend {
 };
 
 // Kernels `index_remember_<T>` and `index_pool_<T>`, launched in this order. The first stores what later tokens of a row's
-// group need, and the second the key of each group that the step completes.
+// group need, and the second the key of each group that the step completes. The keys of a compressor need only the second,
+// without gates and without a norm.
 struct IndexPool {
     IndexKeys keys;
     const void *k;        // T [rows, dim]
@@ -581,6 +582,91 @@ struct NgramConvolve {
     uint32_t taps;
     uint32_t dilation;
     uint32_t reserved;    // 0
+};
+
+// --- Compressed attention; see compute/src/device/compressed.rs ---
+
+constexpr uint32_t COMPRESSED_THREADS = 128;
+constexpr uint32_t COMPRESSED_MAX_DIM = 512;
+constexpr uint32_t WINDOW_HEADS = 4; // heads per thread block of `window_attend`
+
+// Kernel `rotate_ends_<T>`, with a warp for each row and head: RoPE on adjacent elements at the end of a head.
+struct RotateEnds {
+    void *x;              // T [rows, heads, dim]
+    const float *norm;    // [dim], the weights of an RMSNorm that comes first; or null
+    const float *table;   // output of `rope_table`
+    const uint32_t *rows; // active rows
+    uint32_t dim;
+    uint32_t pairs;
+    float eps;
+    float direction;      // 1, or -1 to undo the rotation
+};
+
+// Kernels `compress_<T>`, with a thread block for each row, and then `compress_remember`, with one for each sequence and
+// incomplete entry, which advances the state.
+struct Compress {
+    StateLines state;
+    const float *x;        // [rows, 2 (values, gates), groups, dim]
+    const float *bias;     // [ratio, groups, dim]
+    const float *norm;     // [dim]
+    const float *inv_freq; // [pairs]
+    void *entries;         // T [rows, dim]
+    uint32_t dim;
+    uint32_t ratio;
+    uint32_t groups;
+    uint32_t pairs;
+    float magnitude;
+    float eps;
+};
+
+// The entries of one layer; mirrors `EntryLayer`.
+struct Entries {
+    void *pool;            // all layers of the pool
+    uint64_t layer_stride; // bytes per pool layer
+    uint32_t block_tokens;
+    uint32_t dim;
+    uint32_t fp8;          // 1: entries are e4m3; 0: T
+    uint32_t ratio;        // 0 if there are no entries
+    uint32_t covered_tokens;
+    uint32_t first_slot;
+    uint32_t stride;
+    uint32_t reserved;     // 0
+};
+
+// Kernel `entries_store_<T>`, with a thread block for each row.
+struct EntriesStore {
+    Entries entries;
+    const void *x;        // T [rows, dim]
+    const Slot *slots;    // [rows], of the entries' layer group
+    const uint32_t *rows; // active rows
+};
+
+// Kernel `select_slots`, with a thread block for each row.
+struct SelectSlots {
+    float *selection;     // [rows, 2 * top_k]
+    const Slot *slots;    // [rows]
+    const uint32_t *rows; // active rows
+    uint32_t top_k;
+    uint32_t ratio;
+    uint32_t member;
+    uint32_t recent;      // if not 0, this many of the most recent tokens are selected instead
+};
+
+// Kernels `window_attend_<T>`, with a thread block for each row and WINDOW_HEADS heads, and then `window_remember_<T>`, with
+// one for each sequence and line of its window.
+struct AttendWindow {
+    StateLines state;
+    Entries entries;        // its `dim` is valid even without entries
+    const Seq *entry_seqs;  // the sequences and pages of the entries' layer group
+    const Page *entry_pages;
+    const void *q;          // T [rows, heads, dim]
+    const void *keys;       // T [rows, dim]
+    void *o;                // T [rows, heads, dim]
+    float *lse;             // [rows, heads]
+    uint32_t heads;
+    uint32_t tokens;        // of the window
+    uint32_t continues;     // 1: `o` and `lse` hold a partial over other keys
+    float scale;
 };
 
 // --- Row-wise kernels ---
@@ -925,6 +1011,20 @@ struct Route {
     uint32_t groups;         // equal groups of consecutive experts, at most 32; 0 except for `route_grouped`
     uint32_t chosen_groups;  // groups per row
     uint32_t by_top_two;     // 1: a group's score is the sum of its two best experts'; 0: its best expert's
+};
+
+// Kernel `route_softplus`, with a thread block for each row: selects its experts by the square root of the softplus of
+// their scores, or from a table. It replaces the scores of these by the logarithms of their weights, and the others by a
+// very low number, so that a normalized softmax without a correction selects the same experts with the same weights.
+struct RouteSoftplus {
+    float *scores;           // [rows, experts]
+    const float *correction; // [experts], added for the selection only; or null
+    const float *table;      // [vocabulary, chosen]; or null
+    const uint32_t *tokens;  // [rows]; see SAMPLED_TOKEN
+    const uint32_t *sampled; // the previous step's sampled tokens
+    const uint32_t *rows;    // active rows
+    uint32_t experts;        // at most 512
+    uint32_t chosen;
 };
 
 // Kernel `place`: sorts the picks, the (row, expert) pairs that routing selected, by expert.

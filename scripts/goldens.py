@@ -81,7 +81,7 @@ def weights(name, shape, seed):
         base, amplitude = -3.0, 2.0
     elif name.endswith("bias") or ".act_fn." in name:
         base, amplitude = 0.0, 0.2
-    elif "embed_tokens" in name or name == "model.embeddings.weight" or name.endswith(("sinks", "_base", ".alpha")):
+    elif "embed_tokens" in name or name == "model.embeddings.weight" or name.endswith(HALF_WIDE):
         base, amplitude = 0.0, EMBEDDING
     else:
         gain = 4.0 if ".q_proj." in name or ".k_proj." in name else 1.0
@@ -90,6 +90,8 @@ def weights(name, shape, seed):
 
 
 EMBEDDING = 0.5
+# The ends of other names whose values have that amplitude.
+HALF_WIDE = ("sinks", "attn_sink", "_base", ".alpha", ".ape")
 EOS_OF_NGRAMS = 7
 NGRAM_SHARDS = 4
 
@@ -136,6 +138,7 @@ def model_configs():
             "llama4_text": "Llama4",
             "nemotron_h": "NemotronH",
             "glm5_next_text": "Glm5Next",
+            "deepseek_v4": "DeepseekV4",
             "mistral_large4_text": "MistralLarge4",
             "qwen4_text": "Qwen4",
             "qwen4_exp_text": "Qwen4Exp",
@@ -232,6 +235,31 @@ def model_configs():
             indexer_types=["full", "full", "shared", "full", "full"],
             final_logit_softcapping=3.0,
             rope_parameters=yarn | dict(rope_theta=10000.0, attention_factor=1.0),
+        ),
+        # Five layers select, so that their entries take two pool layers. Groups of 20 tokens cross the ends of blocks.
+        "deepseek-v4": config(
+            "deepseek_v4",
+            **indexer,
+            num_hidden_layers=8,
+            compress_ratios=[0, 4, 128, 4, 4, 128, 4, 4],
+            compress_rates=dict(compressed_sparse_attention=4, heavily_compressed_attention=20),
+            num_attention_heads=8,
+            num_key_value_heads=1,
+            head_dim=64,
+            qk_rope_head_dim=16,
+            o_groups=4,
+            o_lora_rank=32,
+            sliding_window=10,
+            rope_theta=10000.0,
+            compress_rope_theta=500.0,
+            rope_scaling=yarn,
+            n_routed_experts=8,
+            num_experts_per_tok=3,
+            num_hash_layers=2,
+            intermediate_size=32,
+            moe_intermediate_size=32,
+            swiglu_limit=1.5,
+            hc_mult=4,
         ),
         "glm5-next": config(
             "glm5_next_text",
@@ -659,6 +687,7 @@ DISTINCT = 24
 
 
 def build_model(config, seed):
+    import goldens_deepseek_v4 as deepseek_v4
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM, Mistral4ForCausalLM
 
@@ -670,9 +699,13 @@ def build_model(config, seed):
         build = with_lm_head
     model = build(hf, attn_implementation="eager", dtype=torch.float32).float().eval()
     with torch.no_grad():
-        kept = ("e_score_correction_bias", "layer_scalar", "act_fn.beta", "act_fn.eps")
+        kept = ("e_score_correction_bias", "layer_scalar", "act_fn.beta", "act_fn.eps", "tid2eid")
         buffers = [(n, b) for n, b in model.named_buffers() if n.endswith(kept)]
         for name, parameter in [*model.named_parameters(), *buffers]:
+            if name.endswith("tid2eid"):
+                table = deepseek_v4.expert_table(name, tuple(parameter.shape), config["n_routed_experts"], seed)
+                parameter.copy_(torch.as_tensor(table))
+                continue
             parameter.copy_(torch.as_tensor(stored(config["model_type"], name, tuple(parameter.shape), seed)))
     return model
 
@@ -697,8 +730,12 @@ def stored(kind, name, shape, seed):
     """A parameter out of the tensors that a checkpoint has for it: each expert's are apart."""
     import numpy as np
 
-    mixtral = kind in ("mixtral", "minimax_m2")
-    if mixtral:
+    mixtral = kind in ("mixtral", "minimax_m2", "deepseek_v4")
+    if kind == "deepseek_v4":
+        from goldens_deepseek_v4 import stored_name
+
+        name = stored_name(name)
+    elif mixtral:
         name = name.replace(".mlp.", ".block_sparse_moe.")
     if kind in ("granitemoe", "granitemoehybrid"):
         name = name.replace("experts.gate_up_proj", "input_linear.weight").replace("router.", "router.layer.")
@@ -759,7 +796,8 @@ def golden_model(config, seed):
     greedy = ids[PROMPT_TOKENS:]
     if len(set(greedy)) < DISTINCT or eos in greedy:
         return None, min(margins)
-    sample = next(n for n, _ in model.named_parameters() if any(part in n for part in SAMPLED))
+    names = [n for n, _ in model.named_parameters()]
+    sample = next((n for n in names if any(part in n for part in SAMPLED)), "lm_head.weight")
     tensor = weights(sample, tuple(dict(model.named_parameters())[sample].shape), seed)
     positions = [0, PROMPT_TOKENS // 2, PROMPT_TOKENS - 1]
     return {
@@ -786,13 +824,16 @@ def rope(model):
 def rotary(model, name):
     """Of the layers that see everything: Gemma has another for the others."""
     embedding = model.model.rotary_emb
-    return getattr(embedding, name) if hasattr(embedding, name) else getattr(embedding, "full_attention_" + name)
+    return next(getattr(embedding, it) for it in (name, "full_attention_" + name, "compress_" + name) if hasattr(embedding, it))
 
 
 def window(config, attention):
     """Of a layer: Mistral and Phi have one for all, Qwen and Gemma one each, the others none."""
     if config.model_type == "llama4_text":
         return config.attention_chunk_size if config.layer_types[attention.layer_idx] == "chunked_attention" else None
+    if config.model_type == "deepseek_v4":
+        # Its windows are part of a recurrent state.
+        return None
     one_for_all = config.model_type in ("mistral", "phi3")
     return config.sliding_window if one_for_all else getattr(attention, "sliding_window", None)
 

@@ -136,7 +136,59 @@ MISTRAL_LARGE4: Final = {
     "bias of the indexer's input": zeroed("q_input_norm.bias"),
     "cap on the logits": configured(final_logit_softcapping=1000.0),
 }
+
+
+def without_overlap(compressor: Any) -> None:
+    if len(compressor.position_bias[0]) > compressor.head_dim:
+        compressor.position_bias.data[:, : compressor.head_dim] = -1e9
+
+
+def without_entries(kind: str) -> Ablation:
+    def change(attention: Any) -> None:
+        if attention.layer_type == kind:
+            attention.compressor = None
+
+    return patched("DeepseekV4Attention", change)
+
+
+def with_unrotated_output(config: Config, seed: int) -> Any:
+    model = goldens.build_model(config, seed)
+    rotate = import_module(type(model).__module__).apply_rotary_pos_emb
+    for attention in (layer.self_attn for layer in model.model.layers):
+
+        def undo(_: Any, args: Any, attention: Any = attention) -> Any:
+            heads = args[0].reshape(*args[0].shape[:2], -1, attention.head_dim)
+            angles = model.model.rotary_emb(heads, torch.arange(heads.shape[1])[None], attention.rope_layer_type)
+            return rotate(heads, *angles, unsqueeze_dim=2).reshape(args[0].shape)
+
+        attention.o_a_proj.register_forward_pre_hook(undo)
+    return model
+
+
+DEEPSEEK_V4: Final = {
+    "selection": configured(index_topk=256),
+    "selected entries": without_entries("compressed_sparse_attention"),
+    "local entries": without_entries("heavily_compressed_attention"),
+    "window": configured(sliding_window=11),
+    "overlap of entries": patched("DeepseekV4Compressor", without_overlap),
+    "overlap of index keys": patched("DeepseekV4Indexer", without_overlap),
+    "gates of the entries": zeroed("compressor.gate_proj.weight"),
+    "bias of those gates": zeroed("compressor.position_bias"),
+    "gates of the index keys": zeroed("indexer.gate_proj.weight"),
+    "two RoPEs": patched("DeepseekV4Attention", lambda attention: setattr(attention, "rope_layer_type", "compress")),
+    "RoPE scaling": configured(rope_scaling=None),
+    "rotation of the output": with_unrotated_output,
+    "norm of the queries": patched("DeepseekV4Attention", lambda it: setattr(it, "q_b_norm", torch.nn.Identity())),
+    "sinks": patched("DeepseekV4Attention", lambda attention: attention.sinks.data.fill_(-1e9)),
+    "hash routing": configured(num_hash_layers=0),
+    "square root of the softplus": configured(scoring_func="sigmoid"),
+    "correction of the scores": patched("DeepseekV4TopKRouter", lambda router: router.e_score_correction_bias.zero_()),
+    "limit of the experts": configured(swiglu_limit=1e9),
+    "streams that mix": patched("DeepseekV4HyperConnection", with_unmixed_streams),
+    "weights of the last streams": zeroed("hc_head.hc_fn", "hc_head.hc_base"),
+}
 ABLATIONS: Final[dict[str, dict[str, Ablation]]] = {
+    "deepseek-v4": DEEPSEEK_V4,
     "mistral-large4": MISTRAL_LARGE4,
     "glm5-next": GLM5_NEXT,
     "apertus1.5": {"tokens that only prompts have": patched("Apertus1p5TextForCausalLM", without_further_tokens)},

@@ -64,6 +64,10 @@ MODELS: Final = {
         ["q_a_proj", "q_b_proj", *within("mlp"), *within("shared_experts"), "kv_a_proj_with_mqa", "o_proj"],
         ["q_b_proj", "kv_a_proj_with_mqa"],
     ),
+    "deepseek-v4": Targets(
+        ["q_a_proj", "self_attn.q_b_proj", *within("shared_experts"), "self_attn.kv_proj", "o_b_proj"],
+        ["self_attn.q_b_proj", "self_attn.kv_proj"],
+    ),
     "glm5-next": Targets(
         ["q_a_proj", "o_proj", "q_proj", "k_proj", "v_proj", "b_proj", "f_a_proj", "f_b_proj", "g_a_proj", "g_b_proj"],
         ["q_b_proj", "v_proj"],
@@ -81,7 +85,7 @@ def adapters(targets: Targets) -> dict[str, tuple[Any, dict[str, Any]]]:
     # The keys of a pattern do not overlap: the first match wins, and saving sorts them.
     patterns = {
         "rank_pattern": {last: 3, rf"layers\.1\..*\.{first}": 5},
-        "alpha_pattern": {second: 5, rf"^model\.layers\.[02]\.\w+\.{penultimate}": 2},
+        "alpha_pattern": {second: 5, rf"^model\.layers\.[02]\.\w+\.{penultimate.removeprefix('self_attn.')}": 2},
     }
     options = {
         "a": (torch.bfloat16, {"r": 4, "lora_alpha": 8, "target_modules": targets.every}),
@@ -126,10 +130,14 @@ def outputs(golden: dict[str, Any], adapter: Path | None) -> dict[str, Any]:
     greedy: list[int] = []
     steps = []
     for _ in range(GREEDY_TOKENS):
-        steps.append(model(torch.tensor([golden["prompt"] + greedy]), use_cache=False).logits[0, -1])
+        every_position = model(torch.tensor([golden["prompt"] + greedy]), use_cache=False).logits[0]
+        steps.append(every_position[-1])
         greedy.append(int(steps[-1].argmax()))
     logits = torch.stack(steps)
     best, second = logits.topk(2).values.T
+    # If a router's scores tie, rounding decides between the experts, and the length of the input changes the rounding.
+    if not torch.allclose(logits, every_position[-GREEDY_TOKENS:], atol=1e-3):
+        second = best
     return {
         "greedy": greedy,
         "logprobs": goldens.floats(logits.log_softmax(-1).amax(-1)),

@@ -18,6 +18,9 @@ The head of GLM-5.3-Flash has one residual stream, which transformers lacks, so 
 Qwen4's head takes the residual streams before they are mixed, and passes on its own. As in vLLM, their norm spans all
 streams; `MtpModel` normalizes each.
 
+DeepSeek V4's head does the same with a norm of each stream, and has only a window. transformers lacks it, so this script
+connects its blocks as vLLM does.
+
 Gemma 4's head is `Gemma4AssistantForCausalLM`, which is called as transformers' candidate generator calls it, but with
 the logits of all tokens instead of those of the likeliest clusters. In a sliding window, it gets the keys that the model
 gives a token at the same position; the generator passes one or two more, depending on the previous step.
@@ -53,6 +56,7 @@ QWEN3_5: Final = {"mtp_num_hidden_layers": 1, "mtp_use_dedicated_embeddings": Fa
 MODELS: Final[dict[str, dict[str, Any]]] = {
     "deepseek-v3": NEXTN,
     "deepseek-v3.2": NEXTN,
+    "deepseek-v4": NEXTN,
     "glm4-moe": NEXTN,
     "glm4-moe-lite": NEXTN,
     "glm5": NEXTN,
@@ -126,7 +130,7 @@ def stream_head(model: Any) -> Head:
 def hidden_states(model: Any, tokens: list[int]) -> Any:
     """After the final norm, or with several residual streams, before they are mixed."""
     inputs = []
-    mixer = getattr(model.model, "hyper_connection_mixer", torch.nn.Identity())
+    mixer = getattr(model.model, "hyper_connection_mixer", getattr(model.model, "hc_head", torch.nn.Identity()))
     with mixer.register_forward_pre_hook(lambda _module, args: inputs.append(args[0])):
         last = model.model(torch.tensor([tokens]), use_cache=False).last_hidden_state
     return inputs[0] if inputs else last
@@ -184,15 +188,38 @@ def glm5_next_head(model: Any) -> Head:
     return Head(dict(zip(names, [enorm, hnorm, projection, block, final_norm], strict=True)), run)
 
 
+def deepseek_v4_head(model: Any) -> Head:
+    config, main = model.config, model.model
+    block = copy.deepcopy(main.layers[-1])
+    block.self_attn.compressor = None
+    enorm, hnorm, final_norm, mixer = map(copy.deepcopy, [main.norm] * 3 + [main.hc_head])
+    e_proj, h_proj = (torch.nn.Linear(config.hidden_size, config.hidden_size, bias=False) for _ in range(2))
+    block.self_attn.rope_layer_type = "main"
+
+    def run(tokens: Any, hidden: Any) -> Any:
+        x = h_proj(hnorm(hidden)) + e_proj(enorm(model.get_input_embeddings()(tokens)))[:, :, None]
+        rows = torch.arange(tokens.shape[1])
+        is_visible = (rows[:, None] >= rows) & (rows[:, None] - rows < config.sliding_window)
+        mask = {"sliding_attention": torch.where(is_visible, 0.0, -torch.inf)[None, None]}
+        return block(x, attention_mask=mask, position_embeddings={"main": main.rotary_emb(x, rows[None], "main")})
+
+    names = ["mtp.0.enorm", "mtp.0.hnorm", "mtp.0.e_proj", "mtp.0.h_proj", "mtp.0", "mtp.0.hc_head", "mtp.0.norm"]
+    modules = [enorm, hnorm, e_proj, h_proj, block, mixer, final_norm]
+    return Head(dict(zip(names, modules, strict=True)), run, lambda hidden: final_norm(mixer(hidden)))
+
+
 def fill(head: Head, kind: str, seed: int) -> list[str]:
     """Sets the head's weights, and returns the names of the tensors that a checkpoint has for them."""
     names = []
     for prefix, module in head.modules.items():
         for name, tensor in module.state_dict(prefix=prefix + ".").items():
             tensor.copy_(torch.as_tensor(goldens.stored(kind, name, tuple(tensor.shape), seed)))
+            is_v4 = kind == "deepseek_v4"
+            name = import_module("goldens_deepseek_v4").stored_name(name) if is_v4 else name
             parent, last = name.rsplit(".", 1)
             if parent.endswith(".experts"):
-                parts = ["gate_proj", "up_proj"] if last == "gate_up_proj" else [last]
+                gate, up, down = ("w1", "w3", "w2") if is_v4 else ("gate_proj", "up_proj", last)
+                parts = [gate, up] if last == "gate_up_proj" else [down]
                 names += [f"{parent}.{expert}.{part}.weight" for expert in range(len(tensor)) for part in parts]
             else:
                 names.append(name)
@@ -284,6 +311,7 @@ def make(name: str) -> None:
         drafts = partial(draft_with_assistant, model, assistant)
     else:
         builders = {"nemotron_h": nemotron_head, "qwen4_exp_text": stream_head, "glm5_next_text": glm5_next_head}
+        builders["deepseek_v4"] = deepseek_v4_head
         head = builders.get(config["model_type"], one_block_head)(model)
         head_config, tensors = MODELS[name], fill(head, config["model_type"], seed)
         drafts = partial(draft, model, head)

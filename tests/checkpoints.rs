@@ -13,7 +13,7 @@ use safetensors::Dtype;
 use serde_json::{Value, json};
 
 use crate::common::cluster::{Setup, tokens};
-use crate::common::golden::GoldenModel;
+use crate::common::golden::{GoldenModel, difference};
 use crate::common::server::Server;
 use crate::common::tensors::{self, Stored, Tensors};
 
@@ -204,6 +204,84 @@ fn mistral_large_4_loads_as_it_is_published() {
     });
     std::fs::write(at("config.json"), config.to_string()).unwrap();
     assert_eq!(logits(&model, &load::open(dir.path()).unwrap(), KvDtype::F32), expected);
+}
+
+/// Gives the tensors of DeepSeek V4 the names of the published files.
+fn publish_deepseek_v4(tensors: &mut Stored) {
+    const NAMES: [(&str, &str); 5] = [
+        ("model.embed_tokens", "embed"),
+        ("model.", ""),
+        ("lm_head", "head"),
+        ("weight_scale_inv", "scale"),
+        ("weight_scale", "scale"),
+    ];
+    let own = |name: String| NAMES.iter().fold(name, |name, (usual, own)| name.replace(usual, own));
+    *tensors = std::mem::take(tensors).into_iter().map(|(name, tensor)| (own(name), tensor)).collect();
+}
+
+/// Replaces each FP4 matrix by its values: the low half of a byte comes first, and 32 values share an exponent.
+fn dequantize_fp4(tensors: &mut Stored) {
+    const MAGNITUDES: [f32; 8] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0];
+    let packed = Vec::from_iter(tensors.iter().filter(|(_, it)| it.0 == Dtype::I8).map(|(name, _)| name.clone()));
+    assert!(!packed.is_empty());
+    for name in packed {
+        let (exponents, (_, shape, bytes)) =
+            (tensors.remove(&name.replace("weight", "scale")).unwrap().2, &tensors[&name]);
+        let value = |(index, code): (usize, u8)| {
+            let sign = if code < 8 { 1.0 } else { -1.0 };
+            sign * MAGNITUDES[usize::from(code & 7)] * 2f32.powi(i32::from(exponents[index / 32]) - 127)
+        };
+        let values = bytes.iter().flat_map(|byte| [byte & 15, byte >> 4]).enumerate().map(value);
+        let plain = (Dtype::F32, vec![shape[0], 2 * shape[1]], values.flat_map(f32::to_le_bytes).collect());
+        tensors.insert(name, plain);
+    }
+}
+
+#[test]
+fn deepseek_v4_loads_as_it_is_published_with_fp4_experts_and_beside_a_tower() {
+    let (mut model, dir) = (golden("deepseek-v4"), tempfile::tempdir().unwrap());
+    let fields =
+        json!({"expert_dtype": "fp4", "vision_n_layers": 2, "vision_rope_theta": 1e4, "num_nextn_predict_layers": 1});
+    model.config.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    synth::synth_fp8_to(dir.path(), &model.config, model.seed, synth::Scaling::Block).unwrap();
+    tensors::edit_stored(dir.path(), |tensors| {
+        publish_deepseek_v4(tensors);
+        let published = "embed.weight head.weight norm.weight hc_head_fn layers.0.ffn.gate.tid2eid layers.2.ffn.gate.bias \
+            layers.0.attn.attn_sink layers.0.attn.wo_a.scale layers.0.attn.kv_norm.weight layers.0.hc_ffn_scale \
+            layers.2.attn.compressor.ape layers.1.attn.indexer.compressor.wgate.weight layers.1.attn.indexer.wq_b.scale \
+            layers.1.attn.indexer.weights_proj.weight layers.3.ffn.experts.7.w3.scale layers.3.ffn.shared_experts.w2.scale \
+            mtp.0.e_proj.weight mtp.0.hnorm.weight mtp.0.hc_head_base mtp.0.norm.weight mtp.0.attn.wkv.scale";
+        published.split_whitespace().for_each(|name| assert!(tensors.contains_key(name), "{name}"));
+        for name in ["vision.norm.weight", "aligner.w1.bias", "layers.0.ffn.gate.bias", "layers.0.ffn.gate.bias_vl"] {
+            tensors.insert(name.into(), tensors["layers.2.ffn.gate.bias"].clone());
+        }
+    });
+    let files = load::open(dir.path()).unwrap();
+    assert!(files.weights.unused_head_bytes() > 0);
+    assert!(vision::read_config(&files).unwrap_err().to_string().contains("tower of \"deepseek_v4\" is not supported"));
+    let found = logits(&model, &files, KvDtype::F32);
+    drop(files);
+    tensors::edit_stored(dir.path(), dequantize_fp4);
+    let expected = logits(&model, &load::open(dir.path()).unwrap(), KvDtype::F32);
+    assert!(difference(&expected, &found) <= 1e-4, "{}", difference(&expected, &found));
+}
+
+#[test]
+fn deepseek_v4_loads_as_transformers_saves_it_unless_its_table_names_an_unknown_expert() {
+    let (model, dir) = (golden("deepseek-v4"), tempfile::tempdir().unwrap());
+    drop(model.open(dir.path(), DType::F32));
+    synth::write_tokenizer(dir.path(), 320).unwrap();
+    tensors::edit_stored(dir.path(), |tensors| {
+        let saved = |name: String| name.replace("lm_head", "head").replace("hc_head_", "hc_head.hc_");
+        let renamed = |(name, tensor)| (saved(name).replace("kv_norm", "norm"), tensor);
+        *tensors = std::mem::take(tensors).into_iter().map(renamed).collect();
+    });
+    assert!(difference_to_golden(&model, &logits(&model, &load::open(dir.path()).unwrap(), KvDtype::F32)) <= 1e-3);
+    tensors::edit_stored(dir.path(), |tensors| tensors.get_mut("model.layers.1.ffn.gate.tid2eid").unwrap().2[16] = 8);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    let output = command.arg("generate").arg(dir.path()).args(["--device", "cpu", "--prompt", "a"]).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && said.contains("the table names expert 8, but there are 8"), "{said}");
 }
 
 #[test]

@@ -278,7 +278,7 @@ fn every_family_gives_the_logits_of_one_device_with_tokens_or_queries_divided() 
         let whole = even(&config, &*weights, (*tensor_sizes(&config, &*weights).last().unwrap(), 1));
         // The test's blocks are divided, and do not grow.
         let mut sizes = whole.token_sizes();
-        sizes.retain(|size| BLOCK_TOKENS.is_multiple_of(*size) && (*size > 1 || config.attention.latent.is_some()));
+        sizes.retain(|size| BLOCK_TOKENS.is_multiple_of(*size) && (*size > 1 || config.divides_latents()));
         let want = logits_of_one_device(&config, &*weights);
         for &token_ranks in &sizes {
             let partition = whole.clone().divide(&*weights, Division { token_ranks, ..Division::CPU }).unwrap();
@@ -286,7 +286,7 @@ fn every_family_gives_the_logits_of_one_device_with_tokens_or_queries_divided() 
             let found = difference(&partition, &*weights, &want);
             assert!(found <= ROUNDING, "{} with {token_ranks}: the logits differ by {found}", model.name);
         }
-        let has_pooled_keys = config.index_shape().is_some() && config.attention.latent.is_none();
+        let has_pooled_keys = config.index_shape().is_some() && !config.divides_latents();
         assert!(!has_pooled_keys || sizes.is_empty(), "{}", model.name);
         undivided.extend((sizes.is_empty() && !has_pooled_keys).then_some(model.name));
     }

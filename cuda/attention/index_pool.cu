@@ -102,6 +102,9 @@ template <class T> __device__ __forceinline__ void index_pool(const IndexPool &p
         return;
     }
     const indexer::Group<T> group{p.keys, p.slots[row].block, indexer::keys_before(p.keys, p.slots[row].position / pooling)};
+    if (p.gates == nullptr && p.norm == nullptr) {
+        return group.put(0, indexer::own_element<T>(p, p.k, row));
+    }
     if (p.gates != nullptr) {
         return group.put(0, i < p.keys.dim ? indexer::gated_mean(p, group, row) : 0.0f);
     }

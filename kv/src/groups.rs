@@ -12,6 +12,9 @@
 //!
 //! The [index keys](super::index) of sparse attention are group 1, or follow the state. They stay in the local pool for
 //! the whole context.
+//!
+//! Every layer of compressed attention has rows of the state. Those in group 0 share pool layers; see
+//! [`entries`](super::entries).
 
 pub mod slices;
 
@@ -235,8 +238,10 @@ pub struct LayerGroups {
     /// See [`KvShape::layers`].
     pool_layers: usize,
     windows: Windows,
-    /// For each recurrent layer, its rows of a sequence's state.
+    /// For each layer, or for none: its rows of a sequence's state.
     state_rows: Vec<usize>,
+    /// For each layer, or for none: the token of each group whose slot holds the layer's [entry](super::entries).
+    members: Vec<usize>,
     state_row_bytes: usize,
     index: Option<IndexKeys>,
 }
@@ -279,7 +284,17 @@ impl LayerGroups {
             tokens: windowed().filter_map(|(layer, _)| layer.window).map(Window::tokens).max().unwrap_or(0) as usize,
         };
         let layers = assigned.into_iter().map(|(layer, kv)| (Some(layer), kv)).collect();
-        Self { layers, widest, pool_layers, windows, state_rows: Vec::new(), state_row_bytes: 0, index: None }
+        Self { windows, ..Self::of_full_layers(layers, widest, pool_layers) }
+    }
+
+    /// Without any local group.
+    fn of_full_layers(
+        layers: Vec<(Option<LayerAttention>, KvLayer)>,
+        widest: AttentionShape,
+        pool_layers: usize,
+    ) -> Self {
+        let (windows, state_rows, members, state_row_bytes, index) = Default::default();
+        Self { layers, widest, pool_layers, windows, state_rows, members, state_row_bytes, index }
     }
 
     /// Puts all layers in group 0, and gives each layer with its own KV a pool layer.
@@ -292,16 +307,7 @@ impl LayerGroups {
             (Some(LayerAttention { kv, ..*layer }), KvLayer::full(kv))
         };
         let pool_layers = owners_before(layers.len());
-        let layers = layers.iter().map(assign).collect();
-        Self {
-            layers,
-            widest,
-            pool_layers,
-            windows: Windows::default(),
-            state_rows: Vec::new(),
-            state_row_bytes: 0,
-            index: None,
-        }
+        Self::of_full_layers(layers.iter().map(assign).collect(), widest, pool_layers)
     }
 
     /// For a hybrid model: `None` is a recurrent layer with a state of `state_bytes`, in rows of `state_row_bytes`. The other
@@ -315,20 +321,36 @@ impl LayerGroups {
             (layer.map(|layer| LayerAttention { kv: index, ..layer }), KvLayer { group, index })
         };
         let assigned = layers.iter().map(assign).collect();
-        Self {
-            layers: assigned,
-            widest: widest(&layers.iter().flatten().copied().collect::<Vec<_>>()),
-            pool_layers: counts[0],
-            windows: Windows::default(),
-            state_rows: vec![state_bytes / state_row_bytes; counts[1]],
-            state_row_bytes,
-            index: None,
-        }
+        let widest = widest(&layers.iter().flatten().copied().collect::<Vec<_>>());
+        let rows = |layer: &Option<LayerAttention>| if layer.is_none() { state_bytes / state_row_bytes } else { 0 };
+        let state_rows = layers.iter().map(rows).collect();
+        Self { state_rows, state_row_bytes, ..Self::of_full_layers(assigned, widest, counts[0]) }
     }
 
-    /// Adds `rows` to the state of the recurrent `layer`.
+    /// Adds `rows` to the state of a hybrid model's `layer`.
     pub fn extend_state(&mut self, layer: usize, rows: usize) {
-        self.state_rows[self.layers[layer].1.index] += rows;
+        self.state_rows[layer] += rows;
+    }
+
+    /// For a hybrid model whose layers of group 0 store one entry for every `ratio(layer)` tokens: lets that many
+    /// consecutive ones share a pool layer.
+    pub fn with_entries(mut self, ratio: impl Fn(usize) -> usize) -> Self {
+        let (mut last_ratio, mut next_member) = (0, 0);
+        (self.pool_layers, self.members) = (0, vec![0; self.layers.len()]);
+        for (layer, (attention, kv)) in self.layers.iter_mut().enumerate() {
+            let Some(attention) = attention else { continue };
+            if ratio(layer) != last_ratio || next_member == last_ratio {
+                (self.pool_layers, last_ratio, next_member) = (self.pool_layers + 1, ratio(layer), 0);
+            }
+            (attention.kv, kv.index, self.members[layer]) = (self.pool_layers - 1, self.pool_layers - 1, next_member);
+            next_member += 1;
+        }
+        self
+    }
+
+    /// The token of each group whose slot holds the entry of `layer`.
+    pub fn member(&self, layer: usize) -> usize {
+        self.members.get(layer).copied().unwrap_or(0)
     }
 
     /// For a model with sparse attention, whose layers have no windows.
@@ -359,17 +381,15 @@ impl LayerGroups {
         self.state_rows.iter().sum::<usize>() * self.state_row_bytes
     }
 
-    /// The rows of a state that belong to the recurrent `layer`.
+    /// The rows of a state that belong to `layer`.
     pub fn state_rows(&self, layer: usize) -> Range<usize> {
-        let index = self.kv(layer).index;
-        let first = self.state_rows[..index].iter().sum();
-        first..first + self.state_rows[index]
+        let first = self.state_rows.iter().take(layer).sum();
+        first..first + self.state_rows.get(layer).copied().unwrap_or(0)
     }
 
     /// The local groups in a pool of this [`shape`](Self::shape).
     pub fn local(&self, shape: &KvShape) -> LocalGroups {
-        let state =
-            (!self.state_rows.is_empty()).then(|| state_blocks(shape, self.state_bytes(), self.state_row_bytes));
+        let state = (self.state_bytes() > 0).then(|| state_blocks(shape, self.state_bytes(), self.state_row_bytes));
         LocalGroups::new(self.windows, state, self.index.map(|index| index.span(shape)))
     }
 
@@ -441,6 +461,17 @@ mod tests {
         assert_eq!((shape.token_bytes(), groups.local(&shape)), (8 * 4096, LocalGroups::State(101)));
         assert_eq!([groups.kv(6), groups.kv(7)], [KvLayer { group: 1, index: 5 }, KvLayer::full(1)]);
         assert!(groups.pooled().map(|layer| layer.kv).eq(0..8));
+    }
+
+    #[test]
+    fn four_layers_with_an_entry_for_four_tokens_share_a_pool_layer() {
+        // The second layer has no KV, and the last one has an entry for each token.
+        let mut layers: Vec<_> = model(7, 1, 0, [(1, 64); 2]).into_iter().map(Some).collect();
+        layers[1] = None;
+        let groups = LayerGroups::hybrid(&layers, 0, 256).with_entries(|layer| if layer < 6 { 4 } else { 1 });
+        assert!(groups.pooled().map(|layer| layer.kv).eq([0, 0, 0, 0, 1, 2]));
+        assert_eq!([0, 2, 3, 4, 5, 6].map(|layer| groups.member(layer)), [0, 1, 2, 3, 0, 0]);
+        assert_eq!(groups.shape(16, KvDtype::Bf16).layers, 3);
     }
 
     proptest! {

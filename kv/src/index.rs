@@ -9,10 +9,24 @@
 //! then consists of *planes*, which each have the form above with one entry per group: first the keys, then one plane
 //! for each token of a group but the last, with that token's own key, and then the RoPE factors of its first token. So any
 //! token can be computed again, as speculation requires. With gates, the RoPE factors give way to one more plane for each
-//! token but the last, with that token's gates.
+//! token but the last, with that token's gates. The keys of a compressor have only the first plane.
 
+use serde::{Deserialize, Serialize};
+
+use super::entries::LocalEntries;
 use super::rblock::{KvDtype, KvShape};
 use super::step::TokenPart;
+
+/// What turns the tokens of a group into one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Pooler {
+    /// The mean of their keys.
+    Mean,
+    /// A mean that their gates weight.
+    Gated,
+    /// A compressor, which keeps what it needs of incomplete groups in the recurrent state.
+    Compressor,
+}
 
 /// The index keys of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,28 +37,46 @@ pub struct IndexKeys {
     pub dim: usize,
     /// Tokens per key.
     pub pooling: usize,
-    /// The tokens of a group have gates, which weight their keys.
-    pub has_gates: bool,
+    pub pooler: Pooler,
+    /// What the index blocks hold besides the keys.
+    pub entries: Option<LocalEntries>,
 }
 
 impl IndexKeys {
     /// The planes of a tile.
-    pub fn planes(pooling: usize, has_gates: bool) -> usize {
-        match pooling {
-            1 => 1,
-            _ if has_gates => 2 * pooling - 1,
-            _ => 1 + pooling,
+    pub fn planes(pooling: usize, pooler: Pooler) -> usize {
+        match pooler {
+            _ if pooling == 1 => 1,
+            Pooler::Mean => 1 + pooling,
+            Pooler::Gated => 2 * pooling - 1,
+            Pooler::Compressor => 1,
         }
     }
 
     /// The most rBlocks whose keys fit into one block of a pool of this shape.
     pub fn span(&self, pool: &KvShape) -> usize {
-        (pool.layers as usize * (pool.layer_bytes() / self.tile_bytes(pool)) / self.layers).max(1)
+        (1..=self.block_tiles(pool) / self.layers).rfind(|&span| self.leave_room(pool, span)).unwrap_or(1)
+    }
+
+    /// The tiles that fit into a block without entries. A tile holds one layer's keys for one rBlock.
+    pub fn block_tiles(&self, pool: &KvShape) -> usize {
+        pool.layers as usize * (pool.layer_bytes() / self.tile_bytes(pool))
     }
 
     /// False if a pool of this shape has blocks that are too small, or that would cut a group.
     pub fn fit(&self, pool: &KvShape) -> bool {
-        (pool.block_tokens as usize).is_multiple_of(self.pooling) && self.tile_bytes(pool) <= pool.layer_bytes()
+        (pool.block_tokens as usize).is_multiple_of(self.pooling)
+            && self.tile_bytes(pool) <= pool.layer_bytes()
+            && self.leave_room(pool, 1)
+    }
+
+    /// True if the keys of `span` rBlocks leave room for their [entries](Self::entries).
+    fn leave_room(&self, pool: &KvShape, span: usize) -> bool {
+        self.entries.is_none_or(|entries| {
+            let (last, page_tiles) = (self.layers * span - 1, pool.layer_bytes() / self.tile_bytes(pool));
+            let end = last / page_tiles * pool.layer_bytes() + (last % page_tiles + 1) * self.tile_bytes(pool);
+            end + entries.bytes(pool, span) <= pool.block_bytes()
+        })
     }
 
     fn plane_bytes(&self, pool: &KvShape) -> usize {
@@ -54,7 +86,7 @@ impl IndexKeys {
     }
 
     fn tile_bytes(&self, pool: &KvShape) -> usize {
-        self.plane_bytes(pool) * Self::planes(self.pooling, self.has_gates)
+        self.plane_bytes(pool) * Self::planes(self.pooling, self.pooler)
     }
 }
 
@@ -140,7 +172,7 @@ mod tests {
     }
 
     fn keys(layers: usize, pooling: usize) -> IndexKeys {
-        IndexKeys { layers, dim: 128, pooling, has_gates: false }
+        IndexKeys { layers, dim: 128, pooling, pooler: Pooler::Mean, entries: None }
     }
 
     #[test]
@@ -153,7 +185,7 @@ mod tests {
     #[test]
     fn gates_take_a_plane_for_each_token_of_a_group_but_the_last() {
         let (glm, gated) = (KvShape { head_dim: 256, ..latents(11, 16, KvDtype::Bf16) }, keys(11, 4));
-        let gated = IndexKeys { has_gates: true, ..gated };
+        let gated = IndexKeys { pooler: Pooler::Gated, ..gated };
         assert_eq!((gated.tile_bytes(&glm), gated.span(&glm)), (7 * 4 * 256, 2));
     }
 

@@ -3,6 +3,7 @@
 
 pub mod cache;
 pub mod copy;
+pub mod entries;
 pub mod entry;
 pub mod error;
 pub mod exchange;

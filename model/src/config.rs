@@ -1,6 +1,9 @@
 //! A model's configuration, independent of the file format and resolved to the values that the transformer needs. The
 //! parsers (`hf`, `gguf`) reject unknown fields that could change the computation.
 
+mod compressed;
+mod heads;
+mod memory;
 mod streams;
 
 use distkv_compute::device::experts::{Gating, Routing};
@@ -8,13 +11,10 @@ use distkv_compute::device::{
     AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, NgramState, PositionEncoding, QueryScaling,
     Rope, StateLayer, Window,
 };
-use distkv_kv::groups::LayerGroups;
-use distkv_kv::groups::slices::Slice;
-use distkv_kv::index::IndexKeys;
-use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_kv::step::HeadKind;
 use serde::{Deserialize, Serialize};
 
+pub use self::compressed::{Compressed, History};
 pub use self::streams::{Mixing, Ngrams, Streams};
 use crate::weights::LayerParam;
 
@@ -74,6 +74,7 @@ pub enum Family {
     /// GLM-5.3-Flash.
     Glm5Next,
     MistralLarge4,
+    DeepseekV4,
     /// This and the following families are [encoders](crate::encoder).
     Bert,
     Roberta,
@@ -94,6 +95,8 @@ pub enum Mixer {
     Latent { shape: LatentShape, query_rank: Option<usize>, sparse: Option<Sparse> },
     /// A gated delta net or a Mamba-2 layer, which stores no KV.
     Recurrent(DeltaShape),
+    /// Attention to a window, and to entries that stand for groups of earlier tokens. A model has it in all layers or in none.
+    Compressed(Compressed),
 }
 
 /// A layer attends only to the keys that an indexer selects.
@@ -129,7 +132,21 @@ impl Mixer {
         match *self {
             Self::Latent { sparse: Some(Sparse { index, is_shared: false }), .. } => Some(index),
             Self::Attention(kind) => kind.index,
+            Self::Compressed(layer) => layer.indexer(),
             _ => None,
+        }
+    }
+
+    pub fn compressed(&self) -> Option<Compressed> {
+        if let Self::Compressed(layer) = self { Some(*layer) } else { None }
+    }
+
+    /// False if the layer has only a recurrent state, and what it keeps in index blocks.
+    pub fn has_kv(&self) -> bool {
+        match self {
+            Self::Attention(_) | Self::Latent { .. } => true,
+            Self::Recurrent(_) => false,
+            Self::Compressed(layer) => layer.pooled_ratio().is_some(),
         }
     }
 
@@ -178,6 +195,8 @@ pub struct Mixture {
     pub gating: Gating,
     /// Number of leading layers that have a dense MLP instead of experts.
     pub dense_layers: usize,
+    /// Number of leading layers that take a token's experts from a [table](distkv_compute::device::experts::Experts::table).
+    pub hashed_layers: usize,
     /// Intermediate size of the shared expert, which processes every token; 0 if there is none.
     pub shared: usize,
     /// The shared expert and the routed experts have separate pre- and post-norms (Gemma 4).
@@ -256,7 +275,7 @@ pub struct Extras {
     pub streams: Option<Streams>,
     /// One entry for each layer, or none. Only a recurrent layer of a model with `streams` can have n-grams.
     pub ngrams: Vec<Option<Ngrams>>,
-    /// RoPE of the sliding-window layers, if it differs from that of the full-attention layers.
+    /// RoPE of the layers that attend only to a window, if the other layers have another one.
     pub local_rope: Option<Rope>,
     /// LongRoPE's original context length and its short-context RoPE, which all layers use if no sequence can be
     /// longer.
@@ -376,9 +395,9 @@ impl ModelConfig {
         self.hidden * self.extras.streams.map_or(1, |streams| streams.count)
     }
 
-    /// The streams that reach the final norm, and that a prediction head continues.
+    /// The streams that the LM head reads with weights of its own, and that a prediction head continues.
     pub fn final_streams(&self) -> Option<Streams> {
-        self.extras.streams.filter(|streams| streams.rank().is_some())
+        self.extras.streams.filter(|streams| !matches!(streams.mixing, Mixing::Balanced { weighs_last: false, .. }))
     }
 
     /// The elements of a row of the [final streams](Self::final_streams), or of the only one.
@@ -434,45 +453,6 @@ impl ModelConfig {
         self.assistant_at(layer).map_or(self.hidden, |assistant| assistant.hidden)
     }
 
-    /// The same model with its multi-token prediction (MTP) head, which has one more layer with full attention. `None` if
-    /// the family has no head, or if the model has it already.
-    pub fn with_head(&self) -> Option<Self> {
-        crate::families::of(self.family).head.filter(|_| !self.has_head() && self.windows.is_empty())?;
-        let mut mixer = *self.mixers.iter().rfind(|mixer| !matches!(mixer, Mixer::Recurrent(_)))?;
-        if let Mixer::Latent { sparse: Some(sparse), .. } = &mut mixer {
-            sparse.is_shared = false;
-        }
-        let mut config = Self { layers: self.layers + 1, ..self.clone() };
-        config.mixers.push(mixer);
-        if !config.extras.feed_forwards.is_empty() {
-            self.mixture.as_ref()?;
-            config.extras.feed_forwards.push(FeedForwardKind::Experts);
-        }
-        if !config.extras.ngrams.is_empty() {
-            config.extras.ngrams.push(None);
-        }
-        config.extras.head = Some(Head::Layer);
-        Some(config)
-    }
-
-    /// The same model with an `assistant`, for whose layers `is_sliding` says whether they have the model's sliding window.
-    /// `None` if the model has a head already, or no KV for one of those layers.
-    pub fn with_assistant(&self, assistant: Assistant, is_sliding: impl Fn(usize) -> bool) -> Option<Self> {
-        let mut config = Self { layers: self.layers + assistant.layers, ..self.clone() };
-        config.mixers.resize(config.layers, Mixer::ATTENTION);
-        config.windows.resize(self.layers, None);
-        for layer in 0..assistant.layers {
-            let source = (0..self.kv_layers()).rfind(|&source| self.window(source).is_some() == is_sliding(layer))?;
-            config.windows.push(self.window(source));
-        }
-        config.extras.head.replace(Head::Assistant(assistant)).is_none().then_some(config)
-    }
-
-    /// The inverse of [`with_head`](Self::with_head) and [`with_assistant`](Self::with_assistant).
-    pub fn without_head(&self) -> Self {
-        crate::share::narrow(self, 0..self.model_layers())
-    }
-
     /// Number of layers before the trailing ones that [share KV](Extras::shared_kv), and before an assistant.
     pub fn kv_layers(&self) -> usize {
         self.layers - self.extras.shared_kv - self.assistant().map_or(0, |assistant| assistant.layers)
@@ -511,14 +491,13 @@ impl ModelConfig {
         LayerAttention { heads, window, kv: kv.expect("every KV-sharing layer has a source layer") }
     }
 
-    /// The layers that attend.
+    /// The layers that [have KV](Mixer::has_kv).
     pub fn attention_layers(&self) -> impl Iterator<Item = LayerAttention> + '_ {
         self.attention_by_layer().flatten()
     }
 
     fn attention_by_layer(&self) -> impl Iterator<Item = Option<LayerAttention>> + '_ {
-        let attends = |layer: usize| !matches!(self.mixers[layer], Mixer::Recurrent(_));
-        (0..self.layers).map(move |layer| attends(layer).then(|| self.layer_attention(layer)))
+        (0..self.layers).map(move |layer| self.mixers[layer].has_kv().then(|| self.layer_attention(layer)))
     }
 
     /// The shape of the recurrent layers of a hybrid model.
@@ -531,13 +510,20 @@ impl ModelConfig {
         self.mixers.iter().find_map(Mixer::indexer)
     }
 
-    /// Makes the indexers select about this many tokens.
+    /// Makes the indexers select about this many tokens. A window of compressed attention gets no longer than a selection.
     pub fn select_tokens(&mut self, tokens: usize) {
+        let pooling = self.index_shape().map(|index| index.pooling);
         for mixer in &mut self.mixers {
             if let Mixer::Latent { sparse: Some(Sparse { index, .. }), .. }
             | Mixer::Attention(AttentionKind { index: Some(index), .. }) = mixer
             {
                 index.top_k = tokens / index.pooling;
+            }
+            if let (Mixer::Compressed(layer), Some(pooling)) = (mixer, pooling) {
+                layer.window = layer.window.min(tokens / pooling);
+                if let History::Selected(index) = &mut layer.history {
+                    index.top_k = tokens / pooling;
+                }
             }
         }
     }
@@ -549,6 +535,9 @@ impl ModelConfig {
             let rope = match self.mixers[layer] {
                 Mixer::Attention(AttentionKind { rope: false, .. }) => &none,
                 Mixer::Latent { shape: LatentShape { padding: 1.., .. }, .. } => &none,
+                Mixer::Compressed(Compressed { history: History::Nothing | History::Tokens, .. }) => {
+                    self.extras.local_rope.as_ref().unwrap_or(&self.rope)
+                }
                 _ => self.extras.local_rope.as_ref().filter(|_| self.window(layer).is_some()).unwrap_or(&self.rope),
             };
             if !ropes.contains(rope) {
@@ -607,45 +596,5 @@ impl ModelConfig {
         }
         let wide = self.extras.wide_ffn && layer >= self.kv_layers();
         self.experts(layer).map_or(if wide { 2 * self.ffn } else { self.ffn }, |mixture| mixture.shared)
-    }
-
-    pub fn layer_groups(&self) -> LayerGroups {
-        let indexers = self.mixers.iter().filter_map(Mixer::indexer).count();
-        let index = self.index_shape().map(|IndexShape { dim, pooling, has_gates, .. }| IndexKeys {
-            layers: indexers,
-            dim,
-            pooling,
-            has_gates,
-        });
-        if let Some(shape) = self.delta_shape() {
-            let layers: Vec<_> = self.attention_by_layer().collect();
-            let mut groups = LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>(), shape.row_bytes());
-            for layer in 0..self.layers {
-                self.ngram_state(layer).into_iter().for_each(|state| groups.extend_state(layer, state.rows()));
-            }
-            return groups.with_index(index);
-        }
-        let layers: Vec<_> = self.attention_layers().collect();
-        match self.extras.keeps_all_kv || index.is_some() {
-            true => LayerGroups::single(&layers).with_index(index),
-            false => LayerGroups::new(&layers),
-        }
-    }
-
-    /// What a cooperative prefill passes on, in a pool of this shape.
-    pub fn slices(&self, shape: &KvShape) -> Vec<Slice> {
-        self.layer_groups().slices(shape, |layer| self.mixers[layer].indexer().is_some())
-    }
-
-    /// Shape of an rBlock.
-    pub fn kv_shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
-        self.layer_groups().shape(block_tokens, dtype)
-    }
-
-    /// Size of a pool that holds `tokens` tokens in all layers, so that any sequences of that total length fit. A
-    /// hybrid model gets capacity for one sequence's state and checkpoint; further states take the place of tokens.
-    pub fn kv_bytes(&self, tokens: usize, block_tokens: usize, dtype: KvDtype) -> usize {
-        let shape = self.kv_shape(block_tokens, dtype);
-        self.layer_groups().local(&shape).scheduled_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes()
     }
 }

@@ -1,14 +1,16 @@
 //! The feed-forward block of a layer: a dense MLP or a mixture of experts (MoE).
 
-use distkv_compute::device::Device;
+use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::experts::{Expert, Experts, Gating};
 use distkv_compute::device::tensor::RawTensor;
+use distkv_compute::device::{Device, DeviceError};
 
 use super::buffers::{Buffers, Slot};
 use super::config::{Mixture, Ungated};
 use super::layer::{Input, Projection, Stream, all_reduce};
 use super::linear::Linear;
 use super::loader::{LoadError, Loader, NormWeights};
+use super::owned::OwnedTensor;
 use super::weights::{LayerParam as P, Param};
 
 /// A shared expert's gate has one output. It is repeated up to this many times, because GEMMs need aligned rows.
@@ -233,6 +235,7 @@ fn load_experts<D: Device>(
         router: loader.matrix(&[at(P::Router)])?,
         router_bias: loader.optional(&[at(P::RouterBias)])?,
         correction: loader.optional(&[at(P::RouterCorrection)])?,
+        table: (layer < mixture.hashed_layers).then(|| load_table(loader, layer, mixture.experts)).transpose()?,
         scales: loader.optional(&[at(P::ExpertScales)])?,
         experts,
         first: held.start,
@@ -243,6 +246,16 @@ fn load_experts<D: Device>(
     };
     loader.device.reserve_experts(loader.rows, &experts)?;
     Ok(experts)
+}
+
+fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, experts: usize) -> Result<D::Vector, LoadError> {
+    loader.load(&[Param::Layer(layer, P::ExpertTable)], |device, parts| {
+        let table = dequantize(&parts[0]);
+        if let Some(wrong) = table.iter().find(|expert| !(0.0..experts as f32).contains(expert)) {
+            return Err(DeviceError::Unsupported(format!("the table names expert {wrong}, but there are {experts}")));
+        }
+        device.load_vector(&[OwnedTensor::vector(&table).view()])
+    })
 }
 
 /// A dense MLP in parallel with routed experts; each branch has its own norms.

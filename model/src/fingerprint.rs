@@ -2,15 +2,15 @@
 //! they are computed from explicit encodings and never from Rust names.
 
 use distkv_compute::device::disk::ReadError;
-use distkv_compute::device::experts::{ExpertGroups, Gating, Routing};
+use distkv_compute::device::experts::{ExpertGroups, Gating, Routing, Scoring};
 use distkv_compute::device::tensor::{RawTensor, Scales};
 use distkv_compute::device::{
     AttentionShape, DeltaShape, IndexShape, LatentShape, NgramHash, QueryScaling, Rope, UpdateRule,
 };
 
 use crate::config::{
-    AttentionKind, Extras, Family, FeedForwardKind, KvScales, Mixer, Mixing, Mixture, ModelConfig, Ngrams, Sparse,
-    Streams, TokenInputs,
+    AttentionKind, Compressed, Extras, Family, FeedForwardKind, History, KvScales, Mixer, Mixing, Mixture, ModelConfig,
+    Ngrams, Sparse, Streams, TokenInputs,
 };
 use crate::params::possible_params;
 use crate::share::Share;
@@ -161,6 +161,11 @@ feed_numbers! {
         Gating::Xielu { .. } => 4,
         Gating::Limited(limit) => 5 | u64::from(limit.to_bits()) << 32,
     };
+    Scoring: |scoring| match scoring {
+        Scoring::Softmax => 0,
+        Scoring::Sigmoid => 1,
+        Scoring::SqrtSoftplus => 2,
+    };
     FeedForwardKind: |kind| match kind {
         FeedForwardKind::Absent => 0,
         FeedForwardKind::Dense => 1,
@@ -208,6 +213,7 @@ feed_numbers! {
         Family::Qwen4 => 38,
         Family::Glm5Next => 39,
         Family::MistralLarge4 => 40,
+        Family::DeepseekV4 => 41,
     };
 }
 
@@ -223,15 +229,16 @@ feed_structs! {
         chunks_attention, sigmoid_recurrent_gate, streams, ngrams, least_log_decay, bottleneck_eps, latent_sources
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
-    Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent, weighs_inputs }
-    Routing { chosen, logistic, normalised, scale; groups }
+    Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent, weighs_inputs, hashed_layers }
+    Routing { chosen, scoring, normalised, scale; groups }
     Rope { inv_freq, magnitude, interleaved }
     QueryScaling { beta, interval; replaces_rope }
     TokenInputs { width, vocab }
     AttentionKind { rope, gated, norm_spans_heads; weightless_norm, index }
     LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale; padding }
     DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads; rule }
-    IndexShape { heads, dim, top_k, interleaved; pooling, has_gates }
+    IndexShape { heads, dim, top_k, interleaved; pooling, pooler }
+    Compressed { query_rank, output_groups, output_rank, window, history }
     Streams { count, mixing }
     Ngrams { hash, dim, rows, taps; shard_rows }
     NgramHash { multipliers, head_rows, boundary }
@@ -252,6 +259,18 @@ impl Feed for Mixer {
                 (4u32, ((shape, query_rank), sparse)).feed(hasher);
             }
             Self::Recurrent(shape @ DeltaShape { rule: UpdateRule::DeltaByChannel, .. }) => (5u32, shape).feed(hasher),
+            Self::Compressed(layer) => (6u32, layer).feed(hasher),
+        }
+    }
+}
+
+impl Feed for History {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        match *self {
+            Self::Nothing => 0u32.feed(hasher),
+            Self::Selected(index) => (1u32, index).feed(hasher),
+            Self::All { ratio } => (2u32, ratio).feed(hasher),
+            Self::Tokens => 3u32.feed(hasher),
         }
     }
 }
@@ -261,7 +280,7 @@ impl Feed for Mixing {
         match *self {
             Self::Gated { rank } => rank.feed(hasher),
             // No bottleneck has the size 0.
-            Self::Balanced { iterations, eps } => (0u32, (iterations, eps)).feed(hasher),
+            Self::Balanced { iterations, eps, weighs_last: _ } => (0u32, (iterations, eps)).feed(hasher),
         }
     }
 }
@@ -328,9 +347,10 @@ mod tests {
             mixture: Some(Mixture {
                 experts: 4,
                 ffn: 32,
-                routing: Routing { chosen: 2, logistic: false, normalised: true, scale: 1.5, groups: None },
+                routing: Routing { chosen: 2, scoring: Scoring::Softmax, normalised: true, scale: 1.5, groups: None },
                 gating: Gating::Clamped,
                 dense_layers: 0,
+                hashed_layers: 0,
                 shared: 3,
                 parallel: false,
                 latent: None,

@@ -16,7 +16,7 @@ use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::MixerPass;
 use super::per_layer_inputs::PerLayerInputs;
 use super::share::{Collectives, GatheredLogits, StageRanks};
-use super::streams::StreamReader;
+use super::streams::{ReaderParams, StreamReader};
 use super::weights::Param;
 use crate::hook::LayerHook;
 
@@ -77,7 +77,7 @@ impl<D: Device> Weights<D> {
             hidden: config.hidden,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
             final_reader: (config.extras.streams.filter(|_| is_last))
-                .map(|streams| StreamReader::load(loader, streams, [Param::FinalReadDown, Param::FinalReadUp]))
+                .map(|streams| StreamReader::load(loader, streams, ReaderParams::FINAL))
                 .transpose()?,
             inputs: PerLayerInputs::load(loader)?,
             head_site: is_last.then(|| loader.head_site()),

@@ -6,7 +6,7 @@ use distkv_compute::device::disk::Stored;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{DeltaShape, UpdateRule, stream_weights};
 
-use crate::config::{AttentionKind, Mixer, Mixing, ModelConfig, Ngrams, Streams, Ungated};
+use crate::config::{AttentionKind, Compressed, Mixer, Mixing, ModelConfig, Ngrams, Streams, Ungated};
 use crate::mapping::Mapping;
 use crate::safetensors::{Naming, Packing};
 use crate::weights::{LayerParam, Param};
@@ -148,8 +148,8 @@ const STREAM_PARAMS: &[LayerParam] = &[
     LayerParam::NgramConv,
 ];
 
-/// The parameters that follow all others. Append new ones.
-const LAST_PARAMS: &[LayerParam] = &[
+/// The parameters that were added after residual streams.
+const RECENT_PARAMS: &[LayerParam] = &[
     LayerParam::DeltaQ,
     LayerParam::DeltaK,
     LayerParam::DeltaV,
@@ -174,11 +174,22 @@ const LAST_PARAMS: &[LayerParam] = &[
     LayerParam::IndexQueryOffsets,
 ];
 
+/// The parameters that follow all others. Append new ones.
+const LAST_PARAMS: &[LayerParam] = &[
+    LayerParam::OutputDown,
+    LayerParam::CompressorValues,
+    LayerParam::CompressorGates,
+    LayerParam::CompressorBias,
+    LayerParam::CompressorNorm,
+    LayerParam::IndexCompressorGates,
+    LayerParam::ExpertTable,
+];
+
 /// What a prediction head has besides an ordinary layer.
 pub const HEAD_PARAMS: [LayerParam; 4] =
     [LayerParam::HeadEmbeddingNorm, LayerParam::HeadHiddenNorm, LayerParam::HeadProjection, LayerParam::HeadNorm];
 
-/// The same for a head that [continues several streams](ModelConfig::final_streams).
+/// The same for a head that [continues several streams](ModelConfig::final_streams), if they are gated.
 const STREAM_HEAD_PARAMS: [LayerParam; 7] = [
     LayerParam::HeadEmbeddingNorm,
     LayerParam::HeadHiddenNorm,
@@ -189,6 +200,18 @@ const STREAM_HEAD_PARAMS: [LayerParam; 7] = [
     LayerParam::HeadReadUp,
 ];
 
+/// And if they are balanced.
+const BALANCED_HEAD_PARAMS: [LayerParam; 8] = [
+    LayerParam::HeadEmbeddingNorm,
+    LayerParam::HeadHiddenNorm,
+    LayerParam::HeadProjection,
+    LayerParam::HeadNorm,
+    LayerParam::HeadStreamProjection,
+    LayerParam::HeadScores,
+    LayerParam::HeadScoreBias,
+    LayerParam::HeadScoreFactor,
+];
+
 /// What an assistant has besides its layers. They count as parameters of its first layer.
 const ASSISTANT_PARAMS: [LayerParam; 4] =
     [LayerParam::HeadProjection, LayerParam::HeadNorm, LayerParam::HeadOutput, LayerParam::HeadLogits];
@@ -196,7 +219,8 @@ const ASSISTANT_PARAMS: [LayerParam; 4] =
 pub(crate) fn head_params(config: &ModelConfig) -> &'static [LayerParam] {
     match (config.assistant(), config.final_streams()) {
         (Some(_), _) => &ASSISTANT_PARAMS,
-        (None, Some(_)) => &STREAM_HEAD_PARAMS,
+        (None, Some(Streams { mixing: Mixing::Gated { .. }, .. })) => &STREAM_HEAD_PARAMS,
+        (None, Some(_)) => &BALANCED_HEAD_PARAMS,
         (None, None) => &HEAD_PARAMS,
     }
 }
@@ -221,12 +245,15 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
         let count = config.experts(layer).map_or(0, |mixture| mixture.experts as u32);
         (0..count).flat_map(expert_params)
     };
+    let of_each_layer = move |params: &'static [LayerParam]| {
+        params.iter().flat_map(move |&param| (0..config.layers).map(move |layer| Param::Layer(layer, param)))
+    };
     let layer_params = move |layer| LAYER_PARAMS.into_iter().chain(experts(layer));
     let layers = (0..config.layers).flat_map(move |layer| layer_params(layer).map(move |p| Param::Layer(layer, p)));
     [Param::TokenInputs, Param::Embedding, Param::LmHead, Param::FinalNorm, Param::ContextInputs, Param::InputsNorm]
         .into_iter()
         .chain(layers)
-        .chain(LATER_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
+        .chain(of_each_layer(LATER_PARAMS))
         .chain(
             config
                 .head_layer()
@@ -235,7 +262,9 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
         )
         .chain(config.extras.streams.into_iter().flat_map(|_| stream_params(config)))
         .chain([Param::RopeLogFactors])
-        .chain(LAST_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
+        .chain(of_each_layer(RECENT_PARAMS))
+        .chain([Param::FinalScores, Param::FinalScoreBias, Param::FinalScoreFactor])
+        .chain(of_each_layer(LAST_PARAMS))
 }
 
 impl OptionalParams {
@@ -243,9 +272,13 @@ impl OptionalParams {
     pub fn shape(&self, config: &ModelConfig, param: Param) -> Option<(usize, usize)> {
         let hidden = config.hidden;
         let (inputs, width) = (config.extras.token_inputs, config.final_width());
+        let balanced = config.final_streams().filter(|streams| streams.rank().is_none());
         let (layer, param) = match param {
             Param::Embedding => return Some((config.input_vocab(), hidden)),
-            Param::FinalNorm => return Some((1, width)),
+            Param::FinalNorm => return Some((1, if balanced.is_some() { hidden } else { width })),
+            Param::FinalScores => return balanced.map(|streams| (streams.count, width)),
+            Param::FinalScoreBias => return balanced.map(|streams| (1, streams.count)),
+            Param::FinalScoreFactor => return balanced.map(|_| (1, 1)),
             Param::FinalReadDown => return config.extras.streams?.rank().map(|rank| (rank, width)),
             Param::FinalReadUp => return config.extras.streams?.rank().map(|rank| (width, rank)),
             Param::RopeLogFactors => return self.learned_positions.then_some((1, config.rope.inv_freq.len())),
@@ -287,7 +320,10 @@ impl OptionalParams {
             LayerParam::DownBias => self.mlp_bias.then_some((1, hidden)),
             LayerParam::Router => experts.map(|mixture| (mixture.experts, hidden)),
             LayerParam::RouterCorrection => {
-                experts.filter(|_| self.router_correction).map(|mixture| (1, mixture.experts))
+                experts.filter(|it| self.router_correction && layer >= it.hashed_layers).map(|it| (1, it.experts))
+            }
+            LayerParam::ExpertTable => {
+                experts.filter(|it| layer < it.hashed_layers).map(|it| (config.input_vocab(), it.routing.chosen))
             }
             LayerParam::RouterBias => experts.filter(|_| self.expert_bias).map(|mixture| (1, mixture.experts)),
             LayerParam::ExpertGate(_) | LayerParam::ExpertUp(_) => experts.map(|mixture| (mixture.ffn, expert_input)),
@@ -339,8 +375,8 @@ impl OptionalParams {
                 P::IndexK => mixer.indexer().map(|index| (index.dim, hidden)),
                 P::IndexWeights => mixer.indexer().map(|index| (index.heads, hidden)),
                 P::IndexNorm | P::IndexNormBias => mixer.indexer().map(|index| (1, index.dim)),
-                P::IndexGates => mixer.indexer().filter(|it| it.has_gates).map(|index| (index.dim, hidden)),
-                P::IndexGateBias => mixer.indexer().filter(|it| it.has_gates).map(|index| (index.pooling, index.dim)),
+                P::IndexGates => mixer.indexer().filter(|it| it.has_gates()).map(|index| (index.dim, hidden)),
+                P::IndexGateBias => mixer.indexer().filter(|it| it.has_gates()).map(|index| (index.pooling, index.dim)),
                 P::IndexInputNorm | P::IndexInputNormBias if query_rank.is_none() => {
                     mixer.indexer().map(|_| (1, hidden))
                 }
@@ -360,6 +396,7 @@ impl OptionalParams {
                 P::O => Some((hidden, shape.heads * shape.value_dim)),
                 _ => None,
             },
+            Mixer::Compressed(layer) => compressed_shape(config, &layer, param),
             Mixer::Recurrent(shape) if shape.rule == UpdateRule::DeltaByChannel => {
                 by_channel_shape(&shape, hidden, param)
             }
@@ -398,6 +435,32 @@ impl OptionalParams {
     }
 }
 
+/// The shape of a parameter of compressed attention.
+fn compressed_shape(config: &ModelConfig, layer: &Compressed, param: LayerParam) -> Option<(usize, usize)> {
+    use LayerParam as P;
+    let (hidden, heads, outputs) = (config.hidden, config.attention, layer.output_groups * layer.output_rank);
+    let (of_keys, of_index) = (layer.compressor(heads.head_dim), layer.index_compressor());
+    Some(match param {
+        P::QDown => (layer.query_rank, hidden),
+        P::QDownNorm => (1, layer.query_rank),
+        P::Q => (heads.q_width(), layer.query_rank),
+        P::KvDown => (heads.head_dim, hidden),
+        P::KvDownNorm => (1, heads.head_dim),
+        P::Sinks => (1, heads.heads),
+        P::OutputDown => (outputs, heads.q_width() / layer.output_groups),
+        P::O => (hidden, outputs),
+        P::CompressorValues | P::CompressorGates => (of_keys?.width(), hidden),
+        P::CompressorBias => (of_keys?.ratio, of_keys?.width()),
+        P::CompressorNorm => (1, of_keys?.dim),
+        P::IndexK | P::IndexCompressorGates => (of_index?.width(), hidden),
+        P::IndexGateBias => (of_index?.ratio, of_index?.width()),
+        P::IndexNorm => (1, of_index?.dim),
+        P::IndexQ => (layer.indexer()?.heads * of_index?.dim, layer.query_rank),
+        P::IndexWeights => (layer.indexer()?.heads, hidden),
+        _ => return None,
+    })
+}
+
 /// The shape of a parameter of a delta net with a decay by channel.
 fn by_channel_shape(shape: &DeltaShape, hidden: usize, param: LayerParam) -> Option<(usize, usize)> {
     use LayerParam as P;
@@ -427,6 +490,11 @@ fn stream_shape(config: &ModelConfig, streams: Streams, layer: usize, param: Lay
             P::MixerScores | P::MlpScores => Some((stream_weights(streams.count), width)),
             P::MixerScoreBias | P::MlpScoreBias => Some((1, stream_weights(streams.count))),
             P::MixerScoreFactors | P::MlpScoreFactors => Some((1, 3)),
+            _ if config.head_layer() != Some(layer) => None,
+            P::HeadProjection | P::HeadStreamProjection => Some((hidden, hidden)),
+            P::HeadScores => Some((streams.count, width)),
+            P::HeadScoreBias => Some((1, streams.count)),
+            P::HeadScoreFactor => Some((1, 1)),
             _ => None,
         };
     };

@@ -6,6 +6,7 @@ use super::buffers::{Buffers, Slot};
 use super::config::{Mixing, Streams};
 use super::layer::Stream;
 use super::loader::{LoadError, Loader, NormWeights};
+use super::owned::OwnedTensor;
 use super::weights::{LayerParam as P, Param};
 
 /// Turns the streams into one normalized input.
@@ -14,18 +15,90 @@ pub(super) enum StreamReader<D: Device> {
     Gated { count: usize, down: D::Matrix, up: D::Matrix, slots: [Slot; 3] },
     /// Their sum, which is the mean unless they have weights, and its buffer.
     Summed(Slot),
+    /// Their sum, with weights that only this reader uses. The slots are for the sum and the weights.
+    Weighed(Box<Scorer<D>>, [Slot; 2]),
+}
+
+/// The parameters through which an LM head reads gated streams, or balanced ones.
+pub(super) struct ReaderParams {
+    pub gated: [Param; 2],
+    pub balanced: [Param; 3],
+}
+
+impl ReaderParams {
+    pub const FINAL: Self = Self {
+        gated: [Param::FinalReadDown, Param::FinalReadUp],
+        balanced: [Param::FinalScores, Param::FinalScoreBias, Param::FinalScoreFactor],
+    };
+
+    pub fn of_head(layer: usize) -> Self {
+        let at = |param| Param::Layer(layer, param);
+        Self {
+            gated: [P::HeadReadDown, P::HeadReadUp].map(at),
+            balanced: [P::HeadScores, P::HeadScoreBias, P::HeadScoreFactor].map(at),
+        }
+    }
+}
+
+/// Computes the weights of balanced streams.
+pub(super) struct Scorer<D: Device> {
+    /// It spans all streams, and leaves them in `normed`.
+    norm: NormWeights<D>,
+    normed: Slot,
+    projection: D::Matrix,
+    balancing: Balancing<D::Vector>,
+}
+
+impl<D: Device> Scorer<D> {
+    /// An LM head has parameters only for the weights of its input. They are repeated in place of the others.
+    fn load(
+        loader: &mut Loader<'_, D>,
+        (count, iterations, eps): (usize, usize, f32),
+        [scores, bias, factors]: [Param; 3],
+    ) -> Result<Self, LoadError> {
+        let width = stream_weights(count);
+        let by_kind = |kinds: Vec<f32>| (0..width).map(|i| kinds[(i / count).min(kinds.len() - 1)]).collect();
+        let factors = loader.derived(factors, by_kind)?;
+        let bias = loader.derived(bias, |bias| bias.into_iter().cycle().take(width).collect())?;
+        Ok(Self {
+            norm: loader.weightless_norm(scores, loader.config.stream_width())?,
+            normed: normalized_streams(loader),
+            projection: loader.load(&[scores], |device, parts| {
+                let rows = vec![std::ops::Range { start: 0, end: parts[0].rows }; width / parts[0].rows];
+                device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()])
+            })?,
+            balancing: Balancing { count, factors, bias, iterations, eps },
+        })
+    }
+
+    fn weigh(&self, device: &mut D, streams: &Stream<'_, D>, normed: &mut D::Buffer, weights: &mut D::Buffer) {
+        device.norm_streams(streams.residual, streams.rows, 1, self.norm.view(), normed);
+        device.linear(normed, streams.rows, &self.projection, None, weights);
+        device.balance_streams(&self.balancing, streams.rows, weights);
+    }
 }
 
 fn normalized_streams<D: Device>(loader: &mut Loader<'_, D>) -> Slot {
     loader.scratch.buffer("normalized streams", loader.config.stream_width())
 }
 
+fn sum_of_streams<D: Device>(loader: &mut Loader<'_, D>) -> Slot {
+    loader.scratch.buffer_f32("sum of streams", loader.config.hidden)
+}
+
 impl<D: Device> StreamReader<D> {
-    /// Only gated streams have the parameters.
-    pub fn load(loader: &mut Loader<'_, D>, streams: Streams, [down, up]: [Param; 2]) -> Result<Self, LoadError> {
-        let Mixing::Gated { rank } = streams.mixing else {
-            return Ok(Self::Summed(loader.scratch.buffer_f32("sum of streams", loader.config.hidden)));
+    /// For an LM head.
+    pub fn load(loader: &mut Loader<'_, D>, streams: Streams, params: ReaderParams) -> Result<Self, LoadError> {
+        let Mixing::Balanced { iterations, eps, weighs_last: true } = streams.mixing else {
+            return Self::of_block(loader, streams, params.gated);
         };
+        let slots = [sum_of_streams(loader), loader.scratch.buffer_f32("last weights", stream_weights(streams.count))];
+        Ok(Self::Weighed(Box::new(Scorer::load(loader, (streams.count, iterations, eps), params.balanced)?), slots))
+    }
+
+    /// Only gated streams have the parameters.
+    fn of_block(loader: &mut Loader<'_, D>, streams: Streams, [down, up]: [Param; 2]) -> Result<Self, LoadError> {
+        let Mixing::Gated { rank } = streams.mixing else { return Ok(Self::Summed(sum_of_streams(loader))) };
         let slots = [
             normalized_streams(loader),
             loader.scratch.buffer("stream bottleneck", rank),
@@ -61,6 +134,12 @@ impl<D: Device> StreamReader<D> {
                 device.sum_streams(streams.residual, rows, weights, sum);
                 device.rms_norm(sum, rows, norm.view(), streams.normed);
             }
+            Self::Weighed(scorer, [sum, weights]) => {
+                let [normed, weights, sum] = scratch.get([scorer.normed, *weights, *sum]);
+                scorer.weigh(device, streams, normed, weights);
+                device.sum_streams(streams.residual, rows, Some(weights), sum);
+                device.rms_norm(sum, rows, norm.view(), streams.normed);
+            }
         }
     }
 }
@@ -91,12 +170,15 @@ impl ConnectionParams {
 pub(super) struct Connection<D: Device> {
     norm: NormWeights<D>,
     reader: StreamReader<D>,
-    /// Projects the streams in `normed` to the gates or the scores, which wait in `weights` while the block runs.
-    projection: D::Matrix,
-    normed: Slot,
+    source: Weighing<D>,
+    /// The gates or the weights, which wait while the block runs.
     weights: Slot,
-    /// Of balanced streams, with the norm that spans all of them.
-    balancing: Option<(Balancing<D::Vector>, NormWeights<D>)>,
+}
+
+enum Weighing<D: Device> {
+    /// A projection of the streams that the reader has normalized into this buffer.
+    Gates(D::Matrix, Slot),
+    Scores(Scorer<D>),
 }
 
 impl<D: Device> Connection<D> {
@@ -104,39 +186,39 @@ impl<D: Device> Connection<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize, params: ConnectionParams) -> Result<Option<Self>, LoadError> {
         let Some(streams @ Streams { count, mixing }) = loader.config.streams_at(layer) else { return Ok(None) };
         let at = |param| Param::Layer(layer, param);
-        let ([down, up, write], [scores, bias, factors]) = (params.gated.map(at), params.balanced.map(at));
-        let (reader, norm) = (StreamReader::load(loader, streams, [down, up])?, loader.norm(at(params.norm), 1.0)?);
-        let (projection, width, balancing) = match mixing {
-            Mixing::Gated { .. } => (write, count, None),
-            Mixing::Balanced { iterations, eps } => {
-                let width = stream_weights(count);
-                let factors =
-                    loader.derived(factors, |kinds| (0..width).map(|i| kinds[(i / count).min(2)]).collect())?;
-                let balancing = Balancing { count, factors, bias: loader.vector(&[bias])?, iterations, eps };
-                (scores, width, Some((balancing, loader.weightless_norm(scores, loader.config.stream_width())?)))
+        let [down, up, write] = params.gated.map(at);
+        let (reader, norm) = (StreamReader::of_block(loader, streams, [down, up])?, loader.norm(at(params.norm), 1.0)?);
+        let (source, width) = match mixing {
+            Mixing::Gated { .. } => (Weighing::Gates(loader.matrix(&[write])?, normalized_streams(loader)), count),
+            Mixing::Balanced { iterations, eps, .. } => {
+                let scorer = Scorer::load(loader, (count, iterations, eps), params.balanced.map(at))?;
+                (Weighing::Scores(scorer), stream_weights(count))
             }
         };
-        let (normed, weights) = (normalized_streams(loader), loader.kept.buffer_f32("stream weights", width));
-        Ok(Some(Self { norm, reader, projection: loader.matrix(&[projection])?, normed, weights, balancing }))
+        Ok(Some(Self { norm, reader, source, weights: loader.kept.buffer_f32("stream weights", width) }))
     }
 
     pub fn read(&self, device: &mut D, streams: &mut Stream<'_, D>, scratch: &mut Buffers<D>, kept: &mut Buffers<D>) {
-        let ([weights], rows) = (kept.get([self.weights]), streams.rows);
-        let Some((balancing, norm)) = &self.balancing else {
-            self.reader.read(device, &self.norm, streams, scratch);
-            return device.linear(scratch.get([self.normed])[0], rows, &self.projection, None, weights);
-        };
-        let [normed] = scratch.get([self.normed]);
-        device.norm_streams(streams.residual, rows, 1, norm.view(), normed);
-        device.linear(normed, rows, &self.projection, None, weights);
-        device.balance_streams(balancing, rows, weights);
-        self.reader.read_with(device, &self.norm, streams, Some(weights), scratch);
+        let [weights] = kept.get([self.weights]);
+        match &self.source {
+            Weighing::Gates(projection, normed) => {
+                self.reader.read(device, &self.norm, streams, scratch);
+                device.linear(scratch.get([*normed])[0], streams.rows, projection, None, weights);
+            }
+            Weighing::Scores(scorer) => {
+                scorer.weigh(device, streams, scratch.get([scorer.normed])[0], weights);
+                self.reader.read_with(device, &self.norm, streams, Some(weights), scratch);
+            }
+        }
     }
 
     /// Adds the block's `output` to the streams.
     pub fn write(&self, device: &mut D, output: &D::Buffer, streams: &mut Stream<'_, D>, kept: &mut Buffers<D>) {
         let weights = &*kept.get([self.weights])[0];
-        let how = if self.balancing.is_some() { StreamWrite::Weighted(weights) } else { StreamWrite::Gated(weights) };
+        let how = match self.source {
+            Weighing::Gates(..) => StreamWrite::Gated(weights),
+            Weighing::Scores(_) => StreamWrite::Weighted(weights),
+        };
         device.write_streams(output, streams.rows, how, streams.residual);
     }
 }

@@ -28,6 +28,11 @@ pub enum Param {
     /// the reverse. All norms that read the streams are as wide as they are.
     FinalReadDown,
     FinalReadUp,
+    /// The same for balanced streams, as in [`LayerParam::MixerScores`] but with one score per stream. Their norms are as wide
+    /// as one stream.
+    FinalScores,
+    FinalScoreBias,
+    FinalScoreFactor,
     /// The logarithms of learned factors on the RoPE frequencies.
     RopeLogFactors,
     /// A parameter of the layer with this index.
@@ -69,6 +74,8 @@ pub enum LayerParam {
     RouterCorrection,
     /// Bias of the router's linear layer (gpt-oss).
     RouterBias,
+    /// See [`Experts::table`](distkv_compute::device::experts::Experts::table).
+    ExpertTable,
     /// Per-expert matrices and biases, by expert index. Only gpt-oss has the biases.
     ExpertGate(u32),
     ExpertUp(u32),
@@ -91,6 +98,16 @@ pub enum LayerParam {
     /// `KvUp` as GGUF splits it: the key rows transposed, `[rank, nope_dim]` per head, and the value rows.
     KeyUp,
     ValueUp,
+    /// Compressed attention has the parameters of latent attention but for `KvUp`, and this bottleneck before `O`:
+    /// `[groups · rank, heads / groups · head_dim]`.
+    OutputDown,
+    /// Its [`Compressor`](distkv_compute::device::Compressor). The indexer's consists of `IndexK`, the last of these,
+    /// `IndexGateBias` and `IndexNorm`.
+    CompressorValues,
+    CompressorGates,
+    CompressorBias,
+    CompressorNorm,
+    IndexCompressorGates,
     /// Projections of a [gated delta net](distkv_compute::device::DeltaNet), with all heads of one input before the
     /// next.
     DeltaQkv,
@@ -189,10 +206,13 @@ pub enum LayerParam {
     /// Its RMSNorm before the LM head.
     HeadNorm,
     /// With several residual streams, `HeadProjection` is for the embedding alone, and this one for each stream. The LM head
-    /// reads the head's streams through the next two.
+    /// reads the head's streams through the next two, or if they are balanced through the three after those.
     HeadStreamProjection,
     HeadReadDown,
     HeadReadUp,
+    HeadScores,
+    HeadScoreBias,
+    HeadScoreFactor,
     /// An [assistant](crate::config::Assistant)'s projection back to the model's hidden size.
     HeadOutput,
     /// Its own LM head.
@@ -266,7 +286,10 @@ impl Param {
             | Self::InputsNorm
             | Self::RopeLogFactors
             | Self::FinalReadDown
-            | Self::FinalReadUp => false,
+            | Self::FinalReadUp
+            | Self::FinalScores
+            | Self::FinalScoreBias
+            | Self::FinalScoreFactor => false,
             Self::Layer(_, param) => {
                 matches!(param, P::Q | P::K | P::V | P::O | P::Gate | P::Up | P::Down)
                     || matches!(param, P::QDown | P::KvDown | P::KvUp | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
@@ -274,6 +297,10 @@ impl Param {
                     || matches!(param, P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown)
                     || matches!(param, P::MambaC | P::MambaB | P::MambaX | P::ExpertsIn | P::ExpertsOut)
                     || matches!(param, P::IndexQ | P::IndexK | P::IndexWeights)
+                    || matches!(
+                        param,
+                        P::OutputDown | P::CompressorValues | P::CompressorGates | P::IndexCompressorGates
+                    )
                     || matches!(param, P::InputGate | P::InputProjection | P::NgramKeys | P::NgramValue)
                     || matches!(param, P::HeadProjection | P::HeadOutput | P::HeadStreamProjection)
                     || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))

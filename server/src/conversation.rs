@@ -125,7 +125,7 @@ impl Conversation {
             channels: has_channels(template),
         };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
-        options.stop.reasoning = Some(ParserConfig { tools: Vec::new(), ..parser_config.clone() });
+        options.stop.reasoning = Some(parser_config.clone());
         options.compile(&parser_config, self.tools.required, text)?;
         Ok((options, prompt.tokens, images.into_iter().map(|image| image.file).collect(), parser_config))
     }

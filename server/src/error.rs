@@ -206,7 +206,8 @@ impl From<Rejected> for ApiError {
         match rejected {
             Rejected::TooLong { tokens, limit } => {
                 let error = prompt_too_long("", tokens.saturating_sub(1), limit);
-                Self { param: None, message: error.message + ", or add KV memory to the cluster", ..error }
+                let advice = ", or add KV memory to the cluster (for a sparse model, to this node)";
+                Self { param: None, message: error.message + advice, ..error }
             }
             Rejected::Overloaded { .. } => Self::overloaded(message),
             Rejected::Draining => Self::draining(),

@@ -253,7 +253,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "sliding_window": config.windows.iter().flatten().next(),
         "chunked_attention": config.extras.chunks_attention,
         "latent_rank": config.attention.latent,
-        "recurrent_layers": config.layers - config.attention_layers().count(),
+        "recurrent_layers": (0..config.layers).filter(|&layer| !groups.state_rows(layer).is_empty()).count(),
         "state_bytes": groups.state_bytes(),
         "kv_bytes_per_token": token_bytes * (1 + groups.windows().groups),
         "kv_bytes_per_token_beyond_window": token_bytes,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::ingress::cluster::Node;
 
-const MODELS: [&str; 9] = [
+const MODELS: [&str; 10] = [
     "llama-head-dim",
     "phi4",
     "gemma3",
@@ -21,6 +21,7 @@ const MODELS: [&str; 9] = [
     "deepseek-v3",
     "granite4-h",
     "glm5-next",
+    "deepseek-v4",
 ];
 pub const LLAMA: &str = MODELS[0];
 /// Stands for no adapter.

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from plan import (
+    DEEPSEEK_V4,
     FAMILIES,
     GEMMA4,
     GLM5_NEXT,
@@ -61,6 +62,16 @@ SIZES: dict[str, Json] = {
         "layer_types": ["linear_attention", "indexed_attention"],
         "mlp_layer_types": ["dense", "dense"],
         "linear_attn_config": {"num_heads": 2, "head_dim": 32, "gate_lower_bound": -0.25},
+    },
+    DEEPSEEK_V4: {
+        **ONE_KV_HEAD,
+        "num_hidden_layers": 3,
+        "compress_ratios": [4, 128, 4],
+        "o_groups": 2,
+        "index_n_heads": 2,
+        "index_topk": 512,
+        "n_routed_experts": 2,
+        "num_experts_per_tok": 2,
     },
     MISTRAL_LARGE4: {
         **SPARSE,

@@ -22,14 +22,14 @@ FAMILIES = {
     "Mamba-2": ["nemotron-h", "nemotron3"],
 }
 # These replace the hybrid and sparse families in some seeds, because they are both.
-QWEN4, GLM5_NEXT = "qwen4-exp", "glm5-next"
+QWEN4, GLM5_NEXT, DEEPSEEK_V4 = STATE_AND_INDEX = "qwen4-exp", "glm5-next", "deepseek-v4"
 # It replaces the sparse families in some seeds.
 MISTRAL_LARGE4 = "mistral-large4"
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3", QWEN4: QWEN4}
 TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
 # The families that have a prediction head.
-HEADS = ["deepseek-v3", "nemotron3", QWEN4, GLM5_NEXT, *FAMILIES["hybrid"], *FAMILIES["sparse"]]
+HEADS = ["deepseek-v3", "nemotron3", *STATE_AND_INDEX, *FAMILIES["hybrid"], *FAMILIES["sparse"]]
 # It replaces Gemma 3 in some seeds, and always has an assistant as its head.
 GEMMA4 = "gemma4"
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear", "silent", "lossy"]
@@ -155,10 +155,12 @@ class Plan:
             family = GLM5_NEXT
         if family in FAMILIES["sparse"] and random.Random(f"shared latents {seed}").random() < 0.25:
             family = MISTRAL_LARGE4
+        if family in FAMILIES["hybrid"] + FAMILIES["sparse"] and random.Random(f"compressed {seed}").random() < 0.25:
+            family, images = DEEPSEEK_V4, False
         if not has_stages(golden_config(family)):
             layouts = [layout.replace("-pp", "-tp") for layout in layouts]
         is_latent = family in [*FAMILIES["MLA"], *FAMILIES["sparse"], GLM5_NEXT, MISTRAL_LARGE4]
-        divides_tokens = not is_latent and family != QWEN4 and random.Random(f"tokens {seed}").random() < 0.25
+        divides_tokens = not is_latent and family not in STATE_AND_INDEX and random.Random(f"tokens {seed}").random() < 0.25
         if divides_tokens:
             layouts = ["-tp 2", "-tp 2", *layouts[:1]]
         head = family == GEMMA4 or family in HEADS and random.Random(f"head {seed}").random() < 0.6
@@ -266,7 +268,7 @@ class Plan:
         layout = self.layouts[index]
         # `--kv-tokens` would add memory for the windows or states of all sequences.
         memory = self.pool_tokens * token_bytes // (2 if layout else 1)
-        if self.family in [QWEN4, GLM5_NEXT]:
+        if self.family in STATE_AND_INDEX:
             # What a state and its checkpoint leave of the pool limits the index keys, and so the context. A stage reserves as
             # many blocks for them as the other does, which may be twice as large.
             memory += state_bytes * (4 if "-pp" in layout else 2)
@@ -359,7 +361,7 @@ def write_models(binary: str, family: str, work: Path, config: Json | None = Non
         text = config | {"hidden_size": 32, "num_hidden_layers": 2, "layer_types": config["layer_types"][:2]}
         assistant = {"model_type": "gemma4_assistant", "backbone_hidden_size": config["hidden_size"], "text_config": text}
         return model, synth("draft", assistant), vocab
-    if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], QWEN4, GLM5_NEXT, MISTRAL_LARGE4]:
+    if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], *STATE_AND_INDEX, MISTRAL_LARGE4]:
         # A model that drafts for itself has most of its proposals accepted.
         return model, model, vocab
     # A draft model cannot have recurrent state or index keys.

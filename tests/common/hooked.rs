@@ -15,8 +15,10 @@ use distkv_compute::device::{
     NgramBuffers, NgramState, NgramTable, Norm, PartOrder, Pass, Pooling, PositionEncoding, Result, StateLayer,
     StepImages, StepInput, StreamWrite, Window,
 };
+use distkv_compute::device::{Compressor, EndRotation, SelectedSlots, StateRows, WindowAttention};
 use distkv_engine::node::device::EngineDevice;
 use distkv_engine::node::{Instance, ModelParts, NodeError};
+use distkv_kv::entries::EntryLayer;
 use distkv_kv::index::IndexLayer;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvShape};
@@ -137,6 +139,7 @@ impl LayerKernels for Hooked {
         fn weigh_by_best(scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer);
         fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
         fn scale(x: &mut Buffer, rows: usize, factor: f32);
+        fn place_columns(x: &Buffer, rows: usize, first: usize, out: &mut Buffer);
         fn softcap(x: &mut Buffer, rows: usize, limit: f32);
         fn experts(x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer);
     }
@@ -176,6 +179,18 @@ impl SparseKernels for Hooked {
         fn merge_selections(layer: &IndexLayer, all: &Buffer, rows: usize, selection: &mut Buffer);
         fn attend_selected(shape: &AttentionShape, layer: KvLayer, pool: &KvPool, q: &Buffer, selection: &Buffer,
             o: &mut Buffer, lse: &mut Buffer);
+    }
+}
+
+impl CompressedKernels for Hooked {
+    forward! {
+        fn rotate_ends(rope: usize, how: EndRotation<'_, Vector>, dim: usize, x: &mut Buffer);
+        fn compress(compressor: &Compressor<Vector>, rope: usize, state: StateRows, pool: &KvPool, x: &Buffer,
+            entries: &mut Buffer);
+        fn store_entries(layer: &EntryLayer, pool: &KvPool, entries: &Buffer);
+        fn select_slots(slots: SelectedSlots, selection: &mut Buffer);
+        fn attend_window(attention: &WindowAttention, pool: &KvPool, q: &Buffer, keys: &Buffer, o: &mut Buffer,
+            lse: &mut Buffer);
     }
 }
 

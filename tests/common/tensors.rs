@@ -9,16 +9,19 @@ use safetensors::{Dtype, SafeTensors};
 /// Shapes and values by name, of a checkpoint in f32.
 pub type Tensors = BTreeMap<String, (Vec<usize>, Vec<f32>)>;
 
+/// Tensors of other types, such as tables of integers, stay as they are.
 pub fn edit(dir: &Path, change: impl FnOnce(&mut Tensors)) {
-    let path = dir.join("model.safetensors");
-    let bytes = std::fs::read(&path).unwrap();
-    let values = |tensor: &TensorView<'_>| {
-        (tensor.shape().to_vec(), tensor.data().as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect())
-    };
-    let mut tensors: Tensors =
-        SafeTensors::deserialize(&bytes).unwrap().iter().map(|(name, tensor)| (name.into(), values(&tensor))).collect();
-    change(&mut tensors);
-    write(&path, &tensors);
+    edit_stored(dir, |stored| {
+        let values = |bytes: Vec<u8>| bytes.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
+        let floats: Stored;
+        (floats, *stored) = std::mem::take(stored).into_iter().partition(|(_, (dtype, ..))| *dtype == Dtype::F32);
+        let mut tensors: Tensors =
+            floats.into_iter().map(|(name, (_, shape, bytes))| (name, (shape, values(bytes)))).collect();
+        change(&mut tensors);
+        for (name, (shape, values)) in tensors {
+            stored.insert(name, (Dtype::F32, shape, bytemuck::cast_slice(&values).to_vec()));
+        }
+    });
 }
 
 /// Types, shapes and bytes by name.

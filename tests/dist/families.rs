@@ -12,13 +12,14 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 27] = [
+const MODELS: [&str; 28] = [
     "apertus",
     "apertus1.5",
     "deepseek-v2",
     "deepseek-v2-lite",
     "deepseek-v3",
     "deepseek-v3.2",
+    "deepseek-v4",
     "glm4-moe-lite",
     "glm5",
     "glm5-next",
@@ -63,7 +64,7 @@ fn continue_from(tier: Tier) {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), DType::F32);
         // In the small pool, further index keys would evict the state's checkpoint, so the first request ends right after one.
-        let has_both = files.config.delta_shape().is_some() && files.config.index_shape().is_some();
+        let has_both = files.config.has_state() && files.config.index_shape().is_some();
         let generated = if tier == Tier::Creditor && has_both { 17 } else { FIRST };
         let pool = if tier == Tier::Creditor { 64 } else { 1024 };
         // A planned move into the small pool could evict the checkpoint.

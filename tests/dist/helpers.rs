@@ -137,6 +137,7 @@ fn idle_engines_pass_on_recurrent_states_windows_and_index_keys() {
         "gemma4-e",
         "gpt-oss",
         "deepseek-v3.2",
+        "deepseek-v4",
         "glm5",
         "glm5-next",
         "mistral-large4",

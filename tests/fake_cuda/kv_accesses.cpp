@@ -87,12 +87,15 @@ template <class A> std::vector<Range> planned_pages(const Launch &launch, const 
     return pages_of(heads_layer(p.kv, p, plan->second.head_dim, launch.is_fp8(), p.block_stride), plan->second.batch);
 }
 
-// Each sequence writes the blocks that have this layer's part of its state, and may read those of a checkpoint.
-// The first bytes of a block stand for all of it.
-Accesses state_accesses(const GatedDelta &p) {
-    const Layer layer{p.pool, sizeof(float), sizeof(float) * p.page_floats};
+uint32_t state_lines(const GatedDelta &p) {
     const uint32_t channels = 2 * p.key_heads * p.key_dim + p.value_heads * p.value_dim;
-    const uint32_t lines = p.key_dim * p.value_heads + (p.taps - 1) * ((channels + p.value_dim - 1) / p.value_dim);
+    return p.key_dim * p.value_heads + (p.taps - 1) * ((channels + p.value_dim - 1) / p.value_dim);
+}
+
+// Each sequence writes the blocks that have these `lines` of its state, and may read those of a checkpoint.
+// The first bytes of a block stand for all of it. P is GatedDelta or StateLines.
+template <class P> Accesses state_accesses(const P &p, uint32_t lines) {
+    const Layer layer{p.pool, sizeof(float), sizeof(float) * p.page_floats};
     const uint32_t block_lines = p.page_floats / p.value_dim * p.pool_layers;
     const uint32_t first = p.first_line / block_lines, last = (p.first_line + lines - 1) / block_lines;
     Accesses accesses;
@@ -109,6 +112,20 @@ Accesses state_accesses(const GatedDelta &p) {
 // The first bytes of the pool layer that has a model layer's first tile stand for all its keys in an index block.
 Layer index_layer(const IndexKeys &keys) {
     return {static_cast<const char *>(keys.pool) + keys.first_tile / keys.page_tiles * keys.layer_stride, 1, keys.layer_bytes};
+}
+
+std::vector<Range> stored_entries(const EntriesStore &p) {
+    const Entries &entries = p.entries;
+    std::vector<Range> ranges;
+    for (const Slot *row = p.slots; row < p.slots + *p.rows; row++) {
+        if (row->block == NOT_STORED || (row->position + 1) % entries.ratio != 0)
+            continue;
+        const uint32_t slot = entries.first_slot + row->position % entries.covered_tokens / entries.ratio * entries.stride;
+        const char *const base = static_cast<const char *>(entries.pool) + slot / entries.block_tokens * entries.layer_stride;
+        const size_t bytes = entries.dim * (entries.fp8 ? 1 : 2);
+        ranges.push_back(Layer{base, bytes, bytes * entries.block_tokens}.tokens(row->block, slot % entries.block_tokens, 1));
+    }
+    return ranges;
 }
 
 std::vector<Range> kv_reads(const Launch &launch, const software_grid &grid) {
@@ -141,6 +158,8 @@ std::vector<Range> kv_writes(const Launch &launch) {
         return slots_of(latent_layer(p->pool, *p, p->rank + p->rope_dim + p->padding, p->fp8), p->slots, *p->rows);
     if (const auto *p = launch.of<IndexAppend>("index_append_"))
         return slots_of(index_layer(p->keys), p->slots, *p->rows);
+    if (const auto *p = launch.of<EntriesStore>("entries_store_"))
+        return stored_entries(*p);
     return {};
 }
 
@@ -157,7 +176,9 @@ Accesses kv_accesses(const software_kernel &kernel, const software_grid &grid, c
         return {pages_of(layer, {p->step, p->seqs, p->pages}), slots_of(layer, p->slots, p->step->rows)};
     }
     if (const auto *p = launch.of<GatedDelta>("delta_convolve_"))
-        return state_accesses(*p);
+        return state_accesses(*p, state_lines(*p));
+    if (const auto *p = launch.of<AttendWindow>("window_remember_"))
+        return state_accesses(p->state, p->tokens);
     if (const auto *p = launch.of<CopyParts>("copy_parts")) {
         Accesses accesses;
         for (uint32_t i = 0; i < grid.blocks[1]; i++)

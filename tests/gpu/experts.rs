@@ -6,7 +6,7 @@ use std::ops::Range;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
 use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
-use distkv_compute::device::experts::{Expert, ExpertGroups, Experts, Gating, Routing};
+use distkv_compute::device::experts::{Expert, ExpertGroups, Experts, Gating, Routing, Scoring};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor, Scales};
 use distkv_compute::device::{HeadRows, Norm, Pass, StepImages, StepInput};
@@ -109,7 +109,7 @@ impl Case {
                 .expect("not empty"),
             routing: Routing {
                 chosen: random.random_range(1..=experts.min(6)),
-                logistic: random.random(),
+                scoring: Scoring::sigmoid_if(random.random()),
                 normalised: random.random(),
                 scale: 1.5,
                 groups: None,
@@ -166,6 +166,7 @@ impl Case {
         }
         let (gating, routing, held) = (self.gating, self.routing, self.held.clone().unwrap_or(0..self.experts));
         let layer = Experts {
+            table: None,
             first_site: 0,
             router,
             router_bias,
@@ -251,7 +252,7 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
     for (rows, experts, count, is_v3) in [(5, 160, 8, false), (4, 256, 8, true), (33, 12, 4, true), (130, 8, 4, false)]
     {
         let groups = Some(ExpertGroups { count, chosen: count / 2, by_top_two: is_v3 });
-        let routing = Routing { chosen: 3, logistic: is_v3, normalised: is_v3, scale: 2.5, groups };
+        let routing = Routing { chosen: 3, scoring: Scoring::sigmoid_if(is_v3), normalised: is_v3, scale: 2.5, groups };
         let any = Case::random(&mut random, rows as u64);
         let case = Case { quantized: None, rows, hidden: 64, ffn: 32, experts, biased: is_v3, routing, ..any };
         cases.push((case, Element::Bf16));

@@ -150,7 +150,7 @@ impl Model {
 pub fn condition(files: &mut ModelFiles) {
     let config = &mut files.config;
     if let Some(mixture) = &mut config.mixture {
-        (mixture.routing.chosen, mixture.routing.groups) = (mixture.experts, None);
+        (mixture.routing.chosen, mixture.routing.groups, mixture.hashed_layers) = (mixture.experts, None, 0);
     }
     if config.delta_shape().is_some() {
         config.extras.norm_offset = 0.0;
@@ -159,7 +159,7 @@ pub fn condition(files: &mut ModelFiles) {
     let variance = match (0..config.layers).find_map(|layer| files.weights.get(Param::Layer(layer, LayerParam::QNorm)))
     {
         Some(_) => (1.0 + config.extras.norm_offset).powi(2),
-        None if config.family == Family::Phi3 => 1.0,
+        None if matches!(config.family, Family::Phi3 | Family::DeepseekV4) => 1.0,
         None => 4.0,
     };
     config.select_tokens(SELECTED_KEYS);

@@ -34,8 +34,8 @@ const DEPTH: usize = 3;
 /// The largest difference of a logit, as a fraction of their range.
 const LIMIT: f32 = 1e-3;
 /// One model for each kind of layer.
-const KINDS: [&str; 8] =
-    ["glm4-moe", "qwen3.5", "qwen4-exp", "deepseek-v3", "glm5", "glm5-next", "nemotron3", "gemma4-e"];
+const KINDS: [&str; 9] =
+    ["glm4-moe", "qwen3.5", "qwen4-exp", "deepseek-v3", "glm5", "glm5-next", "deepseek-v4", "nemotron3", "gemma4-e"];
 
 #[derive(Deserialize)]
 struct Golden {
@@ -145,7 +145,7 @@ fn difference_to_golden(name: &str, dir: &Path, chunk: usize) -> f32 {
     let (mut golden, files) = (golden(name), open(dir));
     let node = Drafting::start(&Setup { chunk, ..setup(&[512]) }, &files);
     // A step that takes a checkpoint of a recurrent state verifies no proposal.
-    golden.logits.retain(|drafts| files.config.delta_shape().is_none() || drafts.length % 16 != 0);
+    golden.logits.retain(|drafts| !files.config.has_state() || drafts.length % 16 != 0);
     let worst = |GoldenDrafts { length, steps }: &GoldenDrafts| {
         let found = node.after(&golden.tokens[..*length]);
         assert_eq!(found.len(), DEPTH, "{name}, after {length} tokens");
@@ -272,7 +272,7 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
         let dir = narrow_golden(name, 1);
         for tier in Tier::ALL {
             let mut files = open_short(dir.path());
-            let has_state = files.config.delta_shape().is_some();
+            let has_state = files.config.has_state();
             let has_both = has_state && files.config.index_shape().is_some();
             // In a full pool, the second state of a verification evicts the last checkpoint, unless write-back happens to
             // be faster. A hybrid model's first request therefore ends right after a checkpoint. With growing index keys,
@@ -309,7 +309,7 @@ fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_pla
         let (mut files, mut length, mut pools) = (open_short(dir.path()), 160, [64, 512, 512]);
         // Drafts need a second state. It must fit beside the growing index keys, into the quarter of the pool that a
         // borrowing request leaves free.
-        if files.config.delta_shape().is_some() && files.config.index_shape().is_some() {
+        if files.config.has_state() && files.config.index_shape().is_some() {
             (files.config.max_positions, length, pools) = (1280, 1000, [1024; 3]);
         }
         let prompt = prompt(1, length);

@@ -18,9 +18,10 @@ use tempfile::TempDir;
 use crate::common::golden::GoldenModel;
 use crate::common::tensors;
 
-pub const MODELS_WITH_HEADS: [&str; 11] = [
+pub const MODELS_WITH_HEADS: [&str; 12] = [
     "deepseek-v3",
     "deepseek-v3.2",
+    "deepseek-v4",
     "glm4-moe",
     "glm4-moe-lite",
     "glm5",

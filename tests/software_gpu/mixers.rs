@@ -83,6 +83,19 @@ fn shared_and_padded_latents_and_scaled_heads_match_the_reference() {
 }
 
 #[test]
+fn compressed_attention_matches_the_reference() {
+    check(AMPERE, "goldens lent --models deepseek-v4");
+}
+
+/// The heads are as large as the published ones, and do not fill the last thread block.
+#[test]
+fn the_self_test_passes_with_compressed_attention_and_hash_routing() {
+    let folder = tempfile::tempdir().unwrap();
+    let fields = json!({"num_hidden_layers": 3, "head_dim": 512, "num_attention_heads": 6, "o_groups": 2});
+    succeeds(generate(&golden(folder.path(), "deepseek-v4", fields), "a").args(["--kv-dtype", "fp8"]));
+}
+
+#[test]
 fn the_self_test_passes_with_index_keys_in_fp8() {
     let folder = tempfile::tempdir().unwrap();
     succeeds(generate(&golden(folder.path(), "glm5-next", json!({})), "a").args(["--kv-dtype", "fp8"]));
@@ -118,6 +131,7 @@ mod long {
             ("deepseek-v2-lite", &latent),
             ("glm5", &sparse),
             ("glm5-next", &["streams_balance", "streams_sum", "streams_write_weighted", "delta_recur_by_channel"]),
+            ("deepseek-v4", &["rotate_ends", "compress", "window_attend", "select_slots", "route_softplus"]),
             ("mistral-large4", &["scale_heads"]),
             ("nemotron3", &mamba),
             ("llama4-scout", &["weigh_by_best"]),
@@ -136,13 +150,13 @@ mod long {
     #[test]
     fn models_match_the_reference_on_hopper() {
         check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick,qwen4");
-        check(HOPPER, "goldens invariant --models glm5-next,mistral-large4");
+        check(HOPPER, "goldens invariant --models glm5-next,mistral-large4,deepseek-v4");
     }
 
     #[test]
     fn kv_can_reside_anywhere_and_steps_can_be_split() {
         check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite,deepseek-v3.2,granite4-h,qwen4-exp");
-        check(AMPERE, "borrowed tier halves --models glm5-next,mistral-large4");
+        check(AMPERE, "borrowed tier halves --models glm5-next,mistral-large4,deepseek-v4");
     }
 
     #[test]
@@ -150,6 +164,7 @@ mod long {
         for model in ["olmo3", "smollm3", "qwen3.5", "deepseek-v3", "glm4-moe-lite", "minimax-m2"].into_iter().chain([
             "apertus",
             "deepseek-v3.2",
+            "deepseek-v4",
             "glm5",
             "glm5-next",
             "mistral-large4",
@@ -165,6 +180,6 @@ mod long {
 
     #[test]
     fn f16_and_fp8_kv_match_the_reference() {
-        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp,glm5-next,mistral-large4");
+        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp,glm5-next,mistral-large4,deepseek-v4");
     }
 }

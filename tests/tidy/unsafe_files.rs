@@ -37,6 +37,7 @@ pub const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/attention_prefill.rs",        // SIMD intrinsics
     "compute/src/device/cpu/bandwidth.rs",                // SIMD intrinsics
     "compute/src/device/cpu/buffer.rs",                   // aligned memory shared between threads by rows
+    "compute/src/device/cpu/compressed.rs",               // states and entries in the pool; SIMD intrinsics
     "compute/src/device/cpu/delta.rs",                    // recurrent states in the pool; threads write disjoint heads
     "compute/src/device/cpu/dot.rs",                      // SIMD intrinsics
     "compute/src/device/cpu/encoder.rs",                  // threads write disjoint rows and heads
@@ -67,6 +68,7 @@ pub const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/threads.rs",                  // workers borrow a closure while its caller waits
     "compute/src/device/cpu/wide_gemm.rs",                // SIMD intrinsics
     "compute/src/device/cpu/winograd.rs",                 // SIMD intrinsics and assembly code
+    "compute/src/device/cuda/attention/compressed.rs",    // kernel launches with raw pointers
     "compute/src/device/cuda/attention/paged.rs",         // kernel launches with raw pointers
     "compute/src/device/cuda/encoder.rs",                 // kernel launches with raw pointers
     "compute/src/device/cuda/driver/bandwidth.rs",        // kernel launches with raw pointers

@@ -227,6 +227,12 @@ fn inspect_counts_quantization_and_recommends_layouts() {
     let share = report["longest_context"].as_f64().unwrap() / report["memory_plan"]["pool_tokens"].as_f64().unwrap();
     // Its index blocks take half as much as its latents.
     assert!((0.65..0.67).contains(&share), "{report}");
+    let fp8 = json!({"quant_method": "fp8", "fmt": "e4m3", "scale_fmt": "ue8m0", "weight_block_size": [128, 128]});
+    let report = inspect("deepseek-v4-pro", fp8, "--tensor-parallel-size 8 --json");
+    let report: Value = serde_json::from_str(&report).unwrap();
+    // Its 1.55 trillion weights of experts take 5 bits each on a GPU, which is 113 GiB per rank.
+    assert!((113.0..120.0).contains(&(report["memory_plan"]["weights"].as_f64().unwrap() / GIB)), "{report}");
+    assert!(report["longest_context"].as_u64().unwrap() >= 1 << 20, "{report}");
     let report = inspect("qwen3.8-flash-next", Value::Null, "--tensor-parallel-size 2 --host-memory 64GiB");
     assert!(report.contains("the n-gram table takes 95.") && report.contains("more than one host has"), "{report}");
 }
@@ -320,6 +326,12 @@ mod long {
             "kv_source_layers": [0, 1, 2, 3, 4, 5, 6, 3]
         });
         assert_planned_from_the_config("mistral-large-4", Some(Quantization::Fp8(Scaling::Block)), 8, fewer);
+    }
+
+    #[test]
+    fn a_config_gives_the_plan_of_the_activations_of_deepseek_v4() {
+        let fewer = json!({"num_hidden_layers": 4, "n_routed_experts": 16});
+        assert_planned_from_the_config("deepseek-v4-flash", Some(Quantization::Fp8(Scaling::Block)), 4, fewer);
     }
 
     #[test]
@@ -425,6 +437,24 @@ mod long {
         let server = Server::start(host.serve(&model, "-tp 4 --step-timeout-ms 0 --host-kv-memory 0"));
         complete(&server.url, 9000).unwrap();
         assert_plan_holds(&server, 2816);
+    }
+
+    #[test]
+    fn deepseek_v4_flash_starts_as_planned_on_four_gpus() {
+        let host = with_nccl(Host::new("h200", 4, 250));
+        let model = hollow_with(&host, "deepseek-v4-flash", Some(Quantization::Fp8(Scaling::Block)), json!({}));
+        let server = Server::start(host.serve(&model, "-tp 4 --step-timeout-ms 0 --host-kv-memory 0"));
+        complete(&server.url, 9000).unwrap();
+        assert_plan_holds(&server, 6 << 10);
+    }
+
+    #[test]
+    fn deepseek_v4_pro_starts_as_planned_on_eight_gpus() {
+        let host = with_nccl(Host::new("h200", 8, 250));
+        let model = hollow_with(&host, "deepseek-v4-pro", Some(Quantization::Fp8(Scaling::Block)), json!({}));
+        let server = Server::start(host.serve(&model, "-tp 8 --step-timeout-ms 0 --host-kv-memory 0"));
+        complete(&server.url, 9000).unwrap();
+        assert_plan_holds(&server, 8 << 10);
     }
 
     #[test]

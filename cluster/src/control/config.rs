@@ -27,6 +27,8 @@ pub struct Config {
     pub profile: Profile,
     /// KV shape of the model; `None` for an instance that only lends memory.
     pub shape: Option<KvShape>,
+    /// [`Sizes::layers`](super::cost::Sizes::layers); `None` stands for the layers of `shape`.
+    pub layers: Option<u32>,
     /// See [`Sizes::top_k`](super::cost::Sizes::top_k).
     pub top_k: Option<usize>,
     /// See [`Row::index_span`](super::row::Row::index_span).
@@ -76,6 +78,7 @@ impl Config {
             authority: Authority::Open,
             profile,
             shape: None,
+            layers: None,
             top_k: None,
             index_span: None,
             query_bytes: 0,

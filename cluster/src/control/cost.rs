@@ -53,6 +53,7 @@ const PREFILL_LAUNCHES: f64 = 5.0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sizes {
     pub block_tokens: u32,
+    /// The layers that exchange queries with creditors.
     pub layers: u32,
     /// KV bytes of one token, over all layers.
     pub token_bytes: u64,
@@ -69,6 +70,12 @@ impl Sizes {
         let query_bytes = 2 * u64::from(shape.layers) * heads.heads as u64 * head_dim;
         let token_bytes = shape.token_bytes() as u64;
         Self { block_tokens: shape.block_tokens, layers: shape.layers, token_bytes, query_bytes, top_k: None }
+    }
+
+    /// The same for a sparse model. Its `layers` may be more than a block has, if they share a block's layers.
+    pub fn sparse(self, top_k: usize, layers: u32) -> Self {
+        let query_bytes = self.query_bytes / u64::from(self.layers) * u64::from(layers);
+        Self { layers, query_bytes, top_k: Some(top_k), ..self }
     }
 
     /// Roofline estimate for a dense transformer, which has about 12 × hidden² weights per layer.

@@ -123,7 +123,7 @@ impl<'a> CreditorsView<'a> {
         let (shape, links) = (self.peers.config.shape?, Vec::<LinkRow>::from_iter(self.peers.links.rows()));
         let sizes = Sizes {
             block_tokens: shape.block_tokens,
-            layers: shape.layers,
+            layers: self.peers.config.layers.unwrap_or(shape.layers),
             token_bytes: shape.token_bytes() as u64,
             query_bytes: self.peers.config.query_bytes,
             top_k: self.peers.config.top_k,

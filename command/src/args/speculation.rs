@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use distkv_engine::engine::speculation::{MAX_PROPOSED, SpeculationConfig};
+use distkv_kv::rblock::KvDtype;
 use distkv_model::config::Family;
 use distkv_model::hub::HubModel;
 use distkv_model::load::ModelFiles;
@@ -76,8 +77,8 @@ impl SpeculationOptions {
         let could_help = bytes > 0 && self.head_excluded_by().is_none() && files.check_generates().is_ok();
         if config.has_head() {
             tracing::info!(model = name, "loading the prediction head");
-        } else if let Some(with_head) = config.with_head().filter(|_| could_help) {
-            let more_kv = 100.0 / (with_head.attention_layers().count() - 1) as f64;
+        } else if could_help && config.with_head().is_some() {
+            let more_kv = 100.0 / f64::from(config.kv_shape(1, KvDtype::Bf16).layers);
             status_line(format_args!(
                 "`{name}` has a prediction head, which can speed up decoding; --prediction-head loads it, for {} of \
                  weights and {more_kv:.0}% more KV memory per token",
@@ -143,6 +144,9 @@ pub fn warn_of_missing_head(ModelFiles { name, config, overrides, .. }: &ModelFi
             tracing::warn!(
                 "--prediction-head has no effect: the head of `{name}` is a separate checkpoint; give it with --assistant-model"
             )
+        }
+        None if config.family == Family::DeepseekV4 => {
+            tracing::warn!("--prediction-head has no effect: `index_topk` of `{name}` is below its `sliding_window`")
         }
         None => {
             tracing::warn!("--prediction-head has no effect: no head is supported for the architecture of `{name}`")

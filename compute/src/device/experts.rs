@@ -8,13 +8,28 @@ use serde::{Deserialize, Serialize};
 pub struct Routing {
     /// Experts per token (top-k).
     pub chosen: usize,
-    /// Routing weights are the sigmoid of each router score, rather than a softmax over all experts.
-    pub logistic: bool,
+    pub scoring: Scoring,
     /// Renormalize the weights of the selected experts to sum to 1.
     pub normalised: bool,
     /// Factor on the routing weights.
     pub scale: f32,
     pub groups: Option<ExpertGroups>,
+}
+
+/// How a router's score becomes an expert's weight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scoring {
+    /// Over all experts.
+    Softmax,
+    Sigmoid,
+    /// The square root of the softplus. It needs [normalized](Routing::normalised) weights, and no groups.
+    SqrtSoftplus,
+}
+
+impl Scoring {
+    pub fn sigmoid_if(is_sigmoid: bool) -> Self {
+        if is_sigmoid { Self::Sigmoid } else { Self::Softmax }
+    }
 }
 
 /// Group-limited routing (DeepSeek): the experts form equal, consecutive groups, and only the best groups' are selected.
@@ -69,6 +84,9 @@ pub struct Experts<M, V> {
     pub router_bias: Option<V>,
     /// Score correction bias: affects which experts are selected, but not their weights.
     pub correction: Option<V>,
+    /// Hash routing, with [`Scoring::SqrtSoftplus`]: the experts of each token, `[vocabulary, chosen]`. The scores then only
+    /// weight them.
+    pub table: Option<V>,
     /// One multiplier per expert, applied to that expert's output.
     pub scales: Option<V>,
     /// The experts from `first` on, of the `total` that the router scores. Other ranks hold the rest.

@@ -31,12 +31,6 @@ pub trait HeadKernels: Storage {
         unreachable!("this device has no prediction head");
     }
 
-    /// Copies `x` to the columns of `out` from `first` on, and leaves the others. Both have the compute dtype.
-    fn place_columns(&mut self, x: &Self::Buffer, rows: usize, first: usize, out: &mut Self::Buffer) {
-        let _ = (x, rows, first, out);
-        unreachable!("this device has no prediction head");
-    }
-
     /// True if [`rope_append`](super::MixerKernels::rope_append) leaves its work in this step to the attention kernel,
     /// which must then run even if nothing needs its output.
     fn appends_in_attention(&self) -> bool {

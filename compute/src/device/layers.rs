@@ -133,6 +133,9 @@ pub trait LayerKernels: Storage {
     /// dtype.
     fn copy_slice(&mut self, x: &Self::Buffer, rows: usize, first: usize, out: &mut Self::Buffer);
 
+    /// Copies `x` to the columns of `out` from `first` on, and leaves the others. Both have the compute dtype.
+    fn place_columns(&mut self, x: &Self::Buffer, rows: usize, first: usize, out: &mut Self::Buffer);
+
     /// Copies `rows` rows, each of `parts` equal parts, into the `order` from the other one. Both buffers have one width
     /// and dtype.
     fn reorder_parts(&mut self, x: &Self::Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Self::Buffer);

@@ -7,6 +7,7 @@
 //! | [`LayerKernels`] | the kernels that treat each row by itself: linear layers, norms, experts |
 //! | [`MixerKernels`] | the kernels that mix tokens through the pool: attention and recurrences |
 //! | [`SparseKernels`] | the indexer of sparse attention, and attention to the keys that it selects |
+//! | [`CompressedKernels`] | compressors, and attention to a window in the recurrent state |
 //! | [`StreamKernels`] | the kernels of a model with several residual streams |
 //! | [`NgramKernels`] | the kernels of hashed n-gram embeddings |
 //! | [`ImageKernels`] | the kernels that only images need |
@@ -26,6 +27,7 @@
 //! when it is the first to need a cuBLASLt shape, an attention plan, or a larger scratch or staging buffer.
 
 pub mod adapters;
+mod compressed;
 pub mod cpu;
 pub mod cuda;
 pub mod disk;
@@ -55,8 +57,13 @@ mod turns;
 use distkv_kv::error::MemoryError;
 
 pub use adapters::AdapterKernels;
+pub use compressed::{
+    CompressedKernels, Compressor, CompressorShape, EndRotation, MAX_COMPRESSED_DIM, SelectedSlots, StateRows,
+    WindowAttention,
+};
 pub use distkv_kv::groups::KvLayer;
 pub use distkv_kv::heads::{AttentionShape, LayerAttention, Window};
+pub use distkv_kv::index::Pooler;
 pub use distkv_kv::step::{AttnSeq, HeadRows, RowSlot, StepImages, StepInput, StepKind};
 pub use encoders::{
     Activation, EmbeddingTables, EncoderKernels, Mlp, PackedBatch, PackedInput, PackedRow, PoolingMode, Projection,
@@ -130,6 +137,7 @@ pub trait Device:
     + LayerKernels
     + MixerKernels
     + SparseKernels
+    + CompressedKernels
     + StreamKernels
     + NgramKernels
     + ImageKernels
@@ -145,6 +153,7 @@ impl<
         + LayerKernels
         + MixerKernels
         + SparseKernels
+        + CompressedKernels
         + StreamKernels
         + NgramKernels
         + ImageKernels
@@ -159,7 +168,7 @@ impl<
 /// The traits of a [`Device`], for code that calls a particular one.
 pub mod prelude {
     pub use super::{
-        AdapterKernels, Exchange, HeadKernels, ImageKernels, LayerKernels, MixerKernels, NgramKernels, Sampling,
-        SparseKernels, Steps, Storage, StreamKernels,
+        AdapterKernels, CompressedKernels, Exchange, HeadKernels, ImageKernels, LayerKernels, MixerKernels,
+        NgramKernels, Sampling, SparseKernels, Steps, Storage, StreamKernels,
     };
 }

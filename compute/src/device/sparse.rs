@@ -8,9 +8,10 @@
 //! selection. While a row has no more keys than it may select, their scores are not computed, and are 0.
 //!
 //! With [`Pooling`], a key stands for a group of tokens. A row selects among the complete groups, and also attends to the
-//! tokens after the last of them.
+//! tokens after the last of them. In [compressed attention](super::CompressedKernels), it attends only to one entry for
+//! each selected group.
 
-use distkv_kv::index::{IndexKeys, IndexLayer};
+use distkv_kv::index::{IndexKeys, IndexLayer, Pooler};
 use distkv_kv::pool::KvPool;
 use serde::{Deserialize, Serialize};
 
@@ -27,8 +28,7 @@ pub struct IndexShape {
     pub top_k: usize,
     /// Tokens per key.
     pub pooling: usize,
-    /// Keys are pooled with [gates](Pooling::Gated).
-    pub has_gates: bool,
+    pub pooler: Pooler,
     /// See [`Rope::interleaved`](super::Rope::interleaved); it may differ from the layer's attention.
     pub interleaved: bool,
 }
@@ -42,12 +42,16 @@ impl IndexShape {
 
     /// The most tokens that a row attends to.
     pub const fn selected_tokens(&self) -> usize {
-        (self.top_k + 1) * self.pooling - 1
+        if matches!(self.pooler, Pooler::Compressor) { self.top_k } else { (self.top_k + 1) * self.pooling - 1 }
+    }
+
+    pub fn has_gates(&self) -> bool {
+        self.pooler == Pooler::Gated
     }
 
     /// True if the tiles of `layer` have the planes that these keys need.
     pub fn fits(&self, layer: &IndexLayer) -> bool {
-        layer.tile_bytes == IndexKeys::planes(self.pooling, self.has_gates) * layer.plane_bytes
+        layer.tile_bytes == IndexKeys::planes(self.pooling, self.pooler) * layer.plane_bytes
     }
 
     /// Elements per row of a selection of tokens.
@@ -63,6 +67,8 @@ pub enum Pooling<'a, V, B> {
     /// Each element is a weighted mean, by the softmax over the group of `gates + bias`. The gates have the shape of the
     /// keys, and the bias is `[pooling, dim]`.
     Gated { gates: &'a B, bias: &'a V },
+    /// A [`Compressor`](super::Compressor) has left the group's key in the row of its last token.
+    Compressed,
 }
 
 /// The positions in one row of a selection.

@@ -230,6 +230,7 @@ fn launches_per_layer(share: &Share) -> usize {
         (share.config.mixture.is_some(), 3),
         (share.config.attention.latent.is_some(), 7),
         (share.config.index_shape().is_some(), 8),
+        (true, share.config.mixers[0].compressed().map_or(0, |layer| 3 * layer.output_groups)),
         (share.config.extras.streams.is_some(), 16),
         (share.vocab.len() < share.config.vocab, 4),
         (share.token_part().count > 1, 4),
@@ -258,7 +259,12 @@ fn further_attention_bytes(share: &Share) -> usize {
         // The indexer's queries, both selections, and a page of 12 bytes for each selected token.
         let sparse =
             config.index_shape().map_or(0, |it| 2 * it.heads * it.dim + 8 * it.top_k + 20 * it.selected_tokens());
-        return sparse + if ranks > 1 { 3 * config.attention.q_width() } else { 0 };
+        // Compressed attention has bottlenecks, the output of one group of heads, and its compressors' inputs in f32.
+        let compressed = config.mixers[0].compressed().map_or(0, |it| {
+            let (heads, outputs) = (config.attention, (it.output_groups + 1) * it.output_rank);
+            6 * it.query_rank + 2 * (outputs + heads.q_width() / it.output_groups) + 32 * heads.head_dim
+        });
+        return sparse + compressed + if ranks > 1 { 3 * config.attention.q_width() } else { 0 };
     };
     let [queries, values] = [shape.qk_dim(), shape.value_dim].map(|dim| shape.heads * dim);
     let form = match config.index_shape() {

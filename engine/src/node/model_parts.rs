@@ -7,7 +7,6 @@ use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::cuda::{Features, LendingOptions};
 use distkv_kv::groups::LocalGroups;
-use distkv_kv::index::IndexKeys;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_model::adapter::Targets;
 use distkv_model::config::ModelConfig;
@@ -228,8 +227,7 @@ impl ModelParts {
             return Err(DeviceError::Unsupported(problem).into());
         }
         // A layer that shares latents can have an indexer, but adds no room for its keys to a block.
-        let tiles = |keys: &IndexKeys| IndexKeys { layers: 1, ..*keys }.span(&shape);
-        if let Some(keys) = config.layer_groups().index_keys().filter(|keys| keys.layers > tiles(keys)) {
+        if let Some(keys) = config.layer_groups().index_keys().filter(|keys| keys.layers > keys.block_tiles(&shape)) {
             let problem = format!("the index keys of {} layers take more memory than the latents", keys.layers);
             return Err(DeviceError::Unsupported(problem).into());
         }

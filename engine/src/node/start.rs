@@ -13,13 +13,13 @@ use distkv_cluster::lane::hello::BlockPart;
 use distkv_cluster::policy::locator::ClusterLocator;
 use distkv_compute::device::cpu::CpuDevice;
 use distkv_compute::device::cuda::CudaDevice;
-use distkv_compute::device::{DeviceError, IndexShape, nvtx};
+use distkv_compute::device::{DeviceError, IndexShape, Pooler, nvtx};
 use distkv_fabric::Memory;
 use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::tiers::Tiers;
-use distkv_model::config::Head;
+use distkv_model::config::{Head, ModelConfig};
 use distkv_model::share::{Layout, LayoutError, Share};
 use distkv_model::transformer::{LoadError, Transformer};
 use distkv_schedule::interface::SplitSteps;
@@ -229,8 +229,7 @@ impl Instance {
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
             assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };
         }
-        let top_k = transformer.config().index_shape().map(|index| index.selected_tokens());
-        let sizes = Sizes { top_k, ..Sizes::of(&shape, &transformer.config().layer_attention(0).heads) };
+        let sizes = sizes(transformer.config(), &shape);
         assembly.describe_blocks(shape, sizes, transformer.local_groups(pool.shape()));
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
@@ -316,7 +315,8 @@ pub(super) fn debtor_config<D: EngineDevice>(
     let gathers = matches!(parts.device, DeviceName::Cuda(_)) && !parts.batch_invariant;
     let sparse = |index: IndexShape| {
         let gather_kernel = gathers.then(|| D::host_holder(config, parts, instance)).transpose();
-        gather_kernel.map(|gather_kernel| SparseConfig { top_k: index.selected_tokens(), gather_kernel })
+        let (top_k, has_entries) = (index.selected_tokens(), index.pooler == Pooler::Compressor);
+        gather_kernel.map(|gather_kernel| SparseConfig { top_k, has_entries, gather_kernel })
     };
     Ok(DebtorConfig {
         instance,
@@ -333,4 +333,11 @@ pub(super) fn debtor_config<D: EngineDevice>(
         leases,
         strict: config.require_rdma || config.fabric != FabricChoice::Auto,
     })
+}
+
+/// What the costs of a model with blocks of this `shape` depend on.
+fn sizes(config: &ModelConfig, shape: &KvShape) -> Sizes {
+    let dense = Sizes::of(shape, &config.layer_attention(0).heads);
+    let layers = config.layer_groups().pooled().count() as u32;
+    config.index_shape().map_or(dense, |index| dense.sparse(index.selected_tokens(), layers))
 }

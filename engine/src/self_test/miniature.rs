@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::experts::Gating;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_model::config::{Head, Mixer, Mixture, ModelConfig, Ngrams};
+use distkv_model::config::{Compressed, Head, History, Mixer, Mixture, ModelConfig, Ngrams};
 use distkv_model::params::OptionalParams;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
 use rand::{Rng, SeedableRng};
@@ -30,6 +30,8 @@ const NGRAM_HEAD_ROWS: u32 = 31;
 const NGRAM_SHARDS: usize = 8;
 /// The longest sliding window and interval of query scaling, in tokens. The test's sequences are longer.
 const SPAN: u32 = 24;
+/// The most tokens per local entry of compressed attention. Some of these groups cross the end of an rBlock.
+const LOCAL_RATIO: usize = 10;
 /// Random activations exceed this limit, and never a published one.
 const ACTIVATION_LIMIT: f32 = 1.5;
 /// Keeps a decay by channel slow, for the reason that `random_tensor` gives for [`LayerParam::DeltaLogRate`].
@@ -139,6 +141,11 @@ impl Miniature {
                 (Size::Small | Size::Full, Param::Layer(_, LayerParam::ExpertScales)) => {
                     Tensor::plain(format.dtype, shape, &vec![1.0; shape.1])
                 }
+                (_, Param::Layer(layer, LayerParam::ExpertTable)) => {
+                    let experts = config.experts(layer).map_or(1, |mixture| mixture.experts);
+                    let table = (0..shape.0 * shape.1).map(|_| random.random_range(0..experts) as f32);
+                    Tensor::plain(DType::F32, shape, &Vec::from_iter(table))
+                }
                 // With these rates, the decays of a head's channels span their whole range.
                 (_, Param::Layer(_, LayerParam::DeltaLogRate)) if config.extras.least_log_decay < 0.0 => {
                     Tensor::plain(format.dtype, shape, &vec![1.0; shape.1])
@@ -187,7 +194,8 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
     let is_new = |&layer: &usize| {
         let experts_on_host = config.experts(layer).map(|_| layer < subject.host_experts);
         let mixer = config.mixers.iter().position(|mixer| *mixer == config.mixers[layer]);
-        let feed_forward = (config.has_feed_forward(layer), experts_on_host, config.ngrams(layer).is_some());
+        let is_hashed = config.experts(layer).is_some_and(|mixture| layer < mixture.hashed_layers);
+        let feed_forward = (config.has_feed_forward(layer), experts_on_host, config.ngrams(layer).is_some(), is_hashed);
         let has_kv = layer < config.kv_layers() && !config.shares_latents(layer);
         let mut is_new = kinds.insert((mixer, config.window(layer), has_kv, feed_forward));
         let dense = [
@@ -223,7 +231,14 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     config.kv_scales.clear();
     config.select_tokens(SPAN as usize);
     config.windows = layers.iter().map(|&layer| model.window(layer).map(|window| window.min(SPAN))).collect();
-    config.mixture.iter_mut().for_each(|mixture| mixture.dense_layers = count_before(mixture.dense_layers));
+    if let Some(mixture) = &mut config.mixture {
+        [mixture.dense_layers, mixture.hashed_layers] = [mixture.dense_layers, mixture.hashed_layers].map(count_before);
+    }
+    for mixer in &mut config.mixers {
+        if let Mixer::Compressed(Compressed { history: History::All { ratio }, .. }) = mixer {
+            *ratio = (*ratio).min(LOCAL_RATIO);
+        }
+    }
     if let Some(Mixture { gating: Gating::Limited(limit), .. }) = &mut config.mixture {
         *limit = limit.min(ACTIVATION_LIMIT);
     }
@@ -318,6 +333,7 @@ fn random_tensor(
         Param::Layer(_, P::QuerySlopes | P::IndexQuerySlopes) => noise(random, cols, 0.05),
         Param::RopeLogFactors | Param::Layer(_, P::IndexInputNormBias) => noise(random, cols, 0.5),
         Param::Layer(_, P::RouterBias | P::RouterCorrection) => vec![0.0; cols],
+        Param::Layer(_, P::CompressorBias) => noise(random, rows * cols, 0.5),
         _ if rows > 1 => return Tensor::matrix(random, format, shape, 1.0),
         Param::Layer(_, P::QBias | P::KBias | P::VBias | P::OBias | P::GateBias | P::UpBias | P::DownBias)
         | Param::Layer(_, P::ExpertGateBias(_) | P::ExpertUpBias(_) | P::ExpertDownBias(_) | P::Sinks)

@@ -8,6 +8,7 @@
 //! Stages end only where the GPU launches its queued GEMMs anyway, so the fused decode chain stays in one piece. With
 //! [`Rules::per_kernel`], every call of the device ends a stage.
 
+mod compressed;
 mod device;
 mod streams;
 

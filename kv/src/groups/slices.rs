@@ -66,9 +66,15 @@ pub fn of_tensor_ranks(slices: &[Slice], ranks: u32, layers: u32) -> Vec<Slice> 
 }
 
 impl LayerGroups {
-    /// All slices, in the order in which a pass needs them. `has_indexer` tells the layers that write index keys.
-    pub fn slices(&self, shape: &KvShape, has_indexer: impl Fn(usize) -> bool) -> Vec<Slice> {
-        let (mut slices, mut written, mut indexers) = (BTreeMap::new(), BTreeSet::new(), 0..);
+    /// All slices, in the order in which a pass needs them. The predicates tell the layers that write index keys, and those
+    /// that write [local entries](crate::entries::LocalEntries).
+    pub fn slices(
+        &self,
+        shape: &KvShape,
+        has_indexer: impl Fn(usize) -> bool,
+        has_local_entries: impl Fn(usize) -> bool,
+    ) -> Vec<Slice> {
+        let (mut slices, mut written, mut indexers, mut with_entries) = (BTreeMap::new(), BTreeSet::new(), 0.., 0..);
         let mut writes = |group, layer, blocks: Range<usize>, (needed_at, complete_at)| {
             let key = (group, layer, blocks.start);
             slices.entry(key).or_insert(Slice { group, layer, blocks, needed_at, complete_at }).complete_at =
@@ -76,13 +82,19 @@ impl LayerGroups {
         };
         for (layer, (attention, kv)) in self.layers.iter().enumerate() {
             let whole_layer = (Point::before(layer), Point::before(layer + 1));
-            let Some(attention) = attention else {
-                self.state_blocks_of(layer, shape).for_each(|block| writes(1, None, block..block + 1, whole_layer));
-                continue;
-            };
+            self.state_blocks_of(layer, shape).for_each(|block| writes(1, None, block..block + 1, whole_layer));
+            if let (Some(entries), Some(group)) = (self.index.and_then(|keys| keys.entries), self.local(shape).index())
+                && has_local_entries(layer)
+                && let Some(number) = with_entries.next()
+            {
+                for pool_layer in entries.layer(shape, number, group).pool_layers(shape) {
+                    writes(group.number, Some(pool_layer as u32), Slice::ALL_BLOCKS, whole_layer);
+                }
+            }
+            let Some(attention) = attention else { continue };
             // A layer that shares an earlier layer's KV only reads it.
             let (pool_layer, offset) = shape.locate(&attention.heads, kv.index).expect("the pool holds each layer");
-            if written.insert((kv.group, pool_layer, offset)) {
+            if written.insert((kv.group, pool_layer, offset, self.member(layer))) {
                 let points = if kv.group == 0 { (Point::appended(layer), Point::appended(layer)) } else { whole_layer };
                 writes(kv.group, Some(pool_layer as u32), Slice::ALL_BLOCKS, points);
             }
@@ -110,9 +122,12 @@ impl LayerGroups {
         slices
     }
 
-    /// The blocks of a state that have rows of the recurrent `layer`.
+    /// The blocks of a state that have rows of `layer`.
     fn state_blocks_of(&self, layer: usize, shape: &KvShape) -> Range<usize> {
         let rows = self.state_rows(layer);
+        if rows.is_empty() {
+            return 0..0;
+        }
         let block_rows = shape.layer_bytes() / self.state_row_bytes * shape.layers as usize;
         rows.start / block_rows..rows.end.div_ceil(block_rows)
     }
@@ -133,7 +148,7 @@ mod tests {
     }
 
     fn slices(groups: &LayerGroups) -> Vec<Slice> {
-        groups.slices(&groups.shape(4, KvDtype::F32), |_| false)
+        groups.slices(&groups.shape(4, KvDtype::F32), |_| false, |_| false)
     }
 
     #[test]
@@ -146,6 +161,14 @@ mod tests {
         let expected =
             [state(0..2, Point::START, Point::before(3)), full, state(2..3, Point::before(2), Point::before(3))];
         assert_eq!(slices(&groups), expected);
+    }
+
+    #[test]
+    fn a_pool_layer_of_entries_is_complete_after_the_last_layer_that_shares_it() {
+        let layers = [0, 1, 2].map(|layer| Some(attention(layer, None)));
+        let found = slices(&LayerGroups::hybrid(&layers, 0, 32).with_entries(|_| 2));
+        let points = Vec::from_iter(found.iter().map(|slice| [slice.needed_at, slice.complete_at]));
+        assert_eq!(points, [[0, 1].map(Point::appended), [2, 2].map(Point::appended)]);
     }
 
     #[test]

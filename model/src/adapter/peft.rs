@@ -9,7 +9,9 @@ use safetensors::{Dtype, SafeTensors};
 use super::file::{AdapterReader, PEFT_FILES, Pair, Pairs, Selection, unsupported_tensor};
 use super::peft_config::Config;
 use super::{Adapter, InvalidAdapter, Target};
+use crate::config::Family;
 use crate::error::{ModelError, Result};
+use crate::safetensors::deepseek_v4_module;
 use crate::safetensors::{ExpertTensors, language_model_name, locate, tensor_name};
 use crate::weights::{LayerParam as P, Param};
 
@@ -154,6 +156,7 @@ fn usual_name(reader: &AdapterReader, module: &str) -> String {
     let name = language_model_name(module).unwrap_or_else(|| module.into());
     // Only transformers has a module around the projections to GLM-5.3-Flash's decays.
     let name = name.replace(".self_attn.forget_gate.", ".self_attn.");
+    let name = if reader.config.family == Family::DeepseekV4 { deepseek_v4_module(&name) } else { name };
     let below_root = reader.params.naming.root.and_then(|root| name.strip_prefix(root));
     below_root.or(name.starts_with("layers.").then_some(&name)).map_or(name.clone(), |rest| format!("model.{rest}"))
 }

@@ -73,8 +73,9 @@ impl ChatTemplate {
     }
 
     /// Loads the template of a Hugging Face directory from the first of `chat_template.jinja`, `chat_template.json` and
-    /// `tokenizer_config.json` that has one. Returns `None` if none does.
-    pub fn open(dir: &Path) -> Result<Option<Self>> {
+    /// `tokenizer_config.json` that has one. If none does, returns the [built-in](built_in_template) template of
+    /// `model_type`, if there is one.
+    pub fn open(dir: &Path, model_type: &str) -> Result<Option<Self>> {
         let config = read_json(&dir.join("tokenizer_config.json"))?.unwrap_or(Value::Null);
         let special = special_tokens(&config);
         let jinja = dir.join("chat_template.jinja");
@@ -95,7 +96,7 @@ impl ChatTemplate {
                 Some(_) => return Err(ModelError::field(&file, "chat_template", "expected a string or a list")),
             }
         }
-        Ok(None)
+        built_in_template(model_type).map(|template| Self::new("the built-in template", template, special)).transpose()
     }
 
     /// Compiles a single template. `file` is used in error messages; `special` holds `bos_token`, `eos_token`, etc.
@@ -211,6 +212,11 @@ impl ChatTemplate {
         context.insert("add_generation_prompt".into(), Value::Bool(add_generation_prompt));
         template.map_err(error)?.render(Jinja::from_serialize(&context)).map_err(error)
     }
+}
+
+/// The template of a family whose checkpoints are published without one.
+pub fn built_in_template(model_type: &str) -> Option<&'static str> {
+    (model_type == "deepseek_v4").then_some(include_str!("deepseek_v4.jinja"))
 }
 
 /// `value` as templates write JSON: like Python's `json.dumps`.

@@ -41,10 +41,11 @@ fn templates_are_found_where_transformers_looks() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path();
     let render = |tools: Option<&[Value]>| {
-        let template = ChatTemplate::open(path).unwrap().unwrap();
+        let template = ChatTemplate::open(path, "deepseek_v4").unwrap().unwrap();
         template.render(&[], tools, false).unwrap()
     };
-    assert!(ChatTemplate::open(path).unwrap().is_none());
+    assert!(ChatTemplate::open(path, "llama").unwrap().is_none());
+    assert!(render(None).starts_with("<｜begin▁of▁sentence｜>"), "the built-in template is the last resort");
 
     let config = json!({
         "bos_token": {"content": "<s>"},
@@ -123,4 +124,81 @@ fn a_template_that_reads_only_parts_is_given_parts() {
     let messages = vec![json!({"role": "user", "content": "a"}), json!({"role": "assistant", "content": "b"})];
     let template = ChatTemplate::new("test", source, Map::new()).unwrap();
     assert_eq!(template.text(&Chat { messages, ..Chat::default() }).unwrap(), "a;b;");
+}
+
+/// The prompt after its BOS token, with short names for the other special tokens.
+fn deepseek_v4(chat: &Chat) -> String {
+    let template = ChatTemplate::new("test", built_in_template("deepseek_v4").unwrap(), Map::new()).unwrap();
+    let text = template.text(chat).unwrap();
+    let names =
+        [("<｜User｜>", "[U]"), ("<｜Assistant｜>", "[A]"), ("<｜end▁of▁sentence｜>", "[E]"), ("｜DSML｜", "@")];
+    let text = text.strip_prefix("<｜begin▁of▁sentence｜>").unwrap().to_owned();
+    names.into_iter().fold(text, |text, (token, name)| text.replace(token, name))
+}
+
+#[test]
+fn deepseek_v4_reasons_unless_told_otherwise() {
+    let messages = vec![
+        json!({"role": "system", "content": "s"}),
+        json!({"role": "developer", "content": "d"}),
+        json!({"role": "user", "content": "a"}),
+        json!({"role": "user", "content": "é"}),
+        json!({"role": "assistant", "content": "b", "reasoning_content": "r"}),
+        json!({"role": "user", "content": "c"}),
+    ];
+    let render = |variables: Value| {
+        let variables = variables.as_object().unwrap().clone();
+        deepseek_v4(&Chat { messages: messages.clone(), variables, ..Chat::default() })
+    };
+    let reasons = "s[U]a\n\né[A]</think>b[E][U]c[A]<think>";
+    assert_eq!(render(json!({"reasoning_effort": "medium"})), reasons);
+    for (variables, effort) in [(json!({}), "Absolute"), (json!({"reasoning_effort": "max"}), "Beyond")] {
+        let text = render(variables);
+        assert!(text.starts_with(&format!("Reasoning Effort: {effort}")) && text.ends_with(reasons), "{text}");
+    }
+    for off in [json!({"thinking": false}), json!({"enable_thinking": false}), json!({"reasoning_effort": "none"})] {
+        assert_eq!(render(off), "s[U]d[U]a\n\né[A]</think>b[E][U]c[A]</think>");
+    }
+    let kept = render(json!({"reasoning_effort": "low", "drop_thinking": false}));
+    assert_eq!(kept, "s[U]d[U]a\n\né[A]<think>r</think>b[E][U]c[A]<think>");
+    let continued = Chat { messages: messages[..5].to_vec(), ending: Ending::ContinueMessage, ..Chat::default() };
+    assert!(deepseek_v4(&continued).ends_with("é[A]<think>r</think>b"));
+}
+
+#[test]
+fn deepseek_v4_shows_results_in_the_order_of_their_calls() {
+    let calls = json!([
+        {"id": "1", "function": {"name": "f", "arguments": {"city": "杭州", "days": [1, null]}}},
+        {"id": "2", "function": {"name": "f", "arguments": {}}},
+    ]);
+    let messages = vec![
+        json!({"role": "user", "content": "a"}),
+        json!({"role": "assistant", "content": "", "reasoning_content": "r", "tool_calls": calls}),
+        json!({"role": "tool", "tool_call_id": "2", "content": "two"}),
+        json!({"role": "tool", "tool_call_id": "1", "content": "one"}),
+        json!({"role": "user", "content": "b"}),
+    ];
+    let tools = Some(vec![json!({"function": {"parameters": {"type": "object"}, "name": "f"}})]);
+    let text = deepseek_v4(&Chat { messages, tools, ..Chat::default() });
+    assert_eq!(
+        text.split_once("### Available Tool Schemas\n\n").unwrap().1,
+        r#"{"name": "f", "description": null, "parameters": {"type": "object"}}
+
+You MUST strictly follow the above defined tool name and parameter schemas to invoke tool calls.
+[U]a[A]<think>r</think>
+
+<@tool_calls>
+<@invoke name="f">
+<@parameter name="city" string="true">杭州</@parameter>
+<@parameter name="days" string="false">[1, null]</@parameter>
+</@invoke>
+<@invoke name="f">
+
+</@invoke>
+</@tool_calls>[E][U]<tool_result>one</tool_result>
+
+<tool_result>two</tool_result>
+
+b[A]<think>"#
+    );
 }

@@ -18,8 +18,9 @@ pub enum Mixing {
     /// Each element of the streams has a gate, which comes from a bottleneck of this size. The LM head reads them as a
     /// block does, and a prediction head continues them.
     Gated { rank: usize },
-    /// See [`Balancing`](distkv_compute::device::Balancing). The LM head and a prediction head read their mean.
-    Balanced { iterations: usize, eps: f32 },
+    /// See [`Balancing`](distkv_compute::device::Balancing). The LM head and a prediction head read their mean. With
+    /// `weighs_last`, the LM head reads them as a block does instead, and a prediction head continues them.
+    Balanced { iterations: usize, eps: f32, weighs_last: bool },
 }
 
 impl Streams {

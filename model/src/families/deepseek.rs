@@ -51,7 +51,7 @@ pub(super) const V3: Description = Description {
         reader.require("scoring_func", "sigmoid")?;
         reader.require("topk_method", "noaux_tc")?;
         let mut mixture = reader.with_groups(reader.deepseek_experts()?, true)?;
-        mixture.routing.logistic = true;
+        mixture.routing.scoring = Scoring::Sigmoid;
         let mut config = latent(reader, mixture)?;
         config.params.router_correction |= !reader.is_gguf();
         Ok(config)
@@ -184,7 +184,7 @@ pub(super) fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<Parsed
     if reader.is_gguf() {
         config.params.router_correction = has_correction(reader);
         config.params.split_kv_up = reader.is_set("attention.key_length_mla");
-        mixture.routing.logistic = reader.has_sigmoid_router(config.params.router_correction)?;
+        mixture.routing.scoring = Scoring::sigmoid_if(reader.has_sigmoid_router(config.params.router_correction)?);
     }
     (config.model.rope.interleaved, config.model.mixture) = (reader.flag("rope_interleave")?, Some(mixture));
     Ok(config)

@@ -51,7 +51,7 @@ pub(super) const GLM4_MOE: Description = Description {
     gguf_naming: GgufNaming::POST_ATTENTION_NORM,
     describe: |reader| {
         let (mut config, mut mixture) = (glm(reader)?, reader.with_groups(reader.deepseek_experts()?, true)?);
-        mixture.routing.logistic = !reader.is_gguf() || reader.has_sigmoid_router(true)?;
+        mixture.routing.scoring = Scoring::sigmoid_if(!reader.is_gguf() || reader.has_sigmoid_router(true)?);
         (config.model.mixture, config.params.router_correction) = (Some(mixture), true);
         config.params.qk_norm = reader.flag("use_qk_norm")?;
         Ok(config)

@@ -2,13 +2,12 @@
 //! balanced residual streams.
 
 use distkv_compute::device::experts::Gating;
-use distkv_compute::device::{DeltaShape, IndexShape, MAX_BALANCED_STREAMS, UpdateRule};
+use distkv_compute::device::{DeltaShape, IndexShape, Pooler, UpdateRule};
 
 use super::*;
-use crate::config::{Mixing, Sparse, Streams};
+use crate::config::Sparse;
 
 const RECURRENT: &str = "linear_attention";
-const MAX_ITERATIONS: usize = 100;
 
 pub(super) const GLM5_NEXT: Description = Description {
     family: Family::Glm5Next,
@@ -85,10 +84,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let gating = Gating::Limited(reader.positive("swiglu_limit", 10.0)? as f32);
     model.mixture.iter_mut().for_each(|mixture| mixture.gating = gating);
     model.max_positions = model.max_positions.min(IndexShape::MAX_POSITIONS);
-    let (iterations, eps) =
-        (reader.count("hc_sinkhorn_iters", MAX_ITERATIONS)?, reader.positive("hc_eps", 1e-6)? as f32);
-    let (count, extras) = (reader.count("hc_mult", MAX_BALANCED_STREAMS)?, &mut model.extras);
-    extras.streams = Some(Streams { count, mixing: Mixing::Balanced { iterations, eps } });
+    let extras = &mut model.extras;
+    extras.streams = Some(reader.balanced_streams(false)?);
     (extras.sigmoid_recurrent_gate, extras.least_log_decay, extras.bottleneck_eps) =
         (true, least_log_decay, model.norm_eps);
     Ok(config)
@@ -103,7 +100,7 @@ fn index(reader: &Reader<'_>, model: &ModelConfig) -> Result<IndexShape> {
             .fields
             .error("index_head_dim", format!("{} is not a multiple of 16 up to {most}", index.dim)));
     }
-    Ok(IndexShape { has_gates: true, ..index })
+    Ok(IndexShape { pooler: Pooler::Gated, ..index })
 }
 
 /// Also returns the least logarithm of a decay. The fields of `linear_attn_config` override those beside it.

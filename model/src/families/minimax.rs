@@ -35,7 +35,7 @@ pub(super) const M2: Description = Description {
         let mut config = reader.decoder(heads, reader.rotary(rotary_dims(reader, heads.head_dim)?)?)?;
         config.model.mixers.fill(Mixer::Attention(AttentionKind { norm_spans_heads: true, ..AttentionKind::PLAIN }));
         let mut mixture = reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?;
-        mixture.routing.logistic = !reader.is_gguf() || reader.has_sigmoid_router(true)?;
+        mixture.routing.scoring = Scoring::sigmoid_if(!reader.is_gguf() || reader.has_sigmoid_router(true)?);
         (config.model.mixture, config.params.router_correction, config.params.qk_norm) = (Some(mixture), true, true);
         Ok(config)
     },

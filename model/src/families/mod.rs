@@ -6,6 +6,7 @@
 
 mod apertus;
 mod deepseek;
+mod deepseek_v4;
 pub(crate) mod encoders;
 mod gemma3;
 mod gemma4;
@@ -31,6 +32,7 @@ mod rope;
 mod smollm3;
 mod sparse;
 
+use distkv_compute::device::experts::Scoring;
 use serde_json::{Value, json};
 
 use crate::config::{AttentionKind, Family, Mixer, ModelConfig};
@@ -140,6 +142,7 @@ pub(crate) static ALL: &[Description] = &[
     deepseek::GLM4_MOE_LITE,
     deepseek::MISTRAL4,
     sparse::DEEPSEEK_V32,
+    deepseek_v4::DEEPSEEK_V4,
     sparse::GLM_MOE_DSA,
     glm5_next::GLM5_NEXT,
     mistral_large4::MISTRAL_LARGE4,

@@ -1,6 +1,6 @@
 //! Reads the mixture-of-experts (MoE) fields.
 
-use distkv_compute::device::experts::{ExpertGroups, Gating, Routing};
+use distkv_compute::device::experts::{ExpertGroups, Gating, Routing, Scoring};
 use serde_json::json;
 
 use super::reader::Reader;
@@ -52,13 +52,14 @@ impl Reader<'_> {
         let gguf_ffn =
             if self.fields.has("moe_intermediate_size") { "moe_intermediate_size" } else { "intermediate_size" };
         let ffn = self.count(if self.is_gguf() { gguf_ffn } else { ffn }, MAX_DIM)?;
-        let routing = Routing { chosen, logistic: false, normalised: true, scale: 1.0, groups: None };
+        let routing = Routing { chosen, scoring: Scoring::Softmax, normalised: true, scale: 1.0, groups: None };
         Ok(Mixture {
             experts,
             ffn,
             routing,
             gating: Gating::Silu,
             dense_layers: 0,
+            hashed_layers: 0,
             shared: 0,
             parallel: false,
             latent: None,

@@ -125,7 +125,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
 
 fn experts(reader: &Reader<'_>) -> Result<Mixture> {
     let mut mixture = reader.with_groups(reader.deepseek_experts()?, true)?;
-    (mixture.routing.logistic, mixture.gating) = (true, Gating::SquaredRelu);
+    (mixture.routing.scoring, mixture.gating) = (Scoring::Sigmoid, Gating::SquaredRelu);
     mixture.shared = reader.count("moe_shared_expert_intermediate_size", MAX_DIM)?;
     mixture.latent = reader.nullable("moe_latent_size", MAX_DIM)?;
     Ok(mixture)

@@ -1,8 +1,10 @@
 //! The building blocks of a family's description: fields with the family's defaults, and sliding windows.
 
+use distkv_compute::device::MAX_BALANCED_STREAMS;
 use serde_json::Value;
 
 use super::{Description, MAX_LAYERS, ParsedConfig};
+use crate::config::{Mixing, Streams};
 use crate::error::Result;
 use crate::fields::{Fields, show};
 use crate::gguf::Gguf;
@@ -122,6 +124,15 @@ impl Reader<'_> {
         }
         config.model.windows = window.map_or(Vec::new(), |window| vec![Some(window); config.model.layers]);
         Ok(config)
+    }
+
+    /// Manifold-constrained hyper-connections; see [`Mixing::Balanced`].
+    pub fn balanced_streams(&self, weighs_last: bool) -> Result<Streams> {
+        const MAX_ITERATIONS: usize = 100;
+        let (iterations, eps) =
+            (self.count("hc_sinkhorn_iters", MAX_ITERATIONS)?, self.positive("hc_eps", 1e-6)? as f32);
+        let count = self.count("hc_mult", MAX_BALANCED_STREAMS)?;
+        Ok(Streams { count, mixing: Mixing::Balanced { iterations, eps, weighs_last } })
     }
 
     /// For a family that has no sliding windows.

@@ -1,6 +1,6 @@
 //! DeepSeek-V3.2 and GLM-5: DeepSeek-V3's architecture, with an indexer that selects the keys to attend to.
 
-use distkv_compute::device::IndexShape;
+use distkv_compute::device::{IndexShape, Pooler};
 
 use super::*;
 use crate::config::Sparse;
@@ -92,7 +92,7 @@ pub(super) fn with_indexers(
         dim: reader.count("index_head_dim", IndexShape::MAX_DIM)?,
         top_k: reader.count("index_topk", IndexShape::MAX_TOP_K)?,
         pooling: 1,
-        has_gates: false,
+        pooler: Pooler::Mean,
         interleaved,
     };
     let model = &mut config.model;
@@ -118,7 +118,8 @@ pub(super) fn pooled_index(reader: &Reader<'_>, [heads, dim, budget, pooling]: [
         return Err(reader.fields.error(pooling, format!("{group} is not 2, 4 or 8")));
     }
     let (heads, dim) = (reader.count(heads, IndexShape::MAX_HEADS)?, reader.count(dim, IndexShape::MAX_DIM)?);
-    let index = IndexShape { heads, dim, top_k: tokens / group, pooling: group, has_gates: false, interleaved: false };
+    let index =
+        IndexShape { heads, dim, top_k: tokens / group, pooling: group, pooler: Pooler::Mean, interleaved: false };
     if !tokens.is_multiple_of(group) || index.selected_tokens() > IndexShape::MAX_TOP_K {
         let problem = format!("{tokens} is not a multiple of {group} below {}", IndexShape::MAX_TOP_K);
         return Err(reader.fields.error(budget, problem));

@@ -6,8 +6,9 @@
 //!
 //! The layer's KV depends only on its input, so rows that draft nothing skip its attention and its feed-forward block.
 //!
-//! With gated residual streams, the hidden state is all of them before the final norm. Each is projected by itself, and
-//! the projected embedding is added to each. As in vLLM, their norm spans all streams; transformers normalizes each.
+//! If the head [continues several residual streams](ModelConfig::final_streams), the hidden state is all of them before the
+//! final norm. Each is projected by itself, and the projected embedding is added to each. Balanced streams are normalized one
+//! by one. For gated streams, the norm spans all of them, as in vLLM; transformers normalizes each.
 //!
 //! Gemma 4 has [another kind of head](super::assistant).
 
@@ -22,7 +23,7 @@ use crate::layer::{Layer, Stream, all_reduce};
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::mixer::MixerPass;
 use crate::share::Collectives;
-use crate::streams::StreamReader;
+use crate::streams::{ReaderParams, StreamReader};
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) enum Head<D: Device> {
@@ -53,7 +54,7 @@ pub(crate) struct HeadLayer<D: Device> {
     projection: D::Matrix,
     layer: Layer<D>,
     norm: NormWeights<D>,
-    /// With gated residual streams: their projection, and how the LM head reads them.
+    /// With several residual streams: their projection, and how the LM head reads them.
     streams: Option<(D::Matrix, StreamReader<D>)>,
 }
 
@@ -62,13 +63,19 @@ impl<D: Device> HeadLayer<D> {
         let at = |param| Param::Layer(index, param);
         Ok(Self {
             embedding_norm: loader.norm(at(P::HeadEmbeddingNorm), 1.0)?,
-            hidden_norm: loader.norm(at(P::HeadHiddenNorm), 1.0)?,
+            hidden_norm: match loader.config.final_streams().filter(|streams| streams.rank().is_none()) {
+                Some(streams) => NormWeights {
+                    weight: loader.derived(at(P::HeadHiddenNorm), |weights| weights.repeat(streams.count))?,
+                    eps: loader.config.norm_eps,
+                },
+                None => loader.norm(at(P::HeadHiddenNorm), 1.0)?,
+            },
             projection: loader.matrix(&[at(P::HeadProjection)])?,
             layer: Layer::load(loader, index, rope)?,
             norm: loader.norm(at(P::HeadNorm), 1.0)?,
             streams: match loader.config.final_streams() {
                 Some(streams) => {
-                    let reader = StreamReader::load(loader, streams, [P::HeadReadDown, P::HeadReadUp].map(at))?;
+                    let reader = StreamReader::load(loader, streams, ReaderParams::of_head(index))?;
                     Some((loader.matrix(&[at(P::HeadStreamProjection)])?, reader))
                 }
                 None => None,
@@ -118,7 +125,9 @@ impl<D: Device> Forward<'_, D> {
         let Some((head, norm)) = self.weights.head.as_ref().zip(self.weights.final_norm.as_ref()) else { return };
         let (_head, buffers) = (range(c"head"), self.scratch.head.as_mut().expect(RESERVED));
         match self.weights.final_reader {
-            Some(StreamReader::Gated { .. }) => self.device.copy_slice(&state.residual, rows, 0, &mut buffers.residual),
+            Some(StreamReader::Gated { .. } | StreamReader::Weighed(..)) => {
+                self.device.copy_slice(&state.residual, rows, 0, &mut buffers.residual)
+            }
             Some(StreamReader::Summed(slot)) => {
                 let [mean] = self.scratch.layers.get([slot]);
                 self.device.sum_streams(&state.residual, rows, None, mean);
@@ -195,12 +204,18 @@ impl<D: Device> Forward<'_, D> {
         } = self;
         let HeadBuffers { hidden, residual, joined, .. } = buffers.as_mut().expect(RESERVED);
         let (block, [connection, _]) = block.as_mut().zip(head.layer.connections.as_ref()).expect("there are streams");
-        device.rms_norm(residual, rows, head.hidden_norm.view(), joined);
+        let count = D::row_bytes(residual) / D::row_bytes(block);
+        match head.streams {
+            Some((_, StreamReader::Weighed(..))) => {
+                device.norm_streams(residual, rows, count, head.hidden_norm.view(), joined);
+            }
+            _ => device.rms_norm(residual, rows, head.hidden_norm.view(), joined),
+        }
         weights.embed_next(device, collectives, (rows, kind), block);
         device.rms_norm(block, rows, head.embedding_norm.view(), normed);
         device.linear(normed, rows, &head.projection, None, block);
         device.write_streams(block, rows, StreamWrite::Fill, residual);
-        for stream in 0..D::row_bytes(residual) / D::row_bytes(block) {
+        for stream in 0..count {
             device.copy_slice(joined, rows, stream * *hidden, normed);
             device.linear(normed, rows, of_streams, None, block);
             device.write_streams(block, rows, StreamWrite::AddTo(stream), residual);

@@ -57,6 +57,7 @@ impl Locator<'_> {
             Param::InputsNorm => "per_layer_proj_norm.weight",
             Param::RopeLogFactors => unreachable!("{NOT_LARGE_4}"),
             Param::FinalReadDown | Param::FinalReadUp => unreachable!("{NO_STREAMS}"),
+            Param::FinalScores | Param::FinalScoreBias | Param::FinalScoreFactor => unreachable!("{NO_STREAMS}"),
             Param::Layer(layer, P::HeadNorm) if !(self.has_tensor)(&self.in_layer(layer, P::HeadNorm, rows).tensor) => {
                 "output_norm.weight"
             }
@@ -182,23 +183,13 @@ impl Locator<'_> {
             P::HeadProjection => "nextn.eh_proj.weight",
             P::HeadNorm => "nextn.shared_head_norm.weight",
             P::HeadOutput | P::HeadLogits => unreachable!("an assistant is never read from GGUF"),
-            P::IndexQueryNorm | P::MixerReadDown | P::MixerReadUp | P::MixerWrite => unreachable!("{NO_STREAMS}"),
-            P::MlpReadDown | P::MlpReadUp | P::MlpWrite | P::NgramShard(_) => unreachable!("{NO_STREAMS}"),
-            P::NgramKeys | P::NgramValue | P::NgramKeyNorm | P::NgramStreamNorm => unreachable!("{NO_STREAMS}"),
-            P::NgramConvNorm | P::NgramConv | P::HeadStreamProjection => unreachable!("{NO_STREAMS}"),
-            P::HeadReadDown | P::HeadReadUp | P::IndexGates | P::IndexGateBias => unreachable!("{NO_STREAMS}"),
-            P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown => unreachable!("{NO_STREAMS}"),
-            P::IndexInputNorm | P::IndexInputNormBias | P::QuerySlopes => unreachable!("{NOT_LARGE_4}"),
-            P::QueryOffsets | P::IndexQuerySlopes | P::IndexQueryOffsets => unreachable!("{NOT_LARGE_4}"),
-            P::DeltaQConv | P::DeltaKConv | P::DeltaVConv => unreachable!("{NO_STREAMS}"),
-            P::MixerScores | P::MixerScoreBias | P::MixerScoreFactors => unreachable!("{NO_STREAMS}"),
-            P::MlpScores | P::MlpScoreBias | P::MlpScoreFactors => unreachable!("{NO_STREAMS}"),
             P::DeltaBa => "ssm_ba.weight",
             P::DeltaConv => "ssm_conv1d.weight",
             P::DeltaRate | P::DeltaLogRate => "ssm_a",
             P::DeltaTimeBias => "ssm_dt.bias",
             P::DeltaNorm => "ssm_norm.weight",
             P::DeltaOut => "ssm_out.weight",
+            _ => unreachable!("{param:?} belongs to a family that is never read from GGUF"),
         }
     }
 }

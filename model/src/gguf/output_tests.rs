@@ -7,6 +7,7 @@ use std::path::Path;
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
+use distkv_compute::device::experts::Scoring;
 use distkv_compute::device::tensor::DType;
 use distkv_compute::device::{AttnSeq, DeltaShape, HeadRows, RowSlot, StepImages, StepInput, StepKind, UpdateRule};
 use distkv_kv::pool::KvPool;
@@ -224,7 +225,7 @@ impl Conversion {
             self.add_counts([("expert_shared_count", mixture.shared / mixture.ffn)]);
             self.keys.insert("expert_weights_norm", Field::Bool(mixture.routing.normalised));
             if self.layout != Layout::Legacy {
-                self.add_counts([("expert_gating_func", 1 + usize::from(mixture.routing.logistic))]);
+                self.add_counts([("expert_gating_func", 1 + usize::from(mixture.routing.scoring == Scoring::Sigmoid))]);
             }
         }
     }

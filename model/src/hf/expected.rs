@@ -104,6 +104,9 @@ fn rules(config: &Value) -> Result<Vec<(Pattern, Format)>> {
     if method != Some("compressed-tensors") && config["lm_head"] != true {
         rules.push(("lm_head".into(), BF16));
     }
+    if config["expert_dtype"] == "fp4" && method == Some("fp8") {
+        rules.push(("experts".into(), (DType::Mxfp4, None)));
+    }
     let all = |format| vec![("Linear".to_owned(), format)];
     rules.extend(match method {
         Some("fp8" | "fbgemm_fp8") => all(fp8(&config["weight_block_size"])),

@@ -11,6 +11,7 @@
 //!
 //! INT4 (`gptq`, `awq`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, INT8 by
 //! `safetensors/int8.rs`, FP4 by `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
+//! DeepSeek V4 has `fp8`, and may have FP4 experts beside that.
 //!
 //! Power-of-two scales (`scale_fmt` of DeepSeek-V3.1) need no special handling.
 //!

@@ -28,7 +28,7 @@ use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{SafetensorsWeights, has_lm_head};
 use crate::tokenizer::Tokenizer;
-use crate::vision::{PROCESSOR_FILES, TOWER_FIELDS, Vision, is_mmproj};
+use crate::vision::{PROCESSOR_FILES, Vision, has_tower, is_mmproj};
 use crate::weights::{Param, WeightSource};
 
 pub use crate::encoder::{Pooling, PoolingMode};
@@ -104,7 +104,12 @@ pub enum Expected {
 impl Expected {
     fn of_config(config: &Value) -> Self {
         let found = [config, &config["text_config"]].into_iter().find_map(|it| it.get("quantization_config"));
-        Self::Config(found.cloned().unwrap_or_default())
+        let mut quantization = found.cloned().unwrap_or_default();
+        // DeepSeek V4 has this field at the top level.
+        if let (Some(fields), Some(dtype)) = (quantization.as_object_mut(), config.get("expert_dtype")) {
+            fields.insert("expert_dtype".into(), dtype.clone());
+        }
+        Self::Config(quantization)
     }
 }
 
@@ -282,7 +287,7 @@ fn open_decoder(dir: &Path, config: Value, has_weights: bool, wants_head: bool) 
     if let Some(eos) = eos.filter(|eos| !parsed.model.eos.contains(eos)) {
         parsed.model.eos.push(eos);
     }
-    let chat = ChatTemplate::open(dir)?;
+    let chat = ChatTemplate::open(dir, config["model_type"].as_str().unwrap_or_default())?;
     let embedding = sentence_transformers::read(dir, &config, chat.is_some())?;
     // An embedding model's checkpoint has no LM head, regardless of its configuration.
     parsed.model.tied_embeddings |= embedding.is_some();
@@ -306,7 +311,7 @@ fn open_decoder(dir: &Path, config: Value, has_weights: bool, wants_head: bool) 
         embedding,
         expected,
         path: dir.into(),
-        multimodal_config: Some(config).filter(|config| TOWER_FIELDS.iter().any(|it| !config[it].is_null())),
+        multimodal_config: Some(config).filter(has_tower),
         ..ModelFiles::new(name(dir), parsed, weights)
     })
 }

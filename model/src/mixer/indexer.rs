@@ -101,7 +101,7 @@ impl<D: Device> Indexer<D> {
             weights: loader.matrix(&[at(P::IndexWeights)])?,
             norm: NormWeights { weight: loader.vector(&[at(P::IndexNorm)])?, eps: NORM_EPS },
             norm_bias: loader.vector(&[at(P::IndexNormBias)])?,
-            groups: shape.has_gates.then(|| Groups::load(loader, layer, &shape)).transpose()?,
+            groups: shape.has_gates().then(|| Groups::load(loader, layer, &shape)).transpose()?,
             input_norm: (loader.optional_pair([P::IndexInputNorm, P::IndexInputNormBias].map(at))?)
                 .map(|norm| (norm, loader.scratch.buffer("index input", loader.config.hidden))),
             scaling: loader.optional_pair([P::IndexQuerySlopes, P::IndexQueryOffsets].map(at))?,

@@ -1,6 +1,8 @@
 //! The part of a layer that mixes tokens. It runs in two phases, between which its queries are at creditors.
 
 mod attention;
+mod compressed;
+mod compressor;
 mod divided;
 mod indexer;
 mod latent;
@@ -18,6 +20,7 @@ use super::loader::{LoadError, Loader};
 use super::share::StageRanks;
 use crate::hook::LayerHook;
 use attention::Attention;
+use compressed::CompressedAttention;
 use latent::LatentAttention;
 use recurrent::Recurrent;
 
@@ -25,6 +28,7 @@ pub(super) enum Mixer<D: Device> {
     Attention(Attention<D>),
     Latent(LatentAttention<D>),
     Recurrent(Recurrent<D>),
+    Compressed(Box<CompressedAttention<D>>),
 }
 
 /// The context of a mixer during a step.
@@ -64,6 +68,9 @@ impl<D: Device> Mixer<D> {
                 Self::Latent(LatentAttention::load(loader, layer, shape, query_rank, sparse, rope)?)
             }
             config::Mixer::Recurrent(shape) => Self::Recurrent(Recurrent::load(loader, layer, shape)?),
+            config::Mixer::Compressed(shape) => {
+                Self::Compressed(Box::new(CompressedAttention::load(loader, layer, shape, rope)?))
+            }
         })
     }
 
@@ -85,6 +92,7 @@ impl<D: Device> Mixer<D> {
             Self::Attention(attention) => attention.start(pass, ranks, x, scratch, kept),
             Self::Latent(latent) => latent.start(pass, ranks, x, scratch, kept),
             Self::Recurrent(recurrent) => recurrent.run(pass, x, scratch, kept),
+            Self::Compressed(compressed) => compressed.start(pass, x, scratch, kept),
         }
     }
 
@@ -99,6 +107,7 @@ impl<D: Device> Mixer<D> {
         match self {
             Self::Attention(attention) => attention.store(pass, ranks, x, [scratch, kept]),
             Self::Latent(latent) => latent.store(pass, x, scratch),
+            Self::Compressed(compressed) => compressed.store(pass, x, scratch),
             Self::Recurrent(_) => unreachable!("a recurrent layer has no KV"),
         }
     }
@@ -109,6 +118,7 @@ impl<D: Device> Mixer<D> {
         let (pooled, queries, partial) = match self {
             Self::Attention(attention) => attention.exchanged(),
             Self::Latent(latent) => latent.exchanged(),
+            Self::Compressed(compressed) => compressed.exchanged(),
             Self::Recurrent(_) => return,
         };
         if pass.is_local || !pass.device.is_capturing() {
@@ -130,6 +140,7 @@ impl<D: Device> Mixer<D> {
             Self::Attention(attention) => attention.finish(pass, ranks, kept),
             Self::Latent(latent) => latent.finish(pass, ranks, kept),
             Self::Recurrent(recurrent) => recurrent.out,
+            Self::Compressed(compressed) => compressed.finish(pass, kept),
         }
     }
 }

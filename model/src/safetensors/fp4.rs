@@ -5,8 +5,9 @@
 //! | NVFP4, llm-compressor | `weight_packed` | E4M3 per 16 input features | `weight_global_scale`, a divisor |
 //! | NVFP4, Model Optimizer | `weight` | E4M3 per 16 input features | `weight_scale_2`, a multiplier |
 //! | MXFP4, llm-compressor | `weight_packed` | a power of two per 32 input features | none |
+//! | MXFP4, DeepSeek V4 | `weight`, as I8 | the same | none |
 //!
-//! FP4 layers are recognized by their dtype: no other weights are U8.
+//! FP4 layers are recognized by their dtypes: no other weights are U8, or I8 with E8M0 scales.
 
 use std::ops::Range;
 
@@ -52,18 +53,19 @@ pub(super) fn find(
     let is = |name: &str, dtypes: &[Dtype]| tensors.found.get(name).is_some_and(|t| dtypes.contains(&t.dtype));
     let (packed, plain, scales) = (name("_packed"), name(""), name("_scale"));
     let by_compressor = is(&packed, &[Dtype::U8]);
-    if !by_compressor && !is(&plain, &[Dtype::U8]) {
+    let by_deepseek = is(&plain, &[Dtype::I8, Dtype::U8]) && is(&scales, &[Dtype::F8_E8M0]);
+    if !by_compressor && !by_deepseek && !is(&plain, &[Dtype::U8]) {
         return Ok(None);
     }
     let (codes, out_features) = (if by_compressor { packed } else { plain }, location.rows);
-    let code_ref = tensors.required(&codes, &[Dtype::U8], &[out_features, in_features / 2])?;
+    let code_ref = tensors.required(&codes, &[Dtype::U8, Dtype::I8], &[out_features, in_features / 2])?;
     if !in_features.is_multiple_of(BLOCK) {
         let file = tensors.found.get(&codes).map_or("", |tensor| tensors.files[tensor.file].0);
         let problem = format!("shape [{out_features}, {in_features}]: FP4 needs a multiple of {BLOCK} input features");
         return Err(ModelError::tensor(file, codes, problem));
     }
     const EXPONENTS: [Dtype; 2] = [Dtype::U8, Dtype::F8_E8M0];
-    let (scale_kind, scale_ref, used) = if by_compressor && is(&scales, &EXPONENTS) {
+    let (scale_kind, scale_ref, used) = if by_deepseek || by_compressor && is(&scales, &EXPONENTS) {
         (
             ScaleKind::Exponents,
             tensors.required(&scales, &EXPONENTS, &[out_features, in_features / 32])?,

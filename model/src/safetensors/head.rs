@@ -46,7 +46,9 @@ impl HeadNaming {
     /// The tensor of `param`, if that is one of the head's `own` parameters.
     pub(super) fn own_tensor(self, first: usize, own: &[LayerParam], param: LayerParam) -> Option<String> {
         let module = self.params[own.iter().position(|own| *own == param)?];
-        Some(self.blocks.map_or(format!("model.layers.{first}.{module}.weight"), |_| format!("{module}.weight")))
+        let is_bare = matches!(param, LayerParam::HeadScores | LayerParam::HeadScoreBias | LayerParam::HeadScoreFactor);
+        let name = format!("{module}{}", if is_bare { "" } else { ".weight" });
+        Some(if self.blocks.is_some() { name } else { format!("model.layers.{first}.{name}") })
     }
 
     /// The name in the head of what an ordinary layer would call `name`.

@@ -1,6 +1,7 @@
 //! Weights in Hugging Face safetensors format, in one file or sharded.
 
 mod consolidated;
+mod deepseek_v4;
 mod fp4;
 mod fused_experts;
 mod head;
@@ -19,7 +20,7 @@ use distkv_compute::device::disk::Stored;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use safetensors::{Dtype, SafeTensors};
 
-use crate::config::{KvScales, ModelConfig};
+use crate::config::{Family, KvScales, ModelConfig};
 use crate::error::{ModelError, Result};
 use crate::mapping::Mapping;
 use crate::params::{Extent, Extents, Location, OptionalParams};
@@ -27,6 +28,7 @@ use crate::weights::{Param, RepackInput, WeightSource};
 use repack::{Inputs, Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
 
+pub(crate) use deepseek_v4::published_module as deepseek_v4_module;
 pub use fused_experts::fused_tensor;
 pub use head::HeadNaming;
 pub(crate) use head::{HEAD_FILES, check_head_files};
@@ -243,6 +245,10 @@ fn assign(
     let mut assigned = Assigned::default();
     if found.contains_key(consolidated::EMBEDDING) {
         found = found.into_iter().filter_map(|(name, it)| Some((consolidated::usual_name(&name)?, it))).collect();
+    }
+    if config.family == Family::DeepseekV4 {
+        let usual = |(name, tensor): (String, _)| Some((deepseek_v4::usual_name(config, &name)?, tensor));
+        found = found.into_iter().filter_map(usual).collect();
     }
     if found.keys().any(|name| language_model_name(name).is_some_and(|usual| usual != *name)) {
         found = found.into_iter().filter_map(|(name, tensor)| Some((language_model_name(&name)?, tensor))).collect();

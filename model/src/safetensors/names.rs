@@ -77,6 +77,9 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         Param::InputsNorm => return "model.per_layer_projection_norm.weight".into(),
         Param::FinalReadDown => return "model.hyper_connection_mixer.input_mix_weight_down.weight".into(),
         Param::FinalReadUp => return "model.hyper_connection_mixer.input_mix_weight_up.weight".into(),
+        Param::FinalScores => return "model.hc_head_fn".into(),
+        Param::FinalScoreBias => return "model.hc_head_base".into(),
+        Param::FinalScoreFactor => return "model.hc_head_scale".into(),
         Param::RopeLogFactors => return "model.rotary_emb.alpha".into(),
         Param::Layer(layer, param) => (layer, param),
     };
@@ -123,6 +126,9 @@ fn usual_name(naming: Naming, layer: usize, param: P) -> String {
         P::KvDown => "self_attn.kv_a_proj_with_mqa.weight",
         P::KvDownNorm => "self_attn.kv_a_layernorm.weight",
         P::KvUp | P::KeyUp | P::ValueUp => "self_attn.kv_b_proj.weight",
+        P::OutputDown | P::CompressorValues | P::CompressorGates => of_compressed(param),
+        P::CompressorBias | P::CompressorNorm | P::IndexCompressorGates => of_compressed(param),
+        P::ExpertTable => "mlp.gate.tid2eid",
         P::DeltaQkv => "linear_attn.in_proj_qkv.weight",
         P::DeltaZ => "linear_attn.in_proj_z.weight",
         P::DeltaB => "linear_attn.in_proj_b.weight",
@@ -164,6 +170,7 @@ fn usual_name(naming: Naming, layer: usize, param: P) -> String {
         P::XieluEps => "mlp.act_fn.eps",
         P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadProjection | P::HeadNorm | P::HeadOutput => of_head(param),
         P::HeadLogits | P::HeadStreamProjection | P::HeadReadDown | P::HeadReadUp => of_head(param),
+        P::HeadScores | P::HeadScoreBias | P::HeadScoreFactor => of_head(param),
         P::Scale => "layer_scalar",
         P::PlainPostNorm => "post_feedforward_layernorm_1.weight",
         P::ExpertsNorm => "pre_feedforward_layernorm_2.weight",
@@ -192,6 +199,18 @@ fn of_indexer(param: P) -> &'static str {
         P::IndexInputNorm => "self_attn.indexer.q_input_norm.weight",
         P::IndexInputNormBias => "self_attn.indexer.q_input_norm.bias",
         _ => unreachable!("{param:?} does not belong to an indexer"),
+    }
+}
+
+fn of_compressed(param: P) -> &'static str {
+    match param {
+        P::OutputDown => "self_attn.wo_a.weight",
+        P::CompressorValues => "self_attn.compressor.wkv.weight",
+        P::CompressorGates => "self_attn.compressor.wgate.weight",
+        P::CompressorBias => "self_attn.compressor.ape",
+        P::CompressorNorm => "self_attn.compressor.norm.weight",
+        P::IndexCompressorGates => "self_attn.indexer.compressor.wgate.weight",
+        _ => unreachable!("{param:?} does not belong to compressed attention"),
     }
 }
 

@@ -9,11 +9,11 @@ use safetensors::Dtype;
 
 use super::names::ExpertTensors;
 use super::{File, RepackSource, TensorInfo};
-use super::{fp4, fused_experts, int4, int8};
+use super::{deepseek_v4, fp4, fused_experts, int4, int8};
 use crate::config::ModelConfig;
 use crate::error::{ModelError, Result};
 use crate::params::{Extent, Location, OptionalParams};
-use crate::weights::Param;
+use crate::weights::{LayerParam, Param};
 
 /// The dtypes that [`TensorData::float`] reads.
 pub(super) const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];
@@ -83,6 +83,7 @@ pub(super) enum Repack {
     Fp4(fp4::Fp4Weight),
     /// A slice of a tensor that holds all experts.
     FusedExpert(fused_experts::ExpertSlice),
+    ExpertTable(deepseek_v4::ExpertTable),
 }
 
 impl Repack {
@@ -93,6 +94,7 @@ impl Repack {
             Self::Int8(weight) => weight.repack(inputs, rows),
             Self::Fp4(weight) => weight.repack(inputs, rows),
             Self::FusedExpert(part) => part.repack(inputs, total, rows),
+            Self::ExpertTable(table) => table.repack(inputs, rows),
         }
     }
 }
@@ -157,6 +159,9 @@ pub(super) fn find(
         && let Some(plan) = fused_experts::find(tensors, layout, config, param, shape)?
     {
         return Ok(Some(plan));
+    }
+    if matches!(param, Param::Layer(_, LayerParam::ExpertTable)) {
+        return deepseek_v4::find_table(tensors, location, shape).map(Some);
     }
     if !param.is_linear() {
         return Ok(None);

@@ -73,7 +73,7 @@ impl Share {
             (P::Down | P::GateBias | P::UpBias, _) => Cut::Columns(ffn()),
             (P::Q, Mixer::Latent { .. }) if !self.split.divides_queries => return None,
             (P::Q, Mixer::Latent { .. }) | (P::DeltaQkvz | P::DeltaBa, _) => Cut::Rows(heads(&[rows])),
-            (P::Q, _) => Cut::Rows(query_heads(rows)),
+            (P::Q | P::OutputDown, _) => Cut::Rows(query_heads(rows)),
             (P::QBias | P::Sinks, _) => Cut::Columns(query_heads(cols)),
             (P::O, _) => Cut::Columns(heads(&[cols])),
             (P::K | P::V, _) => Cut::Rows(kv_heads(rows)),

@@ -187,6 +187,7 @@ impl Share {
             }
             Param::TokenInputs | Param::ContextInputs | Param::InputsNorm => self.is_first_stage(),
             Param::FinalNorm | Param::FinalReadDown | Param::FinalReadUp | Param::LmHead => self.is_last_stage(),
+            Param::FinalScores | Param::FinalScoreBias | Param::FinalScoreFactor => self.is_last_stage(),
             Param::RopeLogFactors => true,
             Param::Layer(layer, _) if !self.layers.contains(&layer) => false,
             // The all-reduce would add a bias once per rank.

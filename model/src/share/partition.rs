@@ -104,7 +104,7 @@ impl Partition {
 
     /// The values of [`Division::token_ranks`] that give different layouts, ascending.
     pub fn token_sizes(&self) -> Vec<usize> {
-        let most = if self.model.attention.latent.is_some() { 1 } else { self.split.ranks };
+        let most = if self.model.divides_latents() { 1 } else { self.split.ranks };
         (1..=most).filter(|&size| self.divide_tokens(size).is_ok()).collect()
     }
 
@@ -127,13 +127,14 @@ impl Partition {
         let kinds: Vec<_> = self.model.attention_layers().map(kind).collect();
         // Otherwise each stage has its own layer groups.
         let is_uniform = kinds.len() == self.model.layers
+            && !self.model.has_state()
             && kinds.iter().all(|kind| *kind == kinds[0])
             && !self.model.mixers.iter().any(Mixer::shares_selection)
             && !(0..self.model.layers).any(|layer| self.model.shares_latents(layer));
         let cuts = self.stages.iter().skip(1).filter(|_| !is_uniform).map(|layers| layers.start as u64);
         let mut format: Vec<_> = std::iter::once(self.split.ranks as u64).chain(cuts).collect();
         // Latents have one layout only. No stage begins at layer 0, so that separates the two lists.
-        if self.split.token_ranks > 1 && self.model.attention.latent.is_none() {
+        if self.split.token_ranks > 1 && !self.model.divides_latents() {
             format.extend([0, self.split.token_ranks as u64]);
         }
         if format == [1] { Vec::new() } else { format }

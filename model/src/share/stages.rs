@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use crate::config::{Mixer, ModelConfig};
+use crate::config::ModelConfig;
 use crate::error::Indivisible;
 
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
-    let may_lead = |layer: &usize| !matches!(config.mixers[*layer], Mixer::Recurrent(_)) && may_begin(config, *layer);
+    let may_lead = |layer: &usize| config.mixers[*layer].has_kv() && may_begin(config, *layer);
     if why_indivisible(config).is_some() { 1 } else { (0..=last_start(config)).filter(may_lead).count() }
 }
 
@@ -64,6 +64,7 @@ pub(crate) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
     config.extras.latent_sources = sources.iter().map(|source| source - layers.start).collect();
     if let Some(mixture) = &mut config.mixture {
         mixture.dense_layers = mixture.dense_layers.saturating_sub(layers.start);
+        mixture.hashed_layers = mixture.hashed_layers.saturating_sub(layers.start);
     }
     config
 }
@@ -81,10 +82,8 @@ pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u6
     let (count, last_start) = (config.layers, last_start(config));
     // Every layer counts, even if its size is unknown.
     let bytes = prefix_sums(weights.layers.iter().map(|&bytes| bytes.max(1)));
-    let has_kv = |layer| {
-        !matches!(config.mixers[layer], Mixer::Recurrent(_))
-            && config.assistant_at(layer).is_none()
-            && !config.shares_latents(layer)
+    let has_kv = |layer: usize| {
+        config.mixers[layer].has_kv() && config.assistant_at(layer).is_none() && !config.shares_latents(layer)
     };
     let attending = prefix_sums((0..count).map(|layer| u64::from(has_kv(layer))));
     let memory: Vec<f64> = memory.iter().map(|&bytes| bytes.max(1) as f64).collect();

@@ -56,7 +56,7 @@ impl TensorSplit {
             unit(width, blocks.max().unwrap_or(1), ranks)
         };
         let shared = config.mixture.as_ref().map_or(0, |mixture| mixture.shared);
-        let token_ranks = if config.attention.latent.is_some() { ranks } else { 1 };
+        let token_ranks = if config.divides_latents() { ranks } else { 1 };
         let (dense_unit, shared_unit) = (unit(config.ffn, false), unit(shared, true));
         Ok(Self { ranks, token_ranks, divides_queries: false, dense_unit, shared_unit })
     }
@@ -67,7 +67,7 @@ impl TensorSplit {
             return Err(Indivisible(format!("it does not divide the tensor-parallel size {}", self.ranks)));
         }
         // Latents are always divided among all ranks.
-        if token_ranks == 1 || config.attention.latent.is_some() {
+        if token_ranks == 1 || config.divides_latents() {
             return Ok(self);
         }
         if config.index_shape().is_some() {
@@ -103,6 +103,7 @@ impl TensorSplit {
         for mixer in &mut config.mixers {
             match mixer {
                 Mixer::Attention(_) | Mixer::Latent { .. } => {}
+                Mixer::Compressed(layer) => layer.output_groups /= ranks,
                 Mixer::Recurrent(shape) => {
                     shape.key_heads /= ranks;
                     shape.value_heads /= ranks;
@@ -189,6 +190,7 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), I
     match config.mixers[layer] {
         Mixer::Recurrent(shape) if shape.rule == UpdateRule::Mamba2 => divides(shape.key_heads, "Mamba groups")?,
         Mixer::Recurrent(shape) => divides(shape.key_heads, "delta net key heads")?,
+        Mixer::Compressed(layer) => divides(layer.output_groups, "groups of attention heads")?,
         Mixer::Attention(_) | Mixer::Latent { .. } => {
             let shape @ AttentionShape { heads, kv_heads, latent, .. } = config.layer_attention(layer).heads;
             divides(heads, "attention heads")?;

@@ -121,7 +121,10 @@ fn load_order(param: Param) -> (usize, bool) {
         | Param::InputsNorm
         | Param::RopeLogFactors
         | Param::FinalReadDown
-        | Param::FinalReadUp => (usize::MAX, false),
+        | Param::FinalReadUp
+        | Param::FinalScores
+        | Param::FinalScoreBias
+        | Param::FinalScoreFactor => (usize::MAX, false),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::hf;
 use crate::load::ModelFiles;
 use crate::safetensors::locate;
-use crate::weights::{Param, WeightSource, par_fill_rows};
+use crate::weights::{LayerParam, Param, WeightSource, par_fill_rows};
 
 const DTYPE: DType = DType::Bf16;
 
@@ -44,7 +44,16 @@ pub fn synth_in_memory(name: &str, config_json: &Value, seed: u64) -> Result<Mod
         let tensor = distinct.entry((kind, rows, cols)).or_insert_with(|| {
             let location = locate(&config.params, &config.model, param, rows);
             let generator = Generator::new(seed, &location.tensor, cols);
-            let fill = |row, bytes: &mut [u8]| generator.fill(DTYPE, ((location.first + row) * cols) as u64, bytes);
+            let fill = |row, bytes: &mut [u8]| match (kind, &config.model.mixture) {
+                (Param::Layer(_, LayerParam::ExpertTable), Some(mixture)) => {
+                    for (element, index) in bytes.as_chunks_mut().0.iter_mut().zip((row * cols) as u64..) {
+                        // bf16 has integers up to 256 exactly.
+                        let expert = generator.expert(index, cols, mixture.experts.min(256));
+                        *element = half::bf16::from_f32(expert as f32).to_le_bytes();
+                    }
+                }
+                _ => generator.fill(DTYPE, ((location.first + row) * cols) as u64, bytes),
+            };
             Arc::new(Tensor { rows, cols, bytes: par_fill_rows(rows, cols * DTYPE.block_bytes(), &fill) })
         });
         tensors.insert(param, tensor.clone());

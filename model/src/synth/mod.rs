@@ -20,6 +20,7 @@
 //! adjacent scales can differ. Weights are rounded from `value / scale`. INT4 models have one scale per 32 elements
 //! of a row, based on `a/7`.
 
+mod fp4;
 mod fp8;
 mod int4;
 mod memory;
@@ -82,7 +83,7 @@ impl Generator {
             _ if tensor.ends_with("bias") || tensor.contains(".act_fn.") => (0.0, 0.2),
             _ if tensor.contains("embed_tokens")
                 || tensor == "model.embeddings.weight"
-                || ["sinks", "_base", ".alpha"].iter().any(|end| tensor.ends_with(end)) =>
+                || ["sinks", "attn_sink", "_base", ".alpha", ".ape"].iter().any(|end| tensor.ends_with(end)) =>
             {
                 (0.0, 0.5)
             }
@@ -96,6 +97,11 @@ impl Generator {
         let bits = splitmix64(self.key.wrapping_add(index)) >> 40;
         let u = bits as f32 * (1.0 / 8_388_608.0) - 1.0;
         self.base + self.amplitude * u
+    }
+
+    /// Element `index` of a table of experts whose rows have `cols` entries. A row's experts are consecutive.
+    fn expert(&self, index: u64, cols: usize, experts: usize) -> u64 {
+        (splitmix64(self.key.wrapping_add(index / cols as u64)) % experts as u64 + index % cols as u64) % experts as u64
     }
 
     /// Returns the quantization scale with index `number`, for quantized values of magnitude up to `largest`.
@@ -152,6 +158,14 @@ impl Planned {
         Self::new(name, stored, shape, move |first, out| generator.fill(dtype, first, out))
     }
 
+    fn expert_table(name: String, (rows, cols): (usize, usize), experts: usize, generator: Generator) -> Self {
+        Self::new(name, Dtype::I64, vec![rows, cols], move |first, out| {
+            for (element, index) in out.as_chunks_mut().0.iter_mut().zip(first..) {
+                *element = generator.expert(index, cols, experts).to_le_bytes();
+            }
+        })
+    }
+
     fn element_bytes(&self) -> usize {
         self.dtype.bitsize() / 8
     }
@@ -184,7 +198,8 @@ pub fn synth_to(dir: &Path, config_json: &Value, seed: u64, dtype: DType) -> Res
     write_model(dir, config_json, Some(seed), dtype, None)
 }
 
-/// Like [`synth_to`], with FP8 linear layers and the matching `quantization_config`.
+/// Like [`synth_to`], with FP8 linear layers and the matching `quantization_config`. The experts are FP4 if
+/// `expert_dtype` says so.
 pub fn synth_fp8_to(dir: &Path, config_json: &Value, seed: u64, scaling: Scaling) -> Result<Synthesized> {
     write_model(dir, config_json, Some(seed), DType::Bf16, Some(Quantization::Fp8(scaling)))
 }
@@ -240,6 +255,12 @@ fn write_model(
     let mut planned = Vec::new();
     let mut written = Synthesized { parameters: 0, bytes: 0, files: 0 };
     let mut names = BTreeSet::new();
+    let experts = config.model.mixture.as_ref().map_or(0, |mixture| mixture.experts);
+    let is_fp4 = |param, cols: usize| {
+        matches!(param, Param::Layer(_, param) if param.expert().is_some())
+            && config_json["expert_dtype"] == "fp4"
+            && cols.is_multiple_of(fp4::GROUP)
+    };
     for (param, (rows, cols)) in config.params.stored(&config.model) {
         let (name, shape) = match fused_tensor(config.params.naming, &config.model, param) {
             Some(Some(fused)) => fused,
@@ -262,7 +283,11 @@ fn write_model(
             Param::LmHead | Param::Layer(_, LayerParam::HeadProjection | LayerParam::HeadStreamProjection)
         );
         let tensors = match quantization.filter(|_| param.is_linear() && !is_kept && shape.len() == 2) {
+            None if matches!(param, Param::Layer(_, LayerParam::ExpertTable)) => {
+                vec![Planned::expert_table(name, (rows, cols), experts, generator)]
+            }
             None => vec![Planned::unquantized(name, dtype, shape, generator)],
+            Some(Quantization::Fp8(_)) if is_fp4(param, cols) => fp4::tensors(&name, generator, shape[0], cols),
             Some(Quantization::Int4) if !int4::supports_shape(shape[0], cols) => {
                 let problem =
                     format!("`{name}` {shape:?} cannot be INT4: needs multiples of 8 output and 32 input features");

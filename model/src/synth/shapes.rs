@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 17] = [
+pub const SHAPES: [&str; 19] = [
     "bench-125m",
     "bench-500m",
     "qwen2.5-0.5b",
@@ -21,6 +21,8 @@ pub const SHAPES: [&str; 17] = [
     "deepseek-v2-lite",
     "deepseek-v3",
     "deepseek-v3.2",
+    "deepseek-v4-flash",
+    "deepseek-v4-pro",
 ];
 
 /// Returns the `config.json` of the model `name`.
@@ -124,6 +126,22 @@ fn qwen(name: &str) -> Option<Value> {
             "rope_parameters": {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 2048.0, "beta_fast": 32.0,
                 "beta_slow": 1.0, "original_max_position_embeddings": 512, "attention_factor": 1.0}
         }),
+        "deepseek-v4-flash" => deepseek_v4(
+            43,
+            0,
+            json!({
+                "hidden_size": 4096, "num_attention_heads": 64, "q_lora_rank": 1024, "o_groups": 8, "index_topk": 512,
+                "n_routed_experts": 256, "moe_intermediate_size": 2048, "routed_scaling_factor": 1.5
+            }),
+        ),
+        "deepseek-v4-pro" => deepseek_v4(
+            61,
+            128,
+            json!({
+                "hidden_size": 7168, "num_attention_heads": 128, "q_lora_rank": 1536, "o_groups": 16, "index_topk": 1024,
+                "n_routed_experts": 384, "moe_intermediate_size": 3072, "routed_scaling_factor": 2.5
+            }),
+        ),
         "glm5.3-flash" => json!({
             "architectures": ["Glm5NextForCausalLM"], "model_type": "glm5_next_text", "hidden_act": "silu",
             "rms_norm_eps": 1e-5, "hidden_size": 4096, "num_hidden_layers": 45, "num_attention_heads": 64,
@@ -205,5 +223,24 @@ fn changed(mut config: Value, changes: Value) -> Value {
     if let (Some(fields), Value::Object(changes)) = (config.as_object_mut(), changes) {
         fields.extend(changes);
     }
+    config
+}
+
+/// The first two of the `layers` have the compression ratio `first_ratio`.
+fn deepseek_v4(layers: usize, first_ratio: usize, sizes: Value) -> Value {
+    let ratios = (0..layers).map(|layer| if layer < 2 { first_ratio } else { [4, 128][layer % 2] });
+    let mut config = json!({
+        "architectures": ["DeepseekV4ForCausalLM"], "model_type": "deepseek_v4", "hidden_act": "silu",
+        "rms_norm_eps": 1e-6, "num_hidden_layers": layers, "num_key_value_heads": 1, "head_dim": 512, "vocab_size": 129280,
+        "bos_token_id": 0, "eos_token_id": 1, "max_position_embeddings": 1048576, "tie_word_embeddings": false,
+        "qk_rope_head_dim": 64, "o_lora_rank": 1024, "sliding_window": 128, "index_n_heads": 64, "index_head_dim": 128,
+        "compress_ratios": Vec::from_iter(ratios), "rope_theta": 10000, "compress_rope_theta": 160000,
+        "rope_scaling": {"type": "yarn", "factor": 16, "original_max_position_embeddings": 65536, "beta_fast": 32,
+            "beta_slow": 1},
+        "num_experts_per_tok": 6, "n_shared_experts": 1, "num_hash_layers": 3, "scoring_func": "sqrtsoftplus",
+        "topk_method": "noaux_tc", "norm_topk_prob": true, "swiglu_limit": 10.0, "expert_dtype": "fp4", "hc_mult": 4,
+        "hc_sinkhorn_iters": 20, "hc_eps": 1e-6
+    });
+    config.as_object_mut().into_iter().zip(sizes.as_object()).for_each(|(all, sizes)| all.extend(sizes.clone()));
     config
 }

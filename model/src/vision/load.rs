@@ -23,7 +23,7 @@ pub const PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_c
 /// Sanity limit on every size and count in a tower's configuration.
 const MAX_SIZE: usize = 1 << 15;
 /// The fields of `config.json` that may configure a tower. The second is Apertus's.
-pub(crate) const TOWER_FIELDS: [&str; 2] = ["vision_config", "vision_tokenizer_config"];
+const TOWER_FIELDS: [&str; 2] = ["vision_config", "vision_tokenizer_config"];
 /// Sanity limit on the layers.
 const MAX_LAYERS: usize = 256;
 
@@ -96,14 +96,21 @@ fn read_directory(model: &ModelFiles, overrides: Map<String, Value>) -> Result<O
 
 type Configured = (&'static Description, TowerConfig, Processor);
 
+/// True if `config.json` configures a tower, supported or not. DeepSeek V4's has no object of its own.
+pub(crate) fn has_tower(config: &Value) -> bool {
+    TOWER_FIELDS.iter().any(|field| !config[field].is_null()) || config["vision_n_layers"].as_u64() > Some(0)
+}
+
 fn read_hf(config: &Value, settings: &Value, text: &ModelConfig) -> Result<Option<Configured>> {
     let root = Fields::new("config.json", config)?;
-    let field = TOWER_FIELDS.into_iter().find(|field| !config[field].is_null());
-    let Some(vision) = field.map(|field| root.object(field)).transpose()?.flatten() else { return Ok(None) };
+    if !has_tower(config) {
+        return Ok(None);
+    }
     let kind = root.string("model_type")?.unwrap_or_default();
     let family = ALL.iter().find(|family| family.model_types.contains(&kind));
     let family = family.ok_or_else(|| root.error("model_type", format!("the tower of \"{kind}\" is not supported")))?;
-    let processor = Fields::new(PROCESSOR_FILES[0], settings)?;
+    let field = TOWER_FIELDS.into_iter().find(|field| !config[field].is_null()).unwrap_or(TOWER_FIELDS[0]);
+    let (vision, processor) = (root.required(field, root.object(field)?)?, Fields::new(PROCESSOR_FILES[0], settings)?);
     let (tower, processor) = (family.describe)(&Reader { root, vision, processor, family, text, is_gguf: false })?;
     Ok(Some((family, tower, processor)))
 }

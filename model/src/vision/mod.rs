@@ -33,7 +33,7 @@ pub use config::TowerConfig;
 pub use file::{ImageFile, MAX_FILE_BYTES, MAX_PIXELS};
 pub use layout::ImageLayout;
 pub use load::{PROCESSOR_FILES, built_in, is_mmproj, open, preferred_mmproj, read_config, read_layout};
-pub(crate) use load::{TOWER_FIELDS, describe};
+pub(crate) use load::{describe, has_tower};
 pub use options::ImageOptions;
 pub use pixels::Pixels;
 pub use processor::Geometry;

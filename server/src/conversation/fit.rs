@@ -18,6 +18,7 @@ const FILLER: &str = "...";
 
 /// `chat` holds [normalized](super::message) messages.
 pub(super) fn fit(chat: &mut Chat, probe: &Probe<'_>, format: ToolCallFormat) {
+    fit_developer_messages(&mut chat.messages, probe, format);
     if !probe.works() {
         return;
     }
@@ -56,6 +57,26 @@ fn append(message: &mut Value, field: &str, text: &str) {
         _ if text.is_empty() => {}
         Some(Value::String(before)) if !before.is_empty() => before.extend(["\n\n", text]),
         _ => message[field] = text.into(),
+    }
+}
+
+/// Chat templates expect the older name, `system`. Only DeepSeek V4 tells the two roles apart, but in some modes its
+/// format discards developer messages.
+fn fit_developer_messages(messages: &mut [Value], probe: &Probe<'_>, format: ToolCallFormat) {
+    let is_deepseek_v4 = format == ToolCallFormat::DsmlV4;
+    if !messages.iter().any(|message| is(message, "developer")) || is_deepseek_v4 && probe.shows_developer_messages() {
+        return;
+    }
+    let mut follows_text = false;
+    for message in messages {
+        if is(message, "developer") {
+            message["role"] = "system".into();
+            // That format has no markers around a system message.
+            if let Some(text) = message["content"].as_str().filter(|_| is_deepseek_v4 && follows_text) {
+                message["content"] = format!("\n\n{text}").into();
+            }
+        }
+        follows_text = is(message, "system") || is(message, "user");
     }
 }
 

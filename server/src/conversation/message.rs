@@ -33,12 +33,7 @@ pub(super) fn normalize(
 fn message(index: usize, value: &Value, media: Media, images: &mut Attachments) -> Result<Value, ApiError> {
     let field = |name: &str| format!("messages[{index}]{name}");
     let Value::Object(given) = value else { return Err(type_error(&field(""), "an object", value)) };
-    let role = match value["role"].as_str() {
-        // Chat templates expect the older name.
-        Some("developer") => "system",
-        Some(role) => role,
-        None => return Err(type_error(&field(".role"), "a string", &value["role"])),
-    };
+    let role = value["role"].as_str().ok_or_else(|| type_error(&field(".role"), "a string", &value["role"]))?;
     let mut reasoning = REASONING_FIELDS.iter().find_map(|name| value[name].as_str()).unwrap_or_default().to_owned();
     let is_reasoning = |part: &Value| part["type"] == "thinking" || part["type"] == "redacted_thinking";
     let mut text = match &value["content"] {
@@ -51,7 +46,7 @@ fn message(index: usize, value: &Value, media: Media, images: &mut Attachments) 
         }
         content => content::with_images(&field(".content"), content, media, images)?,
     };
-    if role == "system" && text.starts_with(BILLING_LINE) {
+    if matches!(role, "system" | "developer") && text.starts_with(BILLING_LINE) {
         text = text.split_once('\n').map_or("", |(_, rest)| rest).to_owned();
     }
     let mut message = Map::from_iter([("role".to_owned(), role.into()), ("content".to_owned(), text.into())]);

@@ -104,6 +104,10 @@ impl<'a> Probe<'a> {
         self.shows(&messages, &["@1", "@2", "@3", "@4", "@5", "@6"])
     }
 
+    pub(super) fn shows_developer_messages(&self) -> bool {
+        self.shows(&[say("developer", "@developer"), say("user", "u")], &["@developer"])
+    }
+
     pub(super) fn reasoning(&self) -> Reasoning {
         let calling = |fields: Value| {
             let mut message = calls(&IDS[..1]);

@@ -255,3 +255,19 @@ fn kimi_gets_call_ids_that_name_the_tool() {
     let without_calls = format!("{{# tool_declare<|im_middle|> #}}{TWO_ROLES}");
     assert!(prompt(&without_calls, &messages).contains("functions.f:2<|tool_call_argument_begin|>{\"n\": 7}"));
 }
+
+#[test]
+fn deepseek_v4_gets_a_system_message_where_it_would_discard_a_developer_message() {
+    let template = distkv_model::chat::built_in_template("deepseek_v4").unwrap();
+    let messages = [say("developer", "d"), say("user", "u")];
+    for (effort, expected) in
+        [("none", "<｜User｜>d<｜User｜>u<｜Assistant｜></think>"), ("low", "d<｜User｜>u<｜Assistant｜><think>")]
+    {
+        let prompt = render(template, json!({"messages": messages, "reasoning_effort": effort})).unwrap();
+        assert_eq!(prompt, format!("<｜begin▁of▁sentence｜>{expected}"));
+    }
+    assert_eq!(prompt(PLAIN, &messages), "[system]d[user]u");
+    let messages = [say("system", "s"), say("developer", "d"), say("user", "u")];
+    let prompt = render(template, json!({"messages": messages, "reasoning_effort": "low"})).unwrap();
+    assert!(prompt.contains("s\n\nd<｜User｜>"), "{prompt}");
+}

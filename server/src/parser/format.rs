@@ -103,6 +103,8 @@ pub(crate) enum ToolCallFormat {
     Invoke,
     /// Like `Invoke`, in [DSML](dsml): DeepSeek-V3.2.
     Dsml,
+    /// The same, with another name for the outer element: DeepSeek V4.
+    DsmlV4,
     /// `<|tools_prefix|>[{"f": {}}]<|tools_suffix|>`: Apertus.
     KeyedList,
 }
@@ -116,7 +118,8 @@ impl ToolCallFormat {
         } else if has(MINIMAX[0]) {
             Self::Invoke
         } else if has(dsml::TOKEN) {
-            Self::Dsml
+            // Templates may join the token and the rest of a tag at run time.
+            if has("tool_calls>") { Self::DsmlV4 } else { Self::Dsml }
         } else if has(APERTUS[0]) {
             Self::KeyedList
         } else if has(DEEPSEEK[0]) {
@@ -163,6 +166,7 @@ impl ToolCallFormat {
             Self::Kimi => KIMI[0],
             Self::Invoke => MINIMAX[0],
             Self::Dsml => dsml::OPENING,
+            Self::DsmlV4 => dsml::V4_OPENING,
             Self::KeyedList => APERTUS[0],
         }
     }
@@ -190,9 +194,14 @@ impl ToolCallFormat {
             Self::Kimi => KIMI[1],
             Self::Invoke => MINIMAX[1],
             Self::Dsml => dsml::CLOSING,
+            Self::DsmlV4 => dsml::V4_CLOSING,
             Self::KeyedList => APERTUS[1],
             _ => "",
         }
+    }
+
+    pub(super) fn is_dsml(self) -> bool {
+        matches!(self, Self::Dsml | Self::DsmlV4)
     }
 
     /// Whether the calls are the elements of one JSON array.
@@ -217,7 +226,7 @@ impl ToolCallFormat {
             Self::DeepSeek | Self::DeepSeekFenced => &DEEPSEEK,
             Self::Kimi => &KIMI,
             Self::Invoke => &MINIMAX,
-            Self::Dsml => &[dsml::TOKEN],
+            Self::Dsml | Self::DsmlV4 => &[dsml::TOKEN],
             Self::KeyedList => &APERTUS,
         }
     }

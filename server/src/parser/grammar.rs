@@ -27,10 +27,10 @@ impl ToolCallFormat {
             let begins = self.bare_prefix();
             return format!("answer: (calls | OTHER)?\nOTHER: /[ \\n]*[^ \\n\\{begins}](?s:.*)/\n");
         }
-        if self == Self::Dsml {
+        if self.is_dsml() {
             return format!(
                 "answer: TEXT | until begun\nTEXT: /(?s:.*)/\n{}",
-                dsml_grammar(text).until("until", dsml::OPENING)
+                dsml_grammar(text).until("until", self.opening())
             );
         }
         match marker_terminal(self.opening(), text) {
@@ -49,7 +49,7 @@ impl ToolCallFormat {
         let names: Vec<String> = (0..tools.len()).map(|i| format!("call-{i}")).collect();
         let one = format!("({})", names.join(" | "));
         let marker = |marker: &str| {
-            if self == Self::Dsml { dsml_grammar(text).tag(marker) } else { marker_terminal(marker, text) }
+            if self.is_dsml() { dsml_grammar(text).tag(marker) } else { marker_terminal(marker, text) }
         };
         let open = if self.is_marked() { marker(self.opening()) } else { String::new() };
         let more = |before: &str| if parallel { format!(" ({before} {one})*") } else { String::new() };
@@ -63,14 +63,16 @@ impl ToolCallFormat {
                 format!("\"[\" {one}{} \"]\"", more("\", \""))
             }
             Self::MistralNamed | Self::Gemma => one.clone() + &more(&open),
-            Self::Invoke | Self::Dsml => format!("\"\\n\" {one}{} {}", more(""), marker(self.closing())),
+            Self::Invoke | Self::Dsml | Self::DsmlV4 => format!("\"\\n\" {one}{} {}", more(""), marker(self.closing())),
             Self::PythonLines | Self::DeepSeek | Self::DeepSeekFenced | Self::Kimi => {
                 let separator = self.call_syntax().map_or("\n", |syntax| syntax.separator);
                 let separator = if separator.is_empty() { String::new() } else { literal(separator) };
                 format!("{one}{} {}", more(&separator), marker(self.closing()))
             }
         };
-        let mut rules = format!("calls: {open} begun\nbegun: {begun}\n");
+        // DeepSeek V4 writes an empty line before its calls, even at the start of its answer.
+        let gap = if self == Self::DsmlV4 { "\"\\n\\n\"? " } else { "" };
+        let mut rules = format!("calls: {gap}{open} begun\nbegun: {begun}\n");
         for (index, tool) in tools.iter().enumerate() {
             let (call, more) = self.call_rules(tool, &format!("arguments-{index}"), text);
             rules += &format!("call-{index}: {call}\n{more}");
@@ -125,7 +127,7 @@ impl ToolCallFormat {
             Self::Invoke => {
                 (format!("{} {rule} \"</invoke>\\n\"", name("<invoke name=\"", "\">\n")), parameters(tool, rule))
             }
-            Self::Dsml => dsml_grammar(text).call(tool, rule),
+            Self::Dsml | Self::DsmlV4 => dsml_grammar(text).call(tool, rule),
             Self::KeyedList => {
                 let head = literal(&format!("{{{}:", literal(&tool.name)));
                 (format!("{head} \" \"? {} \"}}\"", tool.json_arguments()), String::new())

@@ -88,6 +88,15 @@ impl ParserConfig {
         }
     }
 
+    /// A marker that ends the reasoning too, and belongs to what follows.
+    fn interruption(&self) -> Option<&'static str> {
+        // DeepSeek V4 may call a tool without closing its reasoning. The grammar of strict tools does not constrain
+        // such a call, so with them it remains reasoning.
+        let is_free = !self.tools.iter().any(|tool| tool.strict);
+        let format = self.call_format.filter(|format| *format == ToolCallFormat::DsmlV4 && is_free);
+        self.reasoning_mode.interruption().or(format.map(ToolCallFormat::opening))
+    }
+
     /// The reasoning and tool call markers, which must reach the parser even if they are control tokens.
     pub(super) fn markers(&self) -> impl Iterator<Item = &'static str> + use<> {
         let (start_marker, end_marker) = self.reasoning_mode.markers();
@@ -100,6 +109,8 @@ impl ParserConfig {
 /// Parses the output of one choice.
 pub(super) struct OutputParser {
     reasoning_mode: ReasoningMode,
+    /// See [`ParserConfig::interruption`].
+    interruption: Option<&'static str>,
     calls: Option<ToolCallParser>,
     channels: Option<ChannelParser>,
     /// Text held back because it may be the start of a marker such as `</think>`.
@@ -128,7 +139,8 @@ impl OutputParser {
         };
         let calls = config.call_format.map(|style| ToolCallParser::new(style, &config.tools, config.parallel));
         let channels = config.channels.then(|| ChannelParser::new(calls.is_some(), config.parallel));
-        Self { reasoning_mode: config.reasoning_mode, calls, channels, held: String::new(), state }
+        let interruption = config.interruption();
+        Self { reasoning_mode: config.reasoning_mode, interruption, calls, channels, held: String::new(), state }
     }
 
     /// Whether a tool call has been parsed.
@@ -188,7 +200,7 @@ impl OutputParser {
             self.state = State::Reasoning;
         }
         if self.state == State::Reasoning {
-            let interruption = self.reasoning_mode.interruption();
+            let interruption = self.interruption;
             let ends = [(Some(end_marker), end_marker.len()), (interruption, 0)];
             let first_end = ends.into_iter().filter_map(|(marker, len)| Some((self.held.find(marker?)?, len))).min();
             let (reasoning, closed) = match first_end {

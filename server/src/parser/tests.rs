@@ -52,6 +52,11 @@ fn dsml(text: &str) -> String {
     text.replace('@', arguments::dsml::TOKEN)
 }
 
+/// Like [`dsml`], with V4's name for the outer element.
+fn dsml_v4(text: &str) -> String {
+    dsml(text).replace("function_calls", "tool_calls")
+}
+
 #[test]
 fn a_dsml_string_stays_a_string_and_apertus_calls_from_its_reasoning() {
     let output =
@@ -188,6 +193,8 @@ fn formats_are_detected_from_the_chat_template() {
         ("<|tool_calls_section_begin|>", ToolCallFormat::Kimi),
         ("<minimax:tool_call><invoke name=", ToolCallFormat::Invoke),
         ("set dsml_token = '｜DSML｜'", ToolCallFormat::Dsml),
+        ("'｜DSML｜' message.tool_calls '<' + dsml_token + 'function_calls>'", ToolCallFormat::Dsml),
+        ("'｜DSML｜' message.tool_calls '<' + dsml_token + 'tool_calls>'", ToolCallFormat::DsmlV4),
         ("<|tools_prefix|>[", ToolCallFormat::KeyedList),
         ("[func_name1(params_name1=params_value1)]", ToolCallFormat::Python),
         (
@@ -272,6 +279,50 @@ fn dsml_tags_may_contain_a_control_token() {
     }
 }
 
+const DSML_V4_CALLS: &str = "\n\n<@tool_calls>\n<@invoke name=\"f\">\n\
+                             <@parameter name=\"x\" string=\"true\">杭州</@parameter>\n</@invoke>\n\
+                             <@invoke name=\"g\">\n\n</@invoke>\n</@tool_calls>";
+
+#[test]
+fn deepseek_v4_may_call_tools_without_closing_its_reasoning() {
+    let config =
+        ParserConfig { reasoning_mode: ReasoningMode::Open(format::THINK), ..config_for(ToolCallFormat::DsmlV4) };
+    let (output, calls) = (dsml(DSML_V4_CALLS), [("f", json!({"x": "杭州"})), ("g", json!({}))]);
+    check(&config, &format!("Hm.</think>I look.{output}"), "I look.", "Hm.", &calls);
+    check(&config, &format!("Hm.{output}"), "", "Hm.", &calls);
+    let constrained = ParserConfig { tools: vec![strict(json!({}))], ..config };
+    check(&constrained, &format!("Hm.{output}"), "", &format!("Hm.{output}"), &[]);
+}
+
+#[test]
+fn forced_calls_of_deepseek_v4_may_have_its_empty_lines() {
+    let mut tools = vec![strict(json!({"type": "object", "properties": {"x": {"type": "string"}}}))];
+    tools.push(Tool { name: "g".into(), ..strict(json!({"type": "object", "properties": {}})) });
+    let calls = dsml(DSML_V4_CALLS);
+    for grammars in [Grammars::new(), Grammars::with_control_token(Some(arguments::dsml::TOKEN))] {
+        for (reasoning_mode, thought) in
+            [(ReasoningMode::Never, ""), (ReasoningMode::Open(format::THINK), "Hm.</think>")]
+        {
+            let config = ParserConfig { reasoning_mode, tools: tools.clone(), ..config_for(ToolCallFormat::DsmlV4) };
+            let outputs = [&calls, calls.trim_start(), &calls.replace("tool_calls", "function_calls"), "No."];
+            let outputs = outputs.map(|output| format!("{thought}{output}"));
+            let allowed = grammars.accepts(&config, None, outputs.each_ref().map(String::as_str));
+            assert_eq!(allowed, [true, true, false, false], "{reasoning_mode:?}");
+        }
+    }
+}
+
+#[test]
+fn the_parsers_of_deepseek_v4_are_detected_or_named() {
+    let named = Parsers { tools: "deepseek_v4".parse().ok(), reasoning: "deepseek_v4".parse().ok() };
+    let built_in = distkv_model::chat::built_in_template("deepseek_v4").unwrap();
+    for (parsers, template) in [(Parsers::default(), built_in), (named, "plain")] {
+        assert_eq!(parsers.call_format(template), ToolCallFormat::DsmlV4);
+        assert_eq!(parsers.reasoning_mode(template, "<｜Assistant｜><think>"), ReasoningMode::Open(format::THINK));
+        assert_eq!(parsers.reasoning_mode(template, "<｜Assistant｜></think>"), ReasoningMode::Never);
+    }
+}
+
 #[test]
 fn optional_strict_calls_must_match_their_schema() {
     let grammars = Grammars::new();
@@ -295,6 +346,7 @@ fn optional_strict_calls_must_match_their_schema() {
         ),
         (ToolCallFormat::KeyedList, "<|tools_prefix|>[{\"f\": {\"x\": #}}]"),
         (ToolCallFormat::Dsml, &dsml(DSML_CALL)),
+        (ToolCallFormat::DsmlV4, &dsml_v4(DSML_CALL)),
         (ToolCallFormat::PhiList, "<|tool_call|>[{\"name\": \"f\", \"arguments\": {\"x\": #}}]<|/tool_call|>"),
         (ToolCallFormat::PythonLines, "<function_calls>f(x=1)\nf(x=#)</function_calls>"),
         (
@@ -331,7 +383,7 @@ fn harmony_enforces_structured_output_with_strict_tools() {
 }
 
 /// A call of `name` in each format. Arguments are JSON values other than strings.
-fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 18] {
+fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 19] {
     fn gemma(value: &Value) -> String {
         let Value::Object(map) = value else { return value.to_string() };
         format!(
@@ -371,6 +423,7 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 18] {
         (ToolCallFormat::KeyValue, format!("<tool_call>{name}{keys}\n</tool_call>")),
         (ToolCallFormat::NameLine, format!("{name}\n{arguments}")),
         (ToolCallFormat::Invoke, format!("<minimax:tool_call>\n{}</minimax:tool_call>", invocation.repeat(2))),
+        (ToolCallFormat::DsmlV4, dsml_v4(&marked)),
         (ToolCallFormat::Dsml, marked),
         (ToolCallFormat::KeyedList, format!("<|tools_prefix|>{}", json!([{name: arguments}]))),
         (ToolCallFormat::GraniteList, format!("<|tool_call|>[{object}]")),

@@ -184,7 +184,9 @@ impl ToolCallParser {
             },
             ToolCallFormat::KeyValue => self.accept(arguments::parse_key_values(&self.held, &self.tools), 0, parts),
             ToolCallFormat::Invoke => self.accept(arguments::parse_invocation(&self.held, &self.tools), 0, parts),
-            ToolCallFormat::Dsml => self.accept(dsml::parse_call(&self.held, &self.tools), 0, parts),
+            ToolCallFormat::Dsml | ToolCallFormat::DsmlV4 => {
+                self.accept(dsml::parse_call(&self.held, &self.tools), 0, parts)
+            }
             ToolCallFormat::PythonLines => self.accept(python::parse_call(&self.held), 0, parts),
             ToolCallFormat::DeepSeek | ToolCallFormat::DeepSeekFenced | ToolCallFormat::Kimi => {
                 let head = self.format.call_syntax().map(|syntax| syntax.parse_head(&self.held));
@@ -288,7 +290,7 @@ impl ToolCallParser {
             self.state = State::Done;
             return true;
         }
-        if matches!(self.format, ToolCallFormat::PythonLines | ToolCallFormat::Invoke | ToolCallFormat::Dsml) {
+        if matches!(self.format, ToolCallFormat::PythonLines | ToolCallFormat::Invoke) || self.format.is_dsml() {
             self.state = State::BetweenCalls;
             return true;
         }

@@ -97,7 +97,10 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ),
     (
         "--tokenizer-mode",
-        Rule::Only(&["auto", "hf", "slow"], "only the model's tokenizer.json and chat template are used"),
+        Rule::Only(
+            &["auto", "hf", "slow", "deepseek_v4"],
+            "only the model's tokenizer.json and chat template are used",
+        ),
     ),
     ("--mamba-ssm-cache-dtype", Rule::Only(&["auto", "float32"], "recurrent state is always float32")),
     ("--data-parallel-address", Rule::Refused(USE_A_LAUNCHER)),

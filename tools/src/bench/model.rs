@@ -275,7 +275,8 @@ fn flops(ModelFiles { config, params, .. }: &ModelFiles, tokens: usize) -> f64 {
     let per_pair = |mixer: &Mixer| match mixer {
         Mixer::Attention(_) => 4 * config.attention.q_width(),
         Mixer::Latent { shape, .. } => 2 * shape.heads * (shape.qk_dim() + shape.value_dim),
-        Mixer::Recurrent(_) => 0,
+        // Compressed attention has few pairs: a window, and a bounded or much smaller number of entries.
+        Mixer::Recurrent(_) | Mixer::Compressed(_) => 0,
     };
     let pairs = tokens as f64 * (tokens as f64 + 1.0) / 2.0;
     2.0 * (mixers + config.hidden * features) as f64 * tokens as f64

@@ -218,6 +218,13 @@ impl LayerKernels for CpuDevice {
         }
     }
 
+    fn place_columns(&mut self, x: &Buffer, rows: usize, first: usize, out: &mut Buffer) {
+        let cols = out.cols();
+        for (row, to) in out.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
+            to[first..first + x.cols()].copy_from_slice(x.row(row));
+        }
+    }
+
     fn reorder_parts(&mut self, x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer) {
         assert!(x.cols() == out.cols() && x.cols().is_multiple_of(parts), "reordering parts: shape mismatch");
         let (width, [outer, inner]) =
@@ -244,7 +251,7 @@ impl LayerKernels for CpuDevice {
         self.mixture.run(
             &mut self.threads,
             (self.isa, &mut self.matmul, &mut self.adapters),
-            (x, routed),
+            (x, routed, &self.step.tokens),
             rows,
             layer,
             out,

@@ -9,7 +9,7 @@ use super::matrix::Matrix;
 use super::rows;
 use super::simd::Isa;
 use super::threads::ThreadPool;
-use crate::device::experts::{Expert, ExpertGroups, Experts, Routing};
+use crate::device::experts::{Expert, ExpertGroups, Experts, Routing, Scoring};
 use crate::device::{DeviceError, Result};
 
 /// An expert selected for a row, with its routing weight.
@@ -93,12 +93,13 @@ impl Mixture {
         Ok(())
     }
 
-    /// Adds the MoE output for the first `rows` rows of `x` to `out`. The router reads `routed`.
+    /// Adds the MoE output for the first `rows` rows of `x` to `out`. The router reads `routed`, and hash routing the
+    /// rows' `tokens`.
     pub fn run(
         &mut self,
         threads: &mut ThreadPool,
         (isa, matmul, adapters): (Isa, &mut Matmul, &mut Adapters),
-        (x, routed): (&Buffer, &Buffer),
+        (x, routed, tokens): (&Buffer, &Buffer, &[u32]),
         rows: usize,
         layer: &Experts<Matrix, Vector>,
         out: &mut Buffer,
@@ -106,7 +107,7 @@ impl Mixture {
         let top_k = layer.routing.chosen;
         let scored = (&layer.router, layer.router_bias.as_ref());
         matmul.run(threads, routed, rows, scored, false, &mut self.scores);
-        self.route(threads, rows, layer);
+        self.route(threads, rows, layer, tokens);
         let gemv_runs = self.permute(matmul, rows, layer);
 
         let (width, total) = (x.cols(), self.sources.len());
@@ -156,7 +157,7 @@ impl Mixture {
         self.picks.iter().map(|pick| pick.expert)
     }
 
-    fn route(&mut self, threads: &mut ThreadPool, rows: usize, layer: &Experts<Matrix, Vector>) {
+    fn route(&mut self, threads: &mut ThreadPool, rows: usize, layer: &Experts<Matrix, Vector>, tokens: &[u32]) {
         let (top_k, experts) = (layer.routing.chosen, layer.total);
         self.picks.resize(rows * top_k, Pick::default());
         let (picks, scores) = (Shared::new(&mut self.picks), &self.scores);
@@ -166,7 +167,14 @@ impl Mixture {
             for row in range {
                 // SAFETY: only this chunk of the parallel loop accesses row `row`.
                 let picks = unsafe { picks.range(row * top_k..(row + 1) * top_k) };
-                route(scores.row(row), correction, &layer.routing, picks);
+                match &layer.table {
+                    Some(table) => {
+                        let listed = &table.as_slice()[tokens[row] as usize * top_k..];
+                        picks.iter_mut().zip(listed).for_each(|(pick, expert)| pick.expert = *expert as u32);
+                    }
+                    None => select(scores.row(row), correction, &layer.routing, picks),
+                }
+                weigh(scores.row(row), &layer.routing, picks);
                 if let Some(scales) = scales {
                     picks.iter_mut().for_each(|pick| pick.weight *= scales[pick.expert as usize]);
                 }
@@ -250,17 +258,26 @@ fn each_kind(runs: &[Run], gemv_runs: usize, mut visit: impl FnMut(&[Run], bool)
     }
 }
 
-/// Top-k routing: selects the highest-scoring experts (ties go to the lower index) and computes their weights.
-fn route(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &mut [Pick]) {
+/// Returns the function that turns one of `scores` into a weight, which is not yet normalized.
+fn weight_of(scores: &[f32], scoring: Scoring) -> impl Fn(f32) -> f32 {
     let largest = scores.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-    let weight = |score: f32| if routing.logistic { rows::sigmoid(score) } else { (score - largest).exp() };
+    move |score| match scoring {
+        Scoring::Softmax => (score - largest).exp(),
+        Scoring::Sigmoid => rows::sigmoid(score),
+        Scoring::SqrtSoftplus => (score.max(0.0) + (-score.abs()).exp().ln_1p() + f32::MIN_POSITIVE).sqrt(),
+    }
+}
+
+/// Top-k routing: selects the highest-scoring experts. Ties go to the lower index.
+fn select(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &mut [Pick]) {
+    let weight = weight_of(scores, routing.scoring);
     let corrected = |expert: usize, score: f32| score + correction.map_or(0.0, |correction| correction[expert]);
     let group_size = scores.len() / routing.groups.map_or(1, |groups| groups.count);
     let allowed =
         routing.groups.map_or(1, |groups| best_groups(groups, group_size, |e| corrected(e, weight(scores[e]))));
     let mut filled = 0;
     for (expert, &score) in scores.iter().enumerate().filter(|(expert, _)| allowed >> (expert / group_size) & 1 == 1) {
-        let score = corrected(expert, if routing.logistic { rows::sigmoid(score) } else { score });
+        let score = corrected(expert, if routing.scoring == Scoring::Softmax { score } else { weight(score) });
         let at = picks[..filled].iter().rposition(|pick| pick.weight >= score).map_or(0, |i| i + 1);
         if at < picks.len() {
             filled = (filled + 1).min(picks.len());
@@ -268,10 +285,15 @@ fn route(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &
             picks[at] = Pick { expert: expert as u32, weight: score };
         }
     }
+}
+
+/// Computes the weights of the selected experts, and sorts them by index.
+fn weigh(scores: &[f32], routing: &Routing, picks: &mut [Pick]) {
+    let weight = weight_of(scores, routing.scoring);
     picks.iter_mut().for_each(|pick| pick.weight = weight(scores[pick.expert as usize]));
     let sum: f32 = if routing.normalised {
         picks.iter().map(|pick| pick.weight).sum()
-    } else if routing.logistic {
+    } else if routing.scoring != Scoring::Softmax {
         1.0
     } else {
         scores.iter().map(|score| weight(*score)).sum()

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::matmul_tests::{noise, raw};
 use super::simd::tests::isas;
 use super::*;
-use crate::device::experts::{Expert, Routing};
+use crate::device::experts::{Expert, Routing, Scoring};
 use crate::device::experts::{Experts, Gating};
 use crate::device::prelude::*;
 use crate::device::tensor::DType;
@@ -38,12 +38,12 @@ fn reference_row(
     let all: f64 = scores.iter().map(|s| f64::from(*s).exp()).sum();
     let share = |e: usize| {
         let score = f64::from(scores[e]);
-        if layer.routing.logistic { sigmoid(score) } else { score.exp() / all }
+        if layer.routing.scoring == Scoring::Sigmoid { sigmoid(score) } else { score.exp() / all }
     };
     let correction = slice(&layer.correction).unwrap_or_else(|| vec![0.0; scores.len()]);
     let mut order: Vec<usize> = (0..scores.len()).collect();
     let key =
-        |e: usize| if layer.routing.logistic { share(e) } else { f64::from(scores[e]) } + f64::from(correction[e]);
+        |e: usize| if layer.routing.scoring == Scoring::Sigmoid { share(e) } else { f64::from(scores[e]) } + f64::from(correction[e]);
     order.sort_by(|a, b| key(*b).total_cmp(&key(*a)));
     order.truncate(layer.routing.chosen);
     let sum: f64 = if layer.routing.normalised { order.iter().map(|e| share(*e)).sum() } else { 1.0 };
@@ -90,7 +90,7 @@ proptest! {
         threads in 1usize..4,
         seed in 0u64..1 << 40,
     ) {
-        let routing = Routing { chosen: chosen.min(experts), logistic, normalised, scale: 1.5, groups: None };
+        let routing = Routing { chosen: chosen.min(experts), scoring: Scoring::sigmoid_if(logistic), normalised, scale: 1.5, groups: None };
         // Two dtypes, to cover quantization with and without offsets.
         let (dtype, down_dtype) = if quantized { (DType::Q8_0, DType::Q5_1) } else { (DType::Bf16, DType::Bf16) };
         for isa in isas() {
@@ -103,6 +103,7 @@ first_site: 0,
                 router,
                 router_bias: biases.then(|| vector(seed + 1, experts)),
                 scales: None,
+                table: None,
                 correction: logistic.then(|| vector(seed + 2, experts)),
                 experts: Vec::new(),
                 first: 0,

@@ -27,11 +27,4 @@ impl HeadKernels for CpuDevice {
             out.copy_from_slice(saved.row(from as usize));
         }
     }
-
-    fn place_columns(&mut self, x: &Buffer, rows: usize, first: usize, out: &mut Buffer) {
-        let cols = out.cols();
-        for (row, to) in out.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
-            to[first..first + x.cols()].copy_from_slice(x.row(row));
-        }
-    }
 }

@@ -71,7 +71,7 @@ pub(super) fn key_at(pool: &KvPool, layer: &IndexLayer, dim: usize, block: u32, 
     (tile.wrapping_add(key % layer.tokens * key_bytes), scales.wrapping_add(key % layer.tokens))
 }
 
-fn sequence_of(seqs: &[AttnSeq], row: usize) -> &AttnSeq {
+pub(super) fn sequence_of(seqs: &[AttnSeq], row: usize) -> &AttnSeq {
     &seqs[seqs.partition_point(|seq| seq.row as usize <= row) - 1]
 }
 

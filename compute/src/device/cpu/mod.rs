@@ -16,6 +16,7 @@ mod attention_tests;
 pub mod bandwidth;
 mod buffer;
 mod codebooks;
+mod compressed;
 mod delta;
 mod device;
 mod dot;

@@ -2,7 +2,6 @@
 #![allow(unsafe_code)]
 
 use distkv_kv::pool::KvPool;
-use distkv_kv::step::GroupInput;
 use half::{bf16, f16};
 
 use super::buffer::Shared;
@@ -35,11 +34,6 @@ fn read_row(table: &NgramTable, row: usize, out: &mut [f32]) {
     }
 }
 
-fn check_state(input: &GroupInput, state: &NgramState, pool: &KvPool) {
-    assert!(state.layer.fits(pool.shape(), state.rows(), state.row_len), "the state does not fit its blocks");
-    assert!(input.runs.iter().all(|run| run.block < pool.blocks()), "a state's block is outside the pool");
-}
-
 fn inverse_rms(x: &[f32], eps: f32) -> f32 {
     (x.iter().map(|x| x * x).sum::<f32>() / x.len() as f32 + eps).sqrt().recip()
 }
@@ -55,7 +49,7 @@ impl NgramKernels for CpuDevice {
     fn embed_ngrams(&mut self, table: &NgramTable, state: &NgramState, pool: &KvPool, out: &mut Buffer) {
         let (input, tokens, hash) = (&self.step.groups[StateLayer::GROUP], &self.step.tokens, &table.hash);
         let kept = hash.tokens() - 1;
-        check_state(input, state, pool);
+        State::check(input, state.layer, pool, (state.rows(), state.row_len));
         assert!(kept <= state.row_len && out.cols() == hash.head_rows.len() * table.dim, "n-grams: shape mismatch");
         let cols = out.cols();
         for seq in &input.seqs {
@@ -110,7 +104,7 @@ impl NgramKernels for CpuDevice {
         streams: &mut Buffer,
     ) {
         let (input, weights, channels) = (&self.step.groups[StateLayer::GROUP], weights.as_slice(), state.channels);
-        check_state(input, state, pool);
+        State::check(input, state.layer, pool, (state.rows(), state.row_len));
         let widths = [gated.cols(), streams.cols(), weights.len() / state.taps];
         assert!(
             widths == [channels; 3] && state.history() <= NgramState::MAX_HISTORY,

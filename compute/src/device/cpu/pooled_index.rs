@@ -32,7 +32,7 @@ impl Kernel for AppendPooled<'_> {
     unsafe fn run<S: Simd, const V: usize>(self) {
         let Self { step, shape: shape @ &IndexShape { dim, pooling, interleaved, .. }, how, layer, pool, k } = self;
         assert!(dim.is_multiple_of(16) && k.cols() == dim && shape.fits(layer));
-        assert!(shape.has_gates == matches!(how, Pooling::Gated { .. }));
+        assert!(shape.has_gates() == matches!(how, Pooling::Gated { .. }));
         let (dtype, mut buffers) = (pool.shape().dtype, [[0.0; IndexShape::MAX_DIM]; 5]);
         let [key, sum, factors, top, total] = buffers.each_mut().map(|buffer| &mut buffer[..dim]);
         for (row, slot) in step.groups[layer.group].slots.iter().enumerate() {
@@ -70,10 +70,13 @@ impl Kernel for AppendPooled<'_> {
             }
             sum.copy_from_slice(k.row(row));
             if member + 1 < pooling {
-                store(1 + member, sum);
+                if !matches!(how, Pooling::Compressed) {
+                    store(1 + member, sum);
+                }
                 continue;
             }
             match how {
+                Pooling::Compressed => key.copy_from_slice(sum),
                 Pooling::Mean { rope, norm } => {
                     for plane in 1..pooling {
                         load(plane, key);

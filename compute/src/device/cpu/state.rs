@@ -27,6 +27,17 @@ impl<'a> State<'a> {
         Self { pool, seq, blocks, checkpoint, width, first: layer.first_row }
     }
 
+    /// Checks that the states of `input` are in the pool, and have `rows` rows of `width` elements for `layer`.
+    pub fn check(input: &GroupInput, layer: StateLayer, pool: &KvPool, (rows, width): (usize, usize)) {
+        assert!(layer.fits(pool.shape(), rows, width), "the state does not fit its blocks");
+        assert!(input.runs.iter().all(|run| run.block < pool.blocks()), "a state's block is outside the pool");
+    }
+
+    /// The address of a row that has [begun](Self::begin_row).
+    pub fn row(&self, row: usize) -> *mut f32 {
+        self.address(self.blocks, row)
+    }
+
     /// The address of a row, which lies inside the pool.
     fn address(&self, blocks: &[KvRun], row: usize) -> *mut f32 {
         let (shape, at, row_bytes) = (self.pool.shape(), self.first + row, self.width * size_of::<f32>());
@@ -41,7 +52,7 @@ impl<'a> State<'a> {
     /// # Safety
     /// No other thread may access this row of the sequence's state.
     pub unsafe fn begin_row(&self, row: usize) -> *mut f32 {
-        let to = self.address(self.blocks, row);
+        let to = self.row(row);
         // SAFETY: both rows are inside the pool, and nothing writes to a checkpoint.
         unsafe {
             if self.seq.position == 0 {

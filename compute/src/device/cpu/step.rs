@@ -3,7 +3,7 @@
 use distkv_kv::step::GroupInput;
 
 use super::row_kernels::Rotation;
-use crate::device::{AttnSeq, DeviceError, PositionEncoding, Result, RowSlot, StepInput};
+use crate::device::{AttnSeq, DeviceError, PositionEncoding, Result, Rope, RowSlot, StepInput};
 
 /// While at most this many sequences decode, each decode row gets the bits that it would get in a step of its own. The
 /// limit counts sequences, because the number of rows depends on the proposals, and these on measured times.
@@ -90,6 +90,10 @@ impl Step {
                 }
             }
         }
+    }
+
+    pub fn rope(&self, index: usize) -> &Rope {
+        &self.encoding.ropes[index]
     }
 
     /// What RoPE number `rope` does to the heads of a row.

@@ -301,6 +301,11 @@ impl LayerKernels for CudaDevice {
         self.try_launch(|d| d.rows.copy_slice(&d.stream, d.counts(), rows, x, first, out));
     }
 
+    fn place_columns(&mut self, x: &Buffer, rows: usize, first: usize, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.place_columns(&d.stream, d.counts(), rows, x, first, out));
+    }
+
     fn reorder_parts(&mut self, x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer) {
         out.deferred_norm = None;
         self.try_launch(|d| d.rows.reorder_parts(&d.stream, d.counts(), rows, x, (parts, order), out));
@@ -319,7 +324,8 @@ impl LayerKernels for CudaDevice {
         self.try_enqueue(|d| {
             let step = d.step_rows(rows);
             let adapters = d.adapters.as_ref().filter(|adapters| adapters.in_step == Adapted::Experts);
-            d.moe.run(&d.stream, (&mut d.linears, adapters), step, (x, routed), layer, out)
+            let tokens = [d.metadata.tokens, d.sampled.address()];
+            d.moe.run(&d.stream, (&mut d.linears, adapters), step, (x, routed), tokens, layer, out)
         });
     }
 

@@ -32,11 +32,6 @@ impl HeadKernels for CudaDevice {
         self.try_launch(|d| d.rows.gather(&d.stream, &at, d.counts(), rows, saved, out));
     }
 
-    fn place_columns(&mut self, x: &Buffer, rows: usize, first: usize, out: &mut Buffer) {
-        out.deferred_norm = None;
-        self.try_launch(|d| d.rows.place_columns(&d.stream, d.counts(), rows, x, first, out));
-    }
-
     fn appends_in_attention(&self) -> bool {
         self.short.is_some()
     }

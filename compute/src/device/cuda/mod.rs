@@ -29,6 +29,7 @@ mod ranks;
 mod rope;
 mod rows;
 mod sampling;
+mod state;
 mod step;
 mod streams;
 mod vision;
@@ -40,6 +41,7 @@ use distkv_kv::rblock::InstanceId;
 
 use super::{AttentionShape, DeviceError, KvLayer, Result};
 use adapters::Adapters;
+use attention::compressed::Compressed;
 use attention::expansion::Expansion;
 use attention::index::Indexer;
 use attention::latent::LatentKernels;
@@ -116,6 +118,7 @@ pub struct CudaDevice {
     indexer: Option<Indexer>,
     delta: DeltaKernels,
     streams: Streams,
+    compressed: Compressed,
     images: Images,
     /// Set for an encoder.
     encoder: Option<EncoderState>,
@@ -217,6 +220,7 @@ impl CudaDevice {
             indexer: None,
             delta: DeltaKernels::new(&kernels, &options)?,
             streams: Streams::new(&kernels)?,
+            compressed: Compressed::new(&kernels)?,
             images: Images::new(&context, &kernels)?,
             encoder: None,
             adapters: None,

@@ -4,13 +4,12 @@
 
 use distkv_kv::pool::KvPool;
 
-use super::delta::check_state;
 use super::driver::kernels::Grid;
 use super::driver::registered::Registered;
 use super::streams::{grid, holds};
-use super::{Buffer, CudaDevice, Vector, api, pool_address};
+use super::{Buffer, CudaDevice, Vector, api};
 use crate::device::tensor::DType;
-use crate::device::{NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable, Norm, Result, StateLayer};
+use crate::device::{NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable, Norm, Result, StateRows};
 
 const _: () = assert!(NgramHash::MAX_TOKENS == api::NGRAM_MAX_TOKENS as usize);
 const _: () = assert!(NgramHash::MAX_HEADS == api::NGRAM_MAX_HEADS as usize);
@@ -26,28 +25,6 @@ fn padded<T: Copy + Default, const N: usize>(values: &[T]) -> [T; N] {
     std::array::from_fn(|index| values.get(index).copied().unwrap_or_default())
 }
 
-impl CudaDevice {
-    /// Also returns an upper bound on the step's sequences.
-    fn state_lines(&self, state: &NgramState, pool: &KvPool) -> Result<(api::StateLines, usize)> {
-        let ((at, info), kv) = (self.step.group(StateLayer::GROUP)?, pool.shape());
-        check_state(&info, state.layer, kv, (state.rows(), state.row_len))?;
-        let lines = api::StateLines {
-            pool: pool_address(pool)?,
-            step: at.step,
-            seqs: at.seqs,
-            pages: at.pages,
-            layer_stride: (pool.layer_stride() / size_of::<f32>()) as u64,
-            pool_layers: kv.layers,
-            page_floats: (kv.layer_bytes() / size_of::<f32>()) as u32,
-            first_line: state.layer.first_row as u32,
-            blocks: state.layer.blocks as u32,
-            value_dim: state.row_len as u32,
-            reserved: 0,
-        };
-        Ok((lines, self.graphs.capturing_rows().unwrap_or(info.seqs)))
-    }
-}
-
 impl NgramKernels for CudaDevice {
     type Table = PinnedTable;
 
@@ -61,7 +38,8 @@ impl NgramKernels for CudaDevice {
         let heads = hash.head_rows.len();
         assert!(hash.tokens() <= state.row_len && holds(out, rows, heads * dim, true), "n-grams: shape mismatch");
         self.try_launch(|d| {
-            let (state, seqs) = d.state_lines(state, pool)?;
+            let (state, seqs) =
+                d.state_lines(StateRows { layer: state.layer, row_len: state.row_len }, state.rows(), pool)?;
             let arguments = api::NgramLookup {
                 state,
                 tokens: d.metadata.tokens,
@@ -130,7 +108,8 @@ impl NgramKernels for CudaDevice {
         let fits = holds(gated, rows, channels, false) && holds(streams, rows, channels, true);
         assert!(fits && weights.len() == taps * channels, "n-gram convolution: shape or dtype mismatch");
         self.try_launch(|d| {
-            let (state, seqs) = d.state_lines(state, pool)?;
+            let (state, seqs) =
+                d.state_lines(StateRows { layer: state.layer, row_len: state.row_len }, state.rows(), pool)?;
             let arguments = api::NgramConvolve {
                 state,
                 gated: gated.address(),

@@ -20,6 +20,9 @@ pub struct RopeTable {
     pub pairs: u32,
     /// RoPE rotates pairs of adjacent elements.
     pub interleaved: bool,
+    /// For other positions than the rows': f32 `[pairs]`, and the factor on cos and sin.
+    pub inv_freq: u64,
+    pub magnitude: f32,
 }
 
 /// One RoPE in GPU memory.
@@ -101,6 +104,8 @@ impl RopeTables {
             table: resident.table.address(),
             pairs: rope.inv_freq.len() as u32,
             interleaved: rope.interleaved,
+            inv_freq: resident.pairs.address(),
+            magnitude: rope.magnitude,
         })
     }
 }

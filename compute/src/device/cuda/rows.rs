@@ -367,7 +367,7 @@ impl RowKernels {
         unsafe { self.place_slice.launch_pdl(stream, grid, &arguments) }
     }
 
-    /// See [`HeadKernels::place_columns`](crate::device::HeadKernels::place_columns).
+    /// See [`LayerKernels::place_columns`](crate::device::LayerKernels::place_columns).
     pub fn place_columns(
         &self,
         stream: &Stream,

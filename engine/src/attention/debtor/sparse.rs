@@ -22,6 +22,8 @@ type Lanes = distkv_cluster::lane::debtor::Debtor<DebtorEnd>;
 /// The settings of a model with sparse attention.
 pub struct SparseConfig {
     pub top_k: usize,
+    /// Layers that share a pool layer each write their own [entries](distkv_kv::entries) to it.
+    pub has_entries: bool,
     /// Attends to gathered keys. Without it, creditors always attend in place.
     pub gather_kernel: Option<Box<dyn HolderKernel>>,
 }

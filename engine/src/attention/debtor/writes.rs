@@ -15,6 +15,7 @@ use distkv_fabric::{RegionId, Write};
 use distkv_kv::rblock::{InstanceId, KvShape};
 
 use super::source::{WriteSource, copy_out};
+use super::sparse::SparseConfig;
 use super::{Debtor, DebtorEnd, sender};
 
 pub(super) struct Writes {
@@ -51,7 +52,14 @@ impl Debtor {
     /// step, the second half completes it.
     fn completed_layer(&self, layer: usize) -> Option<usize> {
         let is_streaming = !self.writes.streaming.is_empty() && self.lanes.half() != Some(0);
-        is_streaming.then(|| completed_pool_layer(&self.config.layers, self.pool.shape(), layer)).flatten()
+        let (layers, shape) = (&self.config.layers, self.pool.shape());
+        match self.config.sparse {
+            _ if !is_streaming => None,
+            Some(SparseConfig { has_entries: true, .. }) => {
+                Some(layers[layer].kv).filter(|kv| layers[layer + 1..].iter().all(|later| later.kv != *kv))
+            }
+            _ => completed_pool_layer(layers, shape, layer),
+        }
     }
 
     fn stream_layer(&mut self, layer: usize) {

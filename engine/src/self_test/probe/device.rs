@@ -182,6 +182,7 @@ impl<D: Probed> LayerKernels for Probe<D> {
             out: &mut Self::Buffer [write]) => Elementwise(out);
         fn copy_slice(x: &Self::Buffer [read], rows: usize, first: usize, out: &mut Self::Buffer [write])
             => Elementwise(out);
+        fn place_columns(x: &Self::Buffer [read], rows: usize, first: usize, out: &mut Self::Buffer [write]);
         fn reorder_parts(x: &Self::Buffer [read], rows: usize, parts: usize, order: PartOrder,
             out: &mut Self::Buffer [write]) => Elementwise(out);
         fn scale(x: &mut Self::Buffer [write], rows: usize, factor: f32) => Elementwise(x);
@@ -423,6 +424,7 @@ impl<D: Probed> SparseKernels for Probe<D> {
                 Pooling::Mean { rope, norm } => {
                     probe.device.append_pooled(shape, Pooling::Mean { rope, norm }, layer, pool, &k.lock());
                 }
+                Pooling::Compressed => probe.device.append_pooled(shape, Pooling::Compressed, layer, pool, &k.lock()),
                 Pooling::Gated { gates, bias } => {
                     probe.check_and_force(Stage::Qkv, gates, gates.cols)?;
                     let gates = &*gates.lock();

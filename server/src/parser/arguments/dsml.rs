@@ -1,4 +1,4 @@
-//! DeepSeek-V3.2's tool calls. Their tags contain a control token, which is left out here:
+//! The tool calls of DeepSeek-V3.2 and V4. Their tags contain a control token, which is left out here:
 //!
 //! ```text
 //! <function_calls>
@@ -7,6 +7,8 @@
 //! </invoke>
 //! </function_calls>
 //! ```
+//!
+//! V4 names the outer element `tool_calls`.
 
 use serde_json::{Map, Value};
 
@@ -18,6 +20,8 @@ use crate::parser::Tool;
 pub(in super::super) const TOKEN: &str = "｜DSML｜";
 pub(in super::super) const OPENING: &str = "<｜DSML｜function_calls>";
 pub(in super::super) const CLOSING: &str = "</｜DSML｜function_calls>";
+pub(in super::super) const V4_OPENING: &str = "<｜DSML｜tool_calls>";
+pub(in super::super) const V4_CLOSING: &str = "</｜DSML｜tool_calls>";
 
 /// Parses one `invoke` element.
 pub(in super::super) fn parse_call(text: &str, tools: &[Tool]) -> Head {
@@ -86,6 +90,7 @@ impl Grammar {
             }
         };
         let head = self.tag(&format!("<｜DSML｜invoke name=\"{}\">\n", tool.name));
-        (format!("{head} {rule} {}", self.tag("</｜DSML｜invoke>\n")), rules)
+        // The models write an empty line in a call without arguments.
+        (format!("{head} {rule} \"\\n\"? {}", self.tag("</｜DSML｜invoke>\n")), rules)
     }
 }

@@ -16,7 +16,9 @@ use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::gemm::linear::Linears;
 use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::cuda::{Buffer, CudaDevice, Vector, api, pool_address};
-use crate::device::{AttentionShape, DeviceError, HeadNorms, IndexShape, KvLayer, Pooling, Result, SparseKernels};
+use crate::device::{
+    AttentionShape, DeviceError, HeadNorms, IndexShape, KvLayer, Pooler, Pooling, Result, SparseKernels,
+};
 
 /// A step with few rows splits their keys, so that there are up to this many thread blocks per SM.
 const BLOCKS_PER_SM: usize = 2;
@@ -202,10 +204,16 @@ impl SparseKernels for CudaDevice {
             assert!(d.indexer()?.shape == *shape, "the indexer was reserved for another shape");
             let common =
                 api::IndexPool { keys, k: k.address(), slots: at.slots, rows: at.step, ..bytemuck::Zeroable::zeroed() };
+            let remembers = !matches!(pooling, Pooling::Compressed);
+            assert!(remembers == (shape.pooler != Pooler::Compressor), "wrong pooling");
             let arguments = match pooling {
+                Pooling::Compressed => common,
                 Pooling::Mean { rope, norm } => {
                     let (rope, has_norm) = (d.ropes.table(rope)?, norm.weight.len() == shape.dim);
-                    assert!(!shape.has_gates && has_norm && 2 * rope.pairs as usize <= shape.dim, "wrong RoPE or norm");
+                    assert!(
+                        !shape.has_gates() && has_norm && 2 * rope.pairs as usize <= shape.dim,
+                        "wrong RoPE or norm"
+                    );
                     api::IndexPool {
                         norm: norm.weight.address(),
                         table: rope.table,
@@ -216,13 +224,15 @@ impl SparseKernels for CudaDevice {
                     }
                 }
                 Pooling::Gated { gates, bias } => {
-                    assert!(shape.has_gates && fits(gates) && bias.len() == shape.pooling * shape.dim, "wrong gates");
+                    assert!(shape.has_gates() && fits(gates) && bias.len() == shape.pooling * shape.dim, "wrong gates");
                     api::IndexPool { gates: gates.address(), bias: bias.address(), ..common }
                 }
             };
             // SAFETY: sizes were checked, and the slots were checked against the pool when the step was uploaded.
             unsafe {
-                d.indexer()?.remember.launch_pdl(&d.stream, grid(rows, 1), &arguments)?;
+                if remembers {
+                    d.indexer()?.remember.launch_pdl(&d.stream, grid(rows, 1), &arguments)?;
+                }
                 d.indexer()?.pool.launch_pdl(&d.stream, grid(rows, 1), &arguments)
             }
         });

@@ -1,5 +1,6 @@
 //! Paged MicroAttention for prefill and decode. The kernels are in `cuda/attention/`.
 
+pub mod compressed;
 pub mod dequantize_kv;
 pub mod expansion;
 pub mod head512;

@@ -24,7 +24,7 @@ use crate::device::cuda::gemm::job::{Epilogue, LinearOp};
 use crate::device::cuda::gemm::linear::Linears;
 use crate::device::cuda::gemm::quantized::expert_coding;
 use crate::device::cuda::options::CudaOptions;
-use crate::device::experts::{Expert, Experts};
+use crate::device::experts::{Expert, Experts, Scoring};
 use crate::device::{DeviceError, Result};
 
 /// Maximum experts per layer and per token (`cuda/moe/dispatch.cu`).
@@ -110,7 +110,10 @@ impl Scratch {
         api::Route {
             scores: self.scores.address(),
             bias: layer.router_bias.as_ref().map_or(0, Vector::address),
-            correction: layer.correction.as_ref().map_or(0, Vector::address),
+            // Otherwise `route_softplus` has applied it.
+            correction: (layer.correction.as_ref())
+                .filter(|_| layer.routing.scoring != Scoring::SqrtSoftplus)
+                .map_or(0, Vector::address),
             scales: layer.scales.as_ref().map_or(0, Vector::address),
             picked,
             first,
@@ -120,7 +123,7 @@ impl Scratch {
             rows: counts,
             experts: self.experts as u32,
             chosen: self.top_k as u32,
-            logistic: layer.routing.logistic.into(),
+            logistic: (layer.routing.scoring == Scoring::Sigmoid).into(),
             normalised: layer.routing.normalised.into(),
             scale: layer.routing.scale,
             groups: layer.routing.groups.map_or(0, |groups| groups.count as u32),
@@ -154,6 +157,7 @@ pub struct Moe {
     route: Kernel,
     route_few: Kernel,
     route_grouped: Kernel,
+    route_softplus: Kernel,
     place: Kernel,
     gemv: MoeGemv,
     /// Replaces `gemv` for quantized weights and medium batches.
@@ -184,6 +188,7 @@ impl Moe {
             route: kernels.plain("route", 0)?,
             route_few: kernels.plain("route_few", 0)?,
             route_grouped: kernels.plain("route_grouped", 0)?,
+            route_softplus: kernels.plain("route_softplus", 0)?,
             place: kernels.plain("place", 0)?,
             gemv: MoeGemv::new(context, kernels, stream)?,
             tiled: TiledGemv::new(kernels, options)?,
@@ -362,13 +367,14 @@ impl Moe {
     }
 
     /// Routes the first `rows` rows by `routed`, and adds the weighted expert outputs for `x` to `out`. `adapters` is set if
-    /// the step's adapters update experts.
+    /// the step's adapters update experts. `tokens` and `sampled` are as in [`api::RouteSoftplus`].
     pub fn run(
         &mut self,
         stream: &Stream,
         (linears, adapters): (&mut Linears, Option<&Adapters>),
         step @ StepRows { rows, counts, .. }: StepRows,
         (x, routed): (&Buffer, &Buffer),
+        [tokens, sampled]: [u64; 2],
         layer: &Experts<Matrix, Vector>,
         out: &Buffer,
     ) -> Result<()> {
@@ -392,6 +398,21 @@ impl Moe {
         };
         linears.plain(stream, router)?;
         linears.flush(stream)?;
+        if layer.routing.scoring == Scoring::SqrtSoftplus {
+            assert!(routed.deferred_norm.is_none(), "these scores must be final");
+            let arguments = api::RouteSoftplus {
+                scores: scratch.scores.address(),
+                correction: layer.correction.as_ref().map_or(0, Vector::address),
+                table: layer.table.as_ref().map_or(0, Vector::address),
+                tokens,
+                sampled,
+                rows: counts,
+                experts: experts as u32,
+                chosen: top_k as u32,
+            };
+            // SAFETY: the scratch holds `rows` rows, as checked, and a table has a row for each token.
+            unsafe { self.route_softplus.launch_pdl(stream, Grid::new(rows, 256), &arguments)? };
+        }
 
         let route = scratch.route(layer, counts);
         let LayerWeights { gate_up, down, has_fp8_gemm } = addresses;
