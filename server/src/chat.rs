@@ -315,6 +315,10 @@ impl ResponseFormatter for ChatFormatter {
         Some(&mut self.details)
     }
 
+    fn on_choice_usage(&mut self, usage: Usage) {
+        self.envelope.choice_usage = usage;
+    }
+
     fn on_start(&mut self, choice: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
         let mut chunk = self.chunk(choice, json!({"role": "assistant", "content": ""}), Value::Null, None);
         self.details.write_prompt(choice, None, &*self.text, &mut chunk);
@@ -335,7 +339,7 @@ impl ResponseFormatter for ChatFormatter {
         let rest = self.parts_to_delta(choice, parts).map(|delta| self.delta(choice, delta, Value::Null, None));
         let reason = chat_finish_reason(end.reason, self.choices[choice].parser.has_called());
         let mut last = self.chunk(choice, json!({}), Value::Null, Some(reason));
-        self.details.write_stop_reason(end, &mut last["choices"][0]);
+        last["choices"][0]["stop_reason"] = end.stop_reason();
         rest.into_iter().chain([SseEvent::data(&last)]).collect()
     }
 
@@ -353,7 +357,7 @@ impl ResponseFormatter for ChatFormatter {
             let logprobs = self.logprobs(&choice.tokens);
             let mut object = json!({"index": index, "message": message, "logprobs": logprobs, "finish_reason": reason});
             self.details.write_generated(index, &mut object);
-            self.details.write_stop_reason(&choice.end, &mut object);
+            object["stop_reason"] = choice.end.stop_reason();
             self.details.complete(&mut object, &CHOICE_FIELDS);
             object
         });

@@ -293,6 +293,10 @@ impl ResponseFormatter for CompletionFormatter {
         Some(&mut self.details)
     }
 
+    fn on_choice_usage(&mut self, usage: Usage) {
+        self.envelope.choice_usage = usage;
+    }
+
     fn on_start(&mut self, index: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
         let mut choice = match self.prompt(index).map(|prompt| prompt.text.clone()) {
             Some(echo) => self.choice(index, &echo, self.logprobs(index, prompt_logprobs, &[]), None),
@@ -310,7 +314,7 @@ impl ResponseFormatter for CompletionFormatter {
 
     fn on_finish(&mut self, index: usize, end: &Finish) -> Vec<SseEvent> {
         let mut choice = self.choice(index, "", Value::Null, Some(end.reason));
-        self.details.write_stop_reason(end, &mut choice);
+        choice["stop_reason"] = end.stop_reason();
         vec![self.frame(choice)]
     }
 
@@ -325,7 +329,7 @@ impl ResponseFormatter for CompletionFormatter {
             let text = format!("{echo}{}", choice.text);
             let mut object = self.choice(index, &text, logprobs, Some(choice.end.reason));
             self.details.write_prompt(index, choice.prompt_logprobs.as_deref(), &*self.text, &mut object);
-            self.details.write_stop_reason(&choice.end, &mut object);
+            object["stop_reason"] = choice.end.stop_reason();
             self.details.complete(&mut object, &CHOICE_FIELDS);
             object
         });

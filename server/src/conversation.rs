@@ -116,7 +116,10 @@ impl Conversation {
         let (prompt, images) = self.fit_and_render(text, options.purpose)?;
         let template = self.template_source(text);
         let calls = (!self.tools.callable.is_empty()).then(|| text.parsers().call_format(template));
-        let parser_config = ParserConfig {
+        if options.is_raw && self.tools.required {
+            return Err(ApiError::field("raw_output", "`raw_output` cannot be combined with a required tool call"));
+        }
+        let parsed = || ParserConfig {
             reasoning_mode: text.parsers().reasoning_mode(template, &prompt.text),
             call_format: calls,
             tools: self.tools.callable.clone(),
@@ -124,6 +127,7 @@ impl Conversation {
             strict_auto: !self.tools.required && self.tools.callable.iter().any(|tool| tool.strict),
             channels: has_channels(template),
         };
+        let parser_config = if options.is_raw { ParserConfig::default() } else { parsed() };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
         options.stop.reasoning = Some(parser_config.clone());
         options.compile(&parser_config, self.tools.required, text)?;

@@ -146,6 +146,10 @@ impl ResponseFormatter for Formatter {
         Some(&mut self.details)
     }
 
+    fn on_choice_usage(&mut self, usage: Usage) {
+        self.envelope.choice_usage = usage;
+    }
+
     fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
         Vec::new()
     }

@@ -37,6 +37,8 @@ pub(super) struct StopOptions {
     pub marker_tokens: Vec<u32>,
     /// The stop tokens that are not the model's.
     pub own_tokens: Vec<u32>,
+    /// A kept stop token serves only for `stop_reason`, and is no part of the output.
+    pub hides_stop_token: bool,
     /// The output's syntax, if it may begin with reasoning.
     pub reasoning: Option<ParserConfig>,
 }
@@ -65,7 +67,7 @@ pub(super) struct Finish {
     pub reason: &'static str,
     /// The stop string that matched, if any.
     pub stop: Option<String>,
-    /// The request's own stop token that ended it, if stop tokens are kept.
+    /// The request's own stop token that ended it.
     pub stop_token: Option<u32>,
 }
 
@@ -105,6 +107,7 @@ pub(super) struct Generation<'a> {
     keep_control_tokens: bool,
     marker_tokens: Vec<u32>,
     own_stop_tokens: Vec<u32>,
+    hides_stop_token: bool,
     /// The one of them that has been generated.
     stop_token: Option<u32>,
     wants_prompt_logprobs: bool,
@@ -150,6 +153,7 @@ impl<'a> Generation<'a> {
             keep_control_tokens: params.stop.keep_control_tokens,
             marker_tokens: params.stop.marker_tokens,
             own_stop_tokens: params.stop.own_tokens,
+            hides_stop_token: params.stop.hides_stop_token,
             stop_token: None,
             routing: Vec::new(),
             routing_width: params.routing_width,
@@ -230,14 +234,18 @@ impl<'a> Generation<'a> {
     }
 
     fn handle_token(&mut self, id: u32, logprobs: Option<TokenLogprobs>) {
+        let is_stop_token = self.kept_stop_tokens.as_ref().is_some_and(|tokens| tokens.contains(&id));
+        self.stop_token = Some(id).filter(|id| is_stop_token && self.own_stop_tokens.contains(id));
+        if is_stop_token && self.hides_stop_token {
+            return;
+        }
         self.generated += 1;
         self.new_tokens.push(id);
         self.timings.token();
         if let Some(logprobs) = logprobs {
             self.pending.push_back(OutputToken { id, logprobs, offset: self.decoded });
         }
-        if self.kept_stop_tokens.as_ref().is_some_and(|tokens| tokens.contains(&id)) {
-            self.stop_token = Some(id).filter(|id| self.own_stop_tokens.contains(id));
+        if is_stop_token {
             return;
         }
         let text = match self.text.push(id) {
@@ -277,7 +285,7 @@ impl<'a> Generation<'a> {
     /// Emits the text before a stop string and finishes the choice. The stop string's own tokens are dropped, unless stop
     /// tokens are kept.
     fn finish_at_stop(&mut self, text: String) {
-        self.emit(text, self.kept_stop_tokens.is_some());
+        self.emit(text, !self.hides_stop_token);
         self.pending.clear();
         self.finish(FinishReason::Stop);
     }

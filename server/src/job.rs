@@ -37,6 +37,8 @@ pub(super) trait ResponseFormatter: Send {
     }
     /// Called before `on_start`, with what is known of the usage by then.
     fn on_prompt_usage(&mut self, _: &Usage) {}
+    /// Called before each event of a stream's choice, with the tokens of that choice so far.
+    fn on_choice_usage(&mut self, _: Usage) {}
     /// Called before a choice's first text.
     fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent>;
     /// Called for each new piece of text.
@@ -95,19 +97,31 @@ pub(super) fn add_version(body: &mut Value, version: Option<&str>) {
     }
 }
 
+/// Which chunks of a stream have a `usage`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StreamUsage {
+    Never,
+    /// An extra chunk at the end.
+    AtEnd,
+    /// Also every other chunk, for its own choice.
+    Continuous,
+}
+
 /// The fields around `choices` that completions and chat completions have in common.
 pub(super) struct Envelope {
     id: String,
     created: u64,
     model: String,
-    /// A stream ends with a chunk that has the usage.
-    include_usage: bool,
+    include_usage: StreamUsage,
+    /// Of the choice that the next chunk belongs to.
+    pub choice_usage: Usage,
 }
 
 impl Envelope {
     /// The response's ID has `prefix`, e.g. `chatcmpl-…`.
-    pub(super) fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, include_usage: bool) -> Self {
-        Self { id: format!("{prefix}-{id:032x}"), created, model: model.name.clone(), include_usage }
+    pub(super) fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, include_usage: StreamUsage) -> Self {
+        let (id, model) = (format!("{prefix}-{id:032x}"), model.name.clone());
+        Self { id, created, model, include_usage, choice_usage: Usage::default() }
     }
 
     pub(super) fn body(&self, object: &str, choices: Vec<Value>) -> Value {
@@ -117,8 +131,10 @@ impl Envelope {
     /// Wraps a choice in a stream chunk.
     pub(super) fn chunk(&self, object: &str, choice: Value) -> Value {
         let mut body = self.body(object, vec![choice]);
-        if self.include_usage {
-            body["usage"] = Value::Null;
+        match self.include_usage {
+            StreamUsage::Never => {}
+            StreamUsage::AtEnd => body["usage"] = Value::Null,
+            StreamUsage::Continuous => body["usage"] = self.choice_usage.json(),
         }
         body
     }
@@ -126,7 +142,7 @@ impl Envelope {
     /// The events that end a stream.
     pub(super) fn done(&self, object: &str, usage: &Usage) -> Vec<SseEvent> {
         let mut frames = Vec::new();
-        if self.include_usage {
+        if self.include_usage != StreamUsage::Never {
             let mut body = self.body(object, Vec::new());
             body["usage"] = usage.json();
             frames.push(SseEvent::data(&body));
@@ -290,6 +306,7 @@ impl Writer<'_> {
                 Ok(None) => break,
                 Err(_) => (None, None),
             };
+            self.formatter.on_choice_usage(choices.usage);
             let events = format(&mut *self.formatter, event, &usage)?;
             if !events.is_empty() {
                 self.send(events, version).await;
@@ -339,13 +356,15 @@ struct Choices<'a> {
     pending: FuturesUnordered<NextEvent<'a>>,
     /// The version of the weights behind the latest event.
     version: Option<Arc<str>>,
+    /// The tokens of the latest event's choice.
+    usage: Usage,
 }
 
 impl<'a> Choices<'a> {
     fn new(accepted: Vec<Accepted>, text: &'a dyn TextModel) -> Self {
         let start =
             |(index, (choice, params, timings))| next_event(index, Generation::new(choice, text, params, timings));
-        Self { pending: accepted.into_iter().enumerate().map(start).collect(), version: None }
+        Self { pending: accepted.into_iter().enumerate().map(start).collect(), version: None, usage: Usage::default() }
     }
 
     /// The next event of any choice; `None` once all have ended.
@@ -376,6 +395,13 @@ impl<'a> Choices<'a> {
         if let Some((version, _)) = generation.versions.last() {
             self.version = Some(version.clone());
         }
+        self.usage = Usage {
+            prompt_tokens: generation.prompt_tokens,
+            completion_tokens: generation.generated,
+            cached_tokens: generation.cached_tokens,
+            reasoning_tokens: generation.reasoning_tokens,
+            n: 1,
+        };
         // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
         if matches!(event, Event::Started { .. }) && index.is_multiple_of(usage.n.max(1)) {
             usage.cached_tokens += generation.cached_tokens;

@@ -4,7 +4,7 @@ use distkv_kv::name::Salt;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::tokenizer::Purpose;
 use distkv_model::vision::ImageFile;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::cache;
 use super::constraint::{self, StructuredOutput};
@@ -12,6 +12,7 @@ use super::dispatch::work::Work;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{ChoiceSpec, StopOptions};
+use super::job::StreamUsage;
 use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::model::Model;
@@ -36,7 +37,9 @@ pub(super) struct Options {
     /// Not enforced until the caller runs `compile`.
     pub structured_output: Option<StructuredOutput>,
     pub stream: bool,
-    pub include_usage: bool,
+    pub include_usage: StreamUsage,
+    /// The output is not parsed into reasoning and tool calls.
+    pub is_raw: bool,
     pub details: DetailOptions,
     /// How the prompts are to be tokenized.
     pub purpose: Purpose,
@@ -110,22 +113,32 @@ fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
     Ok(())
 }
 
+fn stream_usage(options: &Map<String, Value>) -> Result<StreamUsage, ApiError> {
+    let flag = |name: &str| match options.get(name) {
+        None | Some(Value::Null) => Ok(false),
+        Some(Value::Bool(is_set)) => Ok(*is_set),
+        Some(value) => Err(type_error(&format!("stream_options.{name}"), "true or false", value)),
+    };
+    Ok(match (flag("include_usage")?, flag("continuous_usage_stats")?) {
+        (false, _) => StreamUsage::Never,
+        (true, false) => StreamUsage::AtEnd,
+        (true, true) => StreamUsage::Continuous,
+    })
+}
+
 impl Options {
     pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
         reject_unsupported(fields)?;
         let policy = model.policy;
         let stream = fields.bool("stream")?.unwrap_or(false);
         let include_usage = match fields.object("stream_options")? {
-            None => false,
+            None => StreamUsage::Never,
             Some(_) if !stream => {
                 return Err(ApiError::field("stream_options", "`stream_options` needs `stream` to be true"));
             }
-            Some(options) => match options.get("include_usage") {
-                None | Some(Value::Null) => false,
-                Some(Value::Bool(include)) => *include,
-                Some(value) => return Err(type_error("stream_options.include_usage", "true or false", value)),
-            },
+            Some(options) => stream_usage(options)?,
         };
+        let is_raw = fields.bool("raw_output")?.unwrap_or(false);
         let n = fields.count("n")?.unwrap_or(1);
         if !(1..=policy.max_choices).contains(&n) {
             return Err(ApiError::field("n", format!("`n` must be from 1 to {}, not {n}", policy.max_choices)));
@@ -143,8 +156,11 @@ impl Options {
         stop_tokens.dedup();
         let work = common_work(fields, caller, model)?;
         let salt = work.salts.of(model.isolates_keys);
+        let mut sampling = sampling(fields, model)?;
+        sampling.keeps_stop_token |= is_raw;
         Ok(Self {
-            sampling: sampling(fields, model)?,
+            sampling,
+            is_raw,
             max_tokens,
             max_tokens_field,
             n,
@@ -261,6 +277,8 @@ impl Options {
                     sampling: SamplingParams {
                         seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
                         logprobs: self.sampling.logprobs.max(of_prompt),
+                        // `stop_reason` names the token, if it is one of the request's own.
+                        keeps_stop_token: self.sampling.keeps_stop_token || !self.stop.own_tokens.is_empty(),
                         routing_from: self.details.routing.map(|(from, _)| from as u32),
                         ..self.sampling.clone()
                     },
@@ -269,7 +287,7 @@ impl Options {
                     ..self.work.clone()
                 },
                 max_tokens: max_tokens.max(1),
-                stop: self.stop.clone(),
+                stop: StopOptions { hides_stop_token: !self.sampling.keeps_stop_token, ..self.stop.clone() },
                 prompt_only: max_tokens == 0,
             })
             .collect())

@@ -8,7 +8,6 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::fields::Fields;
-use super::generation::Finish;
 use super::policy::Policy;
 use super::request::logprob_json;
 use super::routed_experts;
@@ -125,12 +124,6 @@ impl TokenDetails {
 
     pub(super) fn is_complete(&self) -> bool {
         self.options.is_complete
-    }
-
-    pub(super) fn write_stop_reason(&self, end: &Finish, choice: &mut Value) {
-        if self.is_complete() {
-            choice["stop_reason"] = end.stop_reason();
-        }
     }
 
     /// Adds the `fields` that `object` lacks as nulls, for clients that index vLLM's replies without checking.

@@ -43,7 +43,7 @@ fn response_matches_openais_chat_completion_object() {
             "id": null, "object": "chat.completion", "created": null, "model": "toy",
             "choices": [{
                 "index": 0, "message": {"role": "assistant", "content": "fine", "refusal": null},
-                "logprobs": null, "finish_reason": "stop",
+                "logprobs": null, "finish_reason": "stop", "stop_reason": null,
             }],
             "usage": {"prompt_tokens": 19, "completion_tokens": 4, "total_tokens": 23,
                       "prompt_tokens_details": {"cached_tokens": 5}},
@@ -69,7 +69,10 @@ fn a_stream_begins_with_the_role_and_ends_with_the_reason() {
     assert_eq!(text, "fine");
     assert!(chunks.iter().all(|chunk| chunk["object"] == "chat.completion.chunk"));
     let last = chunks.last().unwrap();
-    assert_eq!(last["choices"][0], json!({"index": 0, "delta": {}, "logprobs": null, "finish_reason": "stop"}));
+    assert_eq!(
+        last["choices"][0],
+        json!({"index": 0, "delta": {}, "logprobs": null, "finish_reason": "stop", "stop_reason": null})
+    );
     assert_eq!(usage["usage"]["prompt_tokens_details"]["cached_tokens"], 5);
 }
 

@@ -34,7 +34,7 @@ fn response_matches_openais_completion_object() {
         response,
         json!({
             "id": null, "object": "text_completion", "created": null, "model": "toy",
-            "choices": [{"index": 0, "text": "hello", "logprobs": null, "finish_reason": "length"}],
+            "choices": [{"index": 0, "text": "hello", "logprobs": null, "finish_reason": "length", "stop_reason": null}],
             "usage": {"prompt_tokens": 3, "completion_tokens": 5, "total_tokens": 8,
                       "prompt_tokens_details": {"cached_tokens": 0}},
         })
@@ -119,6 +119,45 @@ fn a_stream_carries_the_same_text_and_its_usage() {
     let (events, done) = server.post("/v1/completions", &json!({"prompt": "ab", "stream": true})).events();
     assert!(done);
     assert!(events.iter().all(|event| event.get("usage").is_none()));
+}
+
+#[test]
+fn continuous_usage_counts_the_tokens_of_each_choice() {
+    let server = Server::start(fixed_model("abc"));
+    let options = json!({"include_usage": true, "continuous_usage_stats": true});
+    let body = json!({"prompt": ["a", "abc"], "stream": true, "stream_options": options});
+    let (events, _) = server.post("/v1/completions", &body).events();
+    let (last, chunks) = events.split_last().unwrap();
+    let counts = |chunk: &Value| ["prompt_tokens", "completion_tokens"].map(|it| chunk["usage"][it].as_u64().unwrap());
+    for (index, prompt) in [(0, 2), (1, 4)] {
+        let own = chunks.iter().filter(|chunk| chunk["choices"][0]["index"] == index);
+        assert_eq!(Vec::from_iter(own.map(counts)), [1, 2, 3, 3].map(|generated| [prompt, generated]));
+    }
+    assert_eq!(counts(last), [6, 6]);
+}
+
+#[test]
+fn stop_reason_names_a_stop_token_that_only_raw_output_includes() {
+    let server = Server::start(toy::model(|submitted| {
+        submitted.started(0);
+        submitted.emit(if submitted.request.sampling.keeps_stop_token { "ab!" } else { "ab" });
+        submitted.finish(FinishReason::Stop);
+        Ok(())
+    }));
+    for (fields, stop_reason, token_ids) in [
+        (json!({}), json!(null), json!([97, 98])),
+        (json!({"stop": "b"}), json!("b"), json!([97, 98])),
+        (json!({"stop_token_ids": [33]}), json!(33), json!([97, 98])),
+        (json!({"stop_token_ids": [33], "raw_output": true}), json!(33), json!([97, 98, 33])),
+    ] {
+        let mut body = json!({"prompt": "x", "return_token_ids": true});
+        body.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        let reply = server.post("/v1/completions", &body).json();
+        let choice = &reply["choices"][0];
+        assert_eq!((&choice["stop_reason"], &choice["token_ids"]), (&stop_reason, &token_ids), "{fields}");
+        assert_eq!(reply["usage"]["completion_tokens"], token_ids.as_array().unwrap().len(), "{fields}");
+        assert!(!choice["text"].as_str().unwrap().contains('!'), "{fields}");
+    }
 }
 
 #[test]

@@ -49,6 +49,16 @@ fn tool_calls_and_reasoning_are_returned_as_fields() {
 }
 
 #[test]
+fn raw_output_is_not_parsed() {
+    let (server, mut body) = (server_with_template(HERMES, OUTPUT), body());
+    body["raw_output"] = true.into();
+    let message = server.post("/v1/chat/completions", &body).json()["choices"][0]["message"].take();
+    assert_eq!(message, json!({"role": "assistant", "content": OUTPUT, "refusal": null}));
+    body["tool_choice"] = "required".into();
+    assert_eq!(server.post("/v1/chat/completions", &body).json()["error"]["param"], "raw_output");
+}
+
+#[test]
 fn streamed_tool_calls_concatenate_to_the_full_calls() {
     let server = server_with_template(HERMES, OUTPUT);
     let mut body = body();
