@@ -4,6 +4,7 @@
 //! of vLLM's. Those that need the model, or have no equivalent among ours, are parsed as `options`.
 
 mod config;
+mod groups;
 mod line;
 mod llama_cpp;
 mod models;
@@ -138,24 +139,27 @@ impl CommandLine {
 
     fn add(&mut self, option: Given, own: &Command) -> Result<(), String> {
         let Some(rule) = table::rule(&option.name) else {
-            self.set(option, own);
+            match words::negated_switch(&option.name, own).filter(|_| option.values.is_empty()) {
+                Some(switch) => self.words.options.retain(|other| other.name != switch),
+                None => self.set(option, own),
+            }
             return Ok(());
         };
         let name = option.name.as_str();
         let refused = |reason: &str| format!("{name}: {reason}");
         match rule {
-            Rule::Refused(reason) => return Err(refused(reason)),
+            Rule::Refused(reason) | Rule::OnlyOff(reason) => return Err(refused(reason)),
             Rule::Switch if !option.values.is_empty() => return Err(refused("this option takes no value")),
             Rule::Switch if name == "--enable-prefix-caching" => {
                 self.words.options.retain(|other| other.name != "--no-enable-prefix-caching");
                 self.accepted.push(option.name);
             }
-            Rule::Switch => self.accepted.push(option.name),
+            Rule::Switch | Rule::Tunings => self.accepted.push(option.name),
             Rule::Tuning => {
                 option.text()?;
                 self.accepted.push(option.name);
             }
-            Rule::Only(values, reason) => match option.text()? {
+            Rule::Only(values, reason) | Rule::OnlyDefault(values, reason) => match option.text()? {
                 value if values.contains(&value) => self.accepted.push(option.name),
                 value => return Err(format!("{name} {value}: {reason}")),
             },

@@ -1,5 +1,6 @@
 //! What becomes of each of vLLM's options. One that is not listed is ours, or unknown. `docs/vllm.md` lists the same.
 
+use super::groups::GROUPS;
 use super::values::{self, Mapped};
 
 #[derive(Clone, Copy)]
@@ -13,9 +14,15 @@ pub(super) enum Rule {
     Switch,
     /// Has no effect with any value.
     Tuning,
+    /// The same for a list of values.
+    Tunings,
     /// Has no effect with these values. Others are refused for this reason.
     Only(&'static [&'static str], &'static str),
     Refused(&'static str),
+    /// A switch that is refused for this reason. With `--no-` it has no effect.
+    OnlyOff(&'static str),
+    /// Is refused for this reason, except with the values that turn the feature off.
+    OnlyDefault(&'static [&'static str], &'static str),
 }
 
 const SHORT_FORMS: &[(&str, &str)] = &[
@@ -27,15 +34,31 @@ const SHORT_FORMS: &[(&str, &str)] = &[
     ("-cc", "--compilation-config"),
     ("-sc", "--speculative-config"),
     ("-q", "--quantization"),
+    ("-ac", "--attention-config"),
+    ("-asc", "--api-server-count"),
+    ("-dc", "--diffusion-config"),
+    ("-dpa", "--data-parallel-address"),
+    ("-dpb", "--data-parallel-backend"),
+    ("-dpe", "--data-parallel-external-lb"),
+    ("-dph", "--data-parallel-hybrid-lb"),
+    ("-dpl", "--data-parallel-size-local"),
+    ("-dpm", "--data-parallel-multi-port-external-lb"),
+    ("-dpn", "--data-parallel-rank"),
+    ("-dpp", "--data-parallel-rpc-port"),
+    ("-dpr", "--data-parallel-start-rank"),
+    ("-pcp", "--prefill-context-parallel-size"),
+    ("-n", "--nnodes"),
+    ("-r", "--node-rank"),
     ("-O", "--optimization-level"),
 ];
 
 const HF_FILES_ONLY: &str = "only Hugging Face safetensors and GGUF files are read; omit this option to use them";
-const USE_A_LAUNCHER: &str = "start the instances of several hosts with srun, mpirun or `distkv launch`, or use --join";
-const NO_PLUGINS: &str = "Python plugins cannot be loaded";
+pub(super) const USE_A_LAUNCHER: &str =
+    "start the instances of several hosts with srun, mpirun or `distkv launch`, or use --join";
+pub(super) const NO_PLUGINS: &str = "Python plugins cannot be loaded";
 const NO_CLIENT_CERTIFICATES: &str = "client certificates are not checked; use --api-key or a reverse proxy";
 
-pub(super) const RULES: &[(&str, Rule)] = &[
+const RULES: &[(&str, Rule)] = &[
     ("--max-model-len", Rule::Mapped(values::max_model_len)),
     ("--max-num-batched-tokens", Rule::Mapped(values::max_num_batched_tokens)),
     ("--max-num-seqs", Rule::Mapped(values::max_num_seqs)),
@@ -49,6 +72,13 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--uds", Rule::Mapped(values::uds)),
     ("--ssl-certfile", Rule::Renamed("--tls-cert")),
     ("--ssl-keyfile", Rule::Renamed("--tls-key")),
+    ("--device-memory-utilization", Rule::Renamed("--gpu-memory-utilization")),
+    ("--kv-offloading-size", Rule::Mapped(values::kv_offloading_size)),
+    ("--max-num-active-seqs", Rule::Mapped(values::max_num_seqs)),
+    ("--max-num-queued-reqs", Rule::Renamed("--max-waiting")),
+    ("--shutdown-timeout", Rule::Renamed("--drain-seconds")),
+    ("--structured-outputs-config", Rule::Mapped(values::structured_outputs_config)),
+    ("--hf-token", Rule::Variable("HF_TOKEN")),
     ("--download-dir", Rule::Variable("HF_HUB_CACHE")),
     // What happens anyway.
     ("--enable-auto-tool-choice", Rule::Switch),
@@ -58,7 +88,6 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--disable-log-requests", Rule::Switch),
     ("--disable-log-stats", Rule::Switch),
     ("--disable-uvicorn-access-log", Rule::Switch),
-    ("--no-language-model-only", Rule::Switch),
     // No code from a model's repository is ever run.
     ("--trust-remote-code", Rule::Switch),
     // vLLM's internals.
@@ -102,6 +131,7 @@ pub(super) const RULES: &[(&str, Rule)] = &[
             "only the model's tokenizer.json and chat template are used",
         ),
     ),
+    ("--chat-template-content-format", Rule::Only(&["auto", "string", "openai"], "use auto, string or openai")),
     ("--mamba-ssm-cache-dtype", Rule::Only(&["auto", "float32"], "recurrent state is always float32")),
     ("--data-parallel-address", Rule::Refused(USE_A_LAUNCHER)),
     ("--data-parallel-rpc-port", Rule::Refused(USE_A_LAUNCHER)),
@@ -123,9 +153,17 @@ pub(super) fn long_form(short: &str) -> Option<&'static str> {
     SHORT_FORMS.iter().find(|(known, _)| *known == short).map(|(_, long)| *long)
 }
 
+pub(super) fn rules() -> impl Iterator<Item = (&'static str, Rule)> {
+    let grouped = GROUPS.iter().flat_map(|(rule, names)| names.split(' ').map(|name| (name, *rule)));
+    RULES.iter().copied().chain(grouped)
+}
+
 pub(super) fn rule(name: &str) -> Option<Rule> {
-    let listed = |name: &str| RULES.iter().find(|(known, _)| *known == name).map(|(_, rule)| *rule);
+    let listed = |name: &str| rules().find(|(known, _)| *known == name).map(|(_, rule)| rule);
     // This negation has an effect, so it is one of our options.
     let negated = name.strip_prefix("--no-").filter(|rest| *rest != "enable-prefix-caching");
-    listed(name).or_else(|| listed(&format!("--{}", negated?)).filter(|rule| matches!(rule, Rule::Switch)))
+    listed(name).or_else(|| match listed(&format!("--{}", negated?))? {
+        Rule::Switch | Rule::OnlyOff(_) => Some(Rule::Switch),
+        _ => None,
+    })
 }

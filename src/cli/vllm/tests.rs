@@ -69,6 +69,11 @@ fn options_are_mapped_in_every_spelling() {
         ("--spec-model org/M-assistant --spec-tokens 4", "--draft-tokens=4 --assistant-model=org/M-assistant"),
         ("--spec-method gemma4_mtp --spec-model A", "--draft-tokens=1 --assistant-model=A"),
         ("--spec-method mtp --spec-model org/other-head", ""),
+        ("--kv-offloading-size 1.5 --max-num-queued-reqs 9", "--host-kv-memory=1610612736 --max-waiting=9"),
+        ("--structured-outputs-config.backend xgrammar", ""),
+        ("--structured-outputs-config.reasoning_parser qwen3", "--reasoning-parser=qwen3"),
+        ("--enable-lora --no-enable-lora --no-enable-prompt-embeds", ""),
+        ("--cudagraph-capture-sizes 1 2 4 -pcp 1 --port 0", "--port=0"),
         ("--spec-model M", "--draft-tokens=1 --prediction-head"),
         ("--spec-model M --spec-method draft_model --spec-tokens 2", "--speculative-tokens=2 --draft-model=M"),
         (r#"-sc {"model":"org/x-Eagle3","num_speculative_tokens":3}"#, ""),
@@ -97,6 +102,9 @@ fn refusals_give_their_reason() {
         ("--max-model-len 1.5K", "is not a number"),
         ("--max-model-len 99999999999T", "is not a number"),
         ("--swap-space --port 0", "--swap-space: this option takes one value"),
+        ("--enable-prompt-embeds", "--enable-prompt-embeds: this feature is not implemented"),
+        ("-pcp 2", "--prefill-context-parallel-size 2: idle instances"),
+        ("--structured-outputs-config.disable_any_whitespace true", "`disable_any_whitespace` is not implemented"),
         ("--enforce-eager=1", "takes no value"),
         ("-cc 3 -cc.a 1", "not a JSON object"),
         ("--api-key a b", "put the others in an --api-key-file"),
@@ -192,12 +200,16 @@ fn the_docs_list_what_becomes_of_each_option() {
     };
     let (mapped, accepted, refused) = (listed("Mapped", 1), listed("Accepted", 2), listed("Refused", 2));
     let with_rule = |has: fn(&Rule) -> bool| -> BTreeSet<&str> {
-        table::RULES.iter().filter(|(_, rule)| has(rule)).map(|(name, _)| *name).collect()
+        table::rules().filter(|(_, rule)| has(rule)).map(|(name, _)| name).collect()
     };
-    assert_eq!(accepted, with_rule(|rule| matches!(rule, Rule::Switch | Rule::Tuning | Rule::Only(..))));
-    assert_eq!(refused, with_rule(|rule| matches!(rule, Rule::Refused(_))));
+    assert_eq!(
+        accepted,
+        with_rule(|rule| matches!(rule, Rule::Switch | Rule::Tuning | Rule::Tunings | Rule::Only(..)))
+    );
+    assert_eq!(refused, with_rule(|rule| matches!(rule, Rule::Refused(_) | Rule::OnlyOff(_) | Rule::OnlyDefault(..))));
     let translated = with_rule(|rule| matches!(rule, Rule::Renamed(_) | Rule::Mapped(_) | Rule::Variable(_)));
     assert!(mapped.is_superset(&translated));
+    assert_eq!(with_rule(|_| true).len(), table::rules().count(), "an option has two rules");
 
     let program = crate::cli::command();
     let own = program.find_subcommand("serve").unwrap();

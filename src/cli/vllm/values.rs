@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use distkv_engine::engine::speculation::MAX_PROPOSED;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// Our options with their values, none if the value has no effect, or the reason why it is refused.
 pub(super) type Mapped = Result<Vec<(&'static str, String)>, String>;
@@ -50,6 +50,23 @@ pub(super) fn task(text: &str) -> Mapped {
 
 pub(super) fn kv_cache_memory_bytes(text: &str) -> Mapped {
     Ok(vec![("--kv-memory", number(text)?.to_string())])
+}
+
+pub(super) fn kv_offloading_size(text: &str) -> Mapped {
+    let gib = text.parse::<f64>().ok().filter(|gib| (0.0..1e9).contains(gib));
+    let gib = gib.ok_or_else(|| format!("`{text}` is not a number of GiB"))?;
+    Ok(vec![("--host-kv-memory", ((gib * f64::from(1 << 30)) as u64).to_string())])
+}
+
+/// All backends enforce the same constraints, so the choice of one has no effect.
+pub(super) fn structured_outputs_config(text: &str) -> Mapped {
+    let config: Map<String, Value> = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let given = config.into_iter().filter(|(key, value)| key != "backend" && *value != false && *value != "");
+    let map = |(key, value): (String, Value)| match (key.as_str(), value) {
+        ("reasoning_parser", Value::String(name)) => Ok(("--reasoning-parser", name)),
+        _ => Err(format!("`{key}` is not implemented")),
+    };
+    given.map(map).collect()
 }
 
 /// Sizes that our blocks cannot have, such as 1, only select one of vLLM's kernels.

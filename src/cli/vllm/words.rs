@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 use serde_json::{Map, Value};
 
 use super::table::{self, Rule};
@@ -133,10 +133,19 @@ pub(super) fn find<'a>(own: &'a Command, name: &str) -> Option<&'a Arg> {
     })
 }
 
+/// The switch of ours that `name` turns off. In vLLM, each switch has such a form with `--no-`.
+pub(super) fn negated_switch(name: &str, own: &Command) -> Option<String> {
+    let switch = format!("--{}", name.strip_prefix("--no-").filter(|_| find(own, name).is_none())?);
+    let arg = find(own, &switch).filter(|arg| matches!(arg.get_action(), ArgAction::SetTrue))?;
+    Some(format!("--{}", arg.get_long()?))
+}
+
 pub(super) fn max_values(name: &str, own: &Command) -> usize {
     match table::rule(name) {
-        Some(Rule::Switch) => 0,
+        Some(Rule::Switch | Rule::OnlyOff(_)) => 0,
+        Some(Rule::Tunings) => usize::MAX,
         Some(_) => 1,
+        None if negated_switch(name, own).is_some() => 0,
         None => find(own, name).and_then(Arg::get_num_args).map_or(1, |range| range.max_values()),
     }
 }
