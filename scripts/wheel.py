@@ -1,4 +1,4 @@
-"""Packs a built program into a wheel and a tar archive; see `package`."""
+"""Packs a built program into a wheel, with the Python package, and into a tar archive; see `package`."""
 
 import argparse
 import base64
@@ -27,12 +27,12 @@ def add(archive: zipfile.ZipFile, name: str, content: bytes, mode: int) -> str:
     entry = zipfile.ZipInfo(name, MOMENT)
     entry.external_attr = (0o100000 | mode) << 16
     entry.compress_type = zipfile.ZIP_DEFLATED
-    archive.writestr(entry, content, compresslevel=9)
+    archive.writestr(entry, content, compresslevel=archive.compresslevel)
     digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()
     return f"{name},sha256={digest},{len(content)}\n"
 
 
-def wheel(program: bytes, tag: str, out: Path) -> Path:
+def wheel(program: bytes, tag: str, out: Path, level: int = 9) -> Path:
     name = f"distkv-{version()}"
     about = (
         f"Metadata-Version: 2.1\nName: distkv\nVersion: {version()}\n"
@@ -42,8 +42,10 @@ def wheel(program: bytes, tag: str, out: Path) -> Path:
     )
     kind = f"Wheel-Version: 1.0\nGenerator: distkv\nRoot-Is-Purelib: false\nTag: py3-none-{tag}\n"
     path = out / f"{name}-py3-none-{tag}.whl"
-    with zipfile.ZipFile(path, "w") as archive:
+    with zipfile.ZipFile(path, "w", compresslevel=level) as archive:
         files = add(archive, f"{name}.data/scripts/distkv", program, 0o755)
+        for file in sorted([*(ROOT / "python").rglob("*.py"), ROOT / "python/distkv/py.typed"]):
+            files += add(archive, str(file.relative_to(ROOT / "python")), file.read_bytes(), 0o644)
         files += add(archive, f"{name}.dist-info/METADATA", about.encode(), 0o644)
         files += add(archive, f"{name}.dist-info/WHEEL", kind.encode(), 0o644)
         files += add(archive, f"{name}.dist-info/licenses/LICENSE", (ROOT / "LICENSE").read_bytes(), 0o644)
@@ -69,8 +71,12 @@ def main() -> None:
     parser.add_argument("--program", type=Path, required=True)
     parser.add_argument("--tag", required=True, help="platform tag, manylinux_2_28_x86_64 say")
     parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--for-tests", action="store_true", help="write only the wheel, and do not compress it")
     args = parser.parse_args()
     program = args.program.read_bytes()
+    if args.for_tests:
+        wheel(program, args.tag, args.out, level=0)
+        return
     for path in (wheel(program, args.tag, args.out), tar(program, args.tag, args.out)):
         print(f"{path}: {path.stat().st_size / 2**20:.1f} MiB")
 

@@ -92,7 +92,7 @@ def quick() -> list[Step]:
 def full(is_long: bool) -> list[Step]:
     """The light steps run alongside the chaos test, which also waits a lot. Short steps are left to fill the end."""
     long = " --long" if is_long else ""
-    launchers = "launchers" if is_long else "launchers openmpi stages srun torchrun"
+    launchers = "launchers" if is_long else "launchers openmpi stages srun script torchrun"
     return [
         on_software_gpu(rust_tests("long" if is_long else "default")),
         on_software_gpu(scenario("chaos", "all features together, under faults", "tests/chaos/run", closing_line)),
@@ -112,6 +112,7 @@ def full(is_long: bool) -> list[Step]:
         script("rolling-restart", "a rolling restart", "rolling-restart"),
         script("openai", "OpenAI's and Anthropic's Python clients", "test-openai", unittest),
         script("retrieval", "LangChain's and Cohere's clients with three models", "retrieval", unittest),
+        script("python-package", "the Python package from its wheel", "python", unittest),
         script("agents", "requests of coding agents", "test-agents", unittest),
         script("npm", "JavaScript clients", "test-npm", node),
         script("long-prompt", "a long prompt on three nodes", "long-prompt"),
@@ -143,6 +144,7 @@ def long_only() -> list[Step]:
         on_software_gpu(script("many-gpu-swaps", "200 swaps on the software GPU", "swaps --software-gpu")),
         script("scores", "embeddings and scores against transformers", "scores", unittest),
         script("saved-files", "files of the newest transformers and PEFT", "saved-files", unittest),
+        script("vllm-options", "the options of the newest vLLM", "vllm-options"),
         script("trainer-clients", "TRL's client for vLLM", "trainer-clients", unittest),
         script("real-images", "images with real weights", "real-images"),
         script("trainer", "reinforcement learning with TRL", "trainer"),

@@ -1,0 +1,136 @@
+"""The cluster behind an `LLM`: a node that it has started, or a running one."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import weakref
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from . import _job, _options
+from ._http import Connection, Server
+from ._node import Node
+from .errors import NodeError, unsupported
+from .lora.request import LoRARequest
+
+# The defaults of `distkv serve`.
+MAX_SEQUENCES, MAX_WAITING = 256, 1024
+# As for `distkv batch --url`.
+SEQUENCES_AT_URL = 256
+
+
+class Cluster:
+    _has_run_in_job = False
+
+    def __init__(self, model: str | None, url: str | None, options: dict[str, Any]) -> None:
+        self._node: Node | None = None
+        # The paths of the adapters that this object has loaded.
+        self._adapters: dict[str, str] = {}
+        if url is not None:
+            self._connect(url, options)
+            self.model = model or self.server.call("/v1/models")["data"][0]["id"]
+            self.server.call("/tokenize", {"model": self.model, "prompt": ""})
+            return
+        if model is None:
+            raise TypeError("`LLM` needs a `model` or a `url`")
+        try:
+            self._start(model, options)
+            self.model = self.server.call("/v1/models")["data"][0]["id"]
+        except BaseException:
+            self.close()
+            raise
+
+    def _connect(self, url: str, options: dict[str, Any]) -> None:
+        key = options.pop("api_key", None) or _key_from_environment()
+        for name in options:
+            raise unsupported(name, "with a `url`, the running cluster has its own options")
+        if not url.startswith(("http://", "https://", "unix:")):
+            raise ValueError(f"`url` must begin with http://, https:// or unix:, but is {url!r}")
+        url = url.rstrip("/")
+        self.server = Server(url[: -len("/v1")] if url.endswith("/v1") else url, key)
+        # How many sequences are in flight at once.
+        self.sequences = SEQUENCES_AT_URL
+
+    def _start(self, model: str, options: dict[str, Any]) -> None:
+        rank, environment = _job.rank(), {}
+        key = options.pop("api_key", None) or _key_from_environment()
+        sequences = _number(options, "DISTKV_MAX_SEQUENCES", "max_num_seqs", "max_sequences") or MAX_SEQUENCES
+        queue = _number(options, "DISTKV_MAX_WAITING", "max_num_queued_reqs", "max_waiting")
+        words = [f"--max-waiting={queue or max(2 * sequences, MAX_WAITING)}", "--trust-request-chat-template"]
+        if "DISTKV_DEVICE" not in os.environ:
+            words.append("--device=auto")
+        if "DISTKV_SEED" not in os.environ:
+            words.append("--seed=0")
+        if isinstance(options.get("hf_token"), str):
+            # Other users can read a command line.
+            environment["HF_TOKEN"] = options.pop("hf_token")
+        is_alone = rank is None and options.get("data_parallel_size", 1) == 1
+        if rank is not None:
+            if Cluster._has_run_in_job:
+                raise NodeError("under a launcher, a script can start only one `LLM`, with which the other ranks end")
+            Cluster._has_run_in_job = True
+            key_file = options.get("cluster_key_file") or os.environ.get("DISTKV_CLUSTER_KEY_FILE") or _job.key_file()
+            options["cluster_key_file"], key = key_file, key or _job.api_key(key_file)
+        if not is_alone:
+            words += ["--host=127.0.0.1" if rank is None else "--host=0.0.0.0", "--port=0"]
+        environment["DISTKV_API_KEY"] = key = key or secrets.token_hex(32)
+        words += [*_options.command_line(options), f"--model={model}"]
+        self._node = node = Node(words, environment, on_socket=is_alone)
+        weakref.finalize(self, node.stop)
+        if rank:
+            _job.follow(node, key)
+        url = node.wait_until_ready()
+        if url is None:
+            raise node.error()
+        self.server = Server(url, key)
+        if not is_alone:
+            _job.wait_for_ranks(self.server)
+        # Each instance has a full batch, and another waiting.
+        self.sequences = min(2 * sequences, queue or 2 * sequences) * max(len(_job.instances(self.server)), 1)
+
+    def close(self) -> None:
+        if self._node:
+            self._node.stop()
+
+    def run(self, job: Callable[[Connection, int], Awaitable[None]], count: int, at_once: int) -> None:
+        try:
+            self.server.run(job, count, max(at_once, 1))
+        except NodeError:
+            # A node that dies closes its connections just before it is known to have ended.
+            if self._node and self._node.has_ended(within_seconds=1):
+                raise self._node.error() from None
+            raise
+
+    def load(self, adapters: Iterable[LoRARequest | None]) -> None:
+        """Loads those that the cluster does not have yet."""
+        by_name: dict[str, LoRARequest] = {}
+        for adapter in filter(None, adapters):
+            if by_name.setdefault(adapter.lora_name, adapter).lora_path != adapter.lora_path:
+                raise ValueError(f"`lora_request` has two adapters with the name {adapter.lora_name!r}")
+        for name, adapter in by_name.items():
+            path = os.fspath(adapter.lora_path)
+            path = os.path.abspath(path) if os.path.exists(path) else path
+            if not adapter.load_inplace and (not path or self._adapters.get(name) == path):
+                continue
+            roots = {entry["id"]: entry["root"] for entry in self.server.call("/v1/models")["data"]}
+            if adapter.load_inplace or roots.get(name) != path:
+                # The adapter of another client is replaced only on request.
+                replaces = adapter.load_inplace or name in self._adapters
+                self._load({"lora_name": name, "lora_path": path, "load_inplace": replaces})
+            self._adapters[name] = path
+
+    def _load(self, body: dict[str, Any]) -> None:
+        try:
+            self.server.call("/v1/load_lora_adapter", body)
+        except ValueError as error:
+            raise ValueError(f"`lora_request` {body['lora_name']!r} (it needs `enable_lora=True`): {error}") from None
+
+
+def _key_from_environment() -> str | None:
+    return os.environ.get("DISTKV_API_KEY") or os.environ.get("VLLM_API_KEY")
+
+
+def _number(options: dict[str, Any], variable: str, *names: str) -> int | None:
+    values = [*(options.get(name) for name in names), os.environ.get(variable)]
+    return next((int(str(value)) for value in values if str(value).isdigit()), None)

@@ -1,0 +1,172 @@
+"""Sends many JSON requests to a node at once.
+
+A GPU needs hundreds of open requests, which is too many for threads. The standard library has no asynchronous HTTP
+client, and this package has no dependencies, so it speaks the little of HTTP/1.1 that a node or a proxy replies with.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import resource
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import urlsplit
+
+from .errors import NodeError, RequestError
+
+# How long a request is repeated while the cluster is overloaded or unavailable.
+WAIT_SECONDS = 600
+# File descriptors that are left to the script.
+SPARE_FILES = 256
+
+
+@dataclass(frozen=True)
+class Server:
+    # `unix:PATH`, or an HTTP or HTTPS address without `/v1`.
+    url: str
+    api_key: str | None = field(default=None, repr=False)
+
+    def call(self, path: str, body: object = None) -> Any:
+        replies = []
+
+        async def job(connection: Connection, _: int) -> None:
+            replies.append(await connection.call(path, body))
+
+        self.run(job, 1, 1)
+        return replies[0]
+
+    def run(self, job: Callable[[Connection, int], Awaitable[None]], count: int, at_once: int) -> None:
+        """Runs `job` for each number below `count`. An exception or Ctrl-C cancels all requests."""
+        numbers = iter(range(count))
+
+        async def work() -> None:
+            connection = Connection(self)
+            try:
+                for number in numbers:
+                    await job(connection, number)
+            finally:
+                connection.close()
+
+        async def work_together() -> None:
+            workers = [asyncio.ensure_future(work()) for _ in range(_allow_files(min(at_once, count)))]
+            try:
+                await asyncio.gather(*workers)
+            finally:
+                for worker in workers:
+                    worker.cancel()
+                await asyncio.gather(*workers, return_exceptions=True)
+
+        # The caller's thread may run an event loop already, as in Jupyter.
+        loop, ended = asyncio.new_event_loop(), threading.Event()
+        task = loop.create_task(work_together())
+
+        def run_loop() -> None:
+            loop.run_until_complete(asyncio.wait([task]))
+            ended.set()
+
+        threading.Thread(target=run_loop, name="distkv-requests", daemon=True).start()
+        try:
+            ended.wait()
+        finally:
+            loop.call_soon_threadsafe(task.cancel)
+            ended.wait()
+            loop.close()
+        task.result()
+
+
+def _allow_files(wanted: int) -> int:
+    """Raises the limit on open files for this many connections, and returns how many the process can have."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < wanted + SPARE_FILES:
+        soft = min(wanted + SPARE_FILES, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    return min(wanted, max(soft - SPARE_FILES, 1))
+
+
+def _plain(value: object) -> object:
+    """Converts NumPy's and PyTorch's numbers and arrays, which `json` does not know."""
+    if not hasattr(value, "tolist"):
+        raise TypeError(f"a request cannot contain a value of the type {type(value).__name__}")
+    return value.tolist()
+
+
+class Connection:
+    """Carries one request at a time. Closing it makes the node cancel that request."""
+
+    def __init__(self, server: Server) -> None:
+        self._server, self._address = server, urlsplit(server.url)
+        self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+
+    def close(self) -> None:
+        if self._streams:
+            self._streams[1].transport.abort()
+            self._streams = None
+
+    async def call(self, path: str, body: object = None) -> Any:
+        """A POST if there is a `body`. Returns the reply's JSON, or `None` if it has none."""
+        content = None if body is None else json.dumps(body, default=_plain).encode()
+        deadline = time.monotonic() + WAIT_SECONDS
+        while True:
+            try:
+                status, headers, reply = await self._exchange(path, content)
+            except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
+                self.close()
+                raise NodeError(f"no reply from {self._server.url}: {error}") from None
+            if status == 200:
+                return json.loads(reply) if "json" in headers.get("content-type", "") else None
+            message, code = f"HTTP {status}: {reply[:200].decode(errors='replace')}", None
+            with suppress(ValueError, KeyError, TypeError):
+                details = json.loads(reply)["error"]
+                message, code = details["message"], details["code"]
+            if status not in (429, 502, 503, 504) or code == "sleeping" or time.monotonic() > deadline:
+                raise RequestError(message, code) if 400 <= status < 500 and status != 429 else NodeError(message)
+            # The node would close an idle connection meanwhile.
+            self.close()
+            pause = headers.get("retry-after", "")
+            await asyncio.sleep(int(pause) if pause.isdigit() else 1)
+
+    async def _exchange(self, path: str, content: bytes | None) -> tuple[int, dict[str, str], bytes]:
+        address, is_unix = self._address, self._address.scheme == "unix"
+        if self._streams is None and is_unix:
+            self._streams = await asyncio.open_unix_connection(self._server.url[len("unix:") :])
+        elif self._streams is None:
+            is_secure = address.scheme == "https"
+            port = address.port or (443 if is_secure else 80)
+            self._streams = await asyncio.open_connection(address.hostname, port, ssl=is_secure or None)
+        reader, writer = self._streams
+        lines = [
+            f"{'GET' if content is None else 'POST'} {'' if is_unix else address.path}{path} HTTP/1.1",
+            f"host: {address.netloc or 'localhost'}",
+        ]
+        if content is not None:
+            lines += ["content-type: application/json", f"content-length: {len(content)}"]
+        if self._server.api_key:
+            lines.append(f"authorization: Bearer {self._server.api_key}")
+        writer.write("\r\n".join([*lines, "", ""]).encode() + (content or b""))
+
+        first, *fields = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").rstrip().split("\r\n")
+        headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in fields)}
+        is_last = headers.get("connection") == "close" or first.startswith("HTTP/1.0")
+        if "content-length" in headers:
+            reply = await reader.readexactly(int(headers["content-length"]))
+        elif headers.get("transfer-encoding") == "chunked":
+            reply = await _read_chunks(reader)
+        else:
+            reply, is_last = await reader.read(), True
+        if is_last:
+            self.close()
+        return int(first[9:12]), headers, reply
+
+
+async def _read_chunks(reader: asyncio.StreamReader) -> bytes:
+    chunks = []
+    while size := int((await reader.readline()).split(b";")[0], 16):
+        chunks.append((await reader.readexactly(size + 2))[:-2])
+    while (await reader.readline()).strip():
+        pass
+    return b"".join(chunks)

@@ -1,0 +1,97 @@
+"""What `LLM` does in a script that a launcher has started several times."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import secrets
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ._http import Server
+from ._node import Node
+from .errors import NodeError
+
+# The variables with the rank and the size, in the order of engine/src/node/rank.rs.
+LAUNCHERS = [
+    ("DISTKV_RANK", ["DISTKV_SIZE"]),
+    ("RANK", ["WORLD_SIZE"]),
+    ("OMPI_COMM_WORLD_RANK", ["OMPI_COMM_WORLD_SIZE"]),
+    ("JSM_NAMESPACE_RANK", ["JSM_NAMESPACE_SIZE"]),
+    ("FLUX_TASK_RANK", ["FLUX_JOB_SIZE"]),
+    ("SLURM_PROCID", ["SLURM_STEP_NUM_TASKS", "SLURM_NTASKS"]),
+    ("PMI_RANK", ["PMI_SIZE"]),
+]
+# Step IDs from this value up denote the batch script or an interactive shell.
+SLURM_OWN_STEPS = 0xFFFF_FFF0
+POLL_SECONDS = 0.5
+
+
+def rank() -> int | None:
+    """`None` unless the job has several ranks."""
+    for rank_name, size_names in LAUNCHERS:
+        size = next((os.environ[name] for name in size_names if name in os.environ), None)
+        if rank_name not in os.environ or size is None:
+            continue
+        step = os.environ.get("SLURM_STEP_ID", "")
+        # If the sizes differ, srun has only started the proxies of MPICH.
+        is_srun = step.isdigit() and int(step) < SLURM_OWN_STEPS and os.environ.get("PMI_SIZE", size) == size
+        if rank_name != "SLURM_PROCID" or is_srun:
+            return int(os.environ[rank_name]) if int(size) > 1 else None
+    return None
+
+
+def key_file() -> Path:
+    """The user's cluster key, which the first rank that needs it creates. All hosts see it if they share the home."""
+    path = Path.home() / ".config/distkv/cluster.key"
+    if not path.exists():
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:
+            file.write(secrets.token_hex(32))
+            file.flush()
+            os.fsync(file.fileno())
+            # Unlike a rename, a link does not replace the key of a rank that was faster.
+            with suppress(FileExistsError):
+                os.link(file.name, path)
+    return path
+
+
+def api_key(cluster_key_file: str | os.PathLike[str]) -> str:
+    return hmac.new(Path(cluster_key_file).read_bytes().strip(), b"api key", hashlib.sha256).hexdigest()
+
+
+def instances(server: Server) -> list[dict[str, Any]]:
+    """The cluster's instances that have a model."""
+    return [instance for instance in server.call("/cluster")["instances"] if instance["role"] == "engine"]
+
+
+def wait_for_ranks(server: Server) -> None:
+    """On rank 0. A rank that was not ready when rank 0 left would wait for it forever."""
+    for instance in instances(server):
+        if instance["peers"]:
+            Server(f"http://{instance['peers']}").call("/ready")
+
+
+def follow(node: Node, api_key: str) -> NoReturn:
+    """On the other ranks: lets the node work until rank 0's has ended, and then ends the script."""
+    url = node.wait_until_ready()
+    leader = None
+    while url and not node.has_ended(POLL_SECONDS):
+        try:
+            rows = [row for row in instances(Server(url, api_key)) if row["rank"] == 0 and row["state"] == "serving"]
+            if rows:
+                leader = rows[0]["peers"]
+            elif leader is None:
+                break
+            else:
+                # A node that was paused is missing for a while, and then rejoins.
+                Server(f"http://{leader}").call("/version")
+        except NodeError:
+            break
+    node.stop()
+    if node.has_failed():
+        raise node.error()
+    raise SystemExit(0)
