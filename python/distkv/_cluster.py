@@ -25,6 +25,10 @@ class Cluster:
 
     def __init__(self, model: str | None, url: str | None, options: dict[str, Any]) -> None:
         self._node: Node | None = None
+        # From which requests without a seed derive theirs.
+        self.seed: object = None
+        # The size of the queue, if the script has set it. It must have room for all choices of a request.
+        self.most_choices: int | None = None
         # The paths of the adapters that this object has loaded.
         self._adapters: dict[str, str] = {}
         if url is not None:
@@ -60,8 +64,7 @@ class Cluster:
         words = [f"--max-waiting={queue or max(2 * sequences, MAX_WAITING)}", "--trust-request-chat-template"]
         if "DISTKV_DEVICE" not in os.environ:
             words.append("--device=auto")
-        if "DISTKV_SEED" not in os.environ:
-            words.append("--seed=0")
+        self.seed, self.most_choices = options.pop("seed", os.environ.get("DISTKV_SEED", "0")), queue
         if isinstance(options.get("hf_token"), str):
             # Other users can read a command line.
             environment["HF_TOKEN"] = options.pop("hf_token")
@@ -75,7 +78,7 @@ class Cluster:
         if not is_alone:
             words += ["--host=127.0.0.1" if rank is None else "--host=0.0.0.0", "--port=0"]
         environment["DISTKV_API_KEY"] = key = key or secrets.token_hex(32)
-        words += [*_options.command_line(options), f"--model={model}"]
+        words += _options.command_line(model, options)
         self._node = node = Node(words, environment, on_socket=is_alone)
         weakref.finalize(self, node.stop)
         if rank:

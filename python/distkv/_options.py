@@ -24,7 +24,12 @@ RESERVED = (
     "no_model",
 )
 # vLLM's defaults for options that DistKV has no use for. A script may spell them out.
-NEUTRAL: dict[str, Any] = {"cpu_offload_gb": 0, "allowed_local_media_path": "", "hf_token": True}
+NEUTRAL: dict[str, Any] = {
+    "cpu_offload_gb": 0,
+    "allowed_local_media_path": "",
+    "hf_token": True,
+    "logits_processors": [],
+}
 # These take several values as separate words. Other lists are JSON.
 WORD_LISTS = (
     "served_model_name",
@@ -35,14 +40,16 @@ WORD_LISTS = (
 )
 
 
-def command_line(options: Mapping[str, Any]) -> list[str]:
-    words = []
+def command_line(model: str, options: Mapping[str, Any]) -> list[str]:
+    words, neutral = [], {**NEUTRAL, "tokenizer": model, "tokenizer_revision": options.get("revision") or "main"}
     for name, value in options.items():
         option = name.replace("_", "-")
-        if value is None or (name in NEUTRAL and value == NEUTRAL[name]):
+        if value is None or (name in neutral and value == neutral[name]):
             continue
         if name in RESERVED:
             raise unsupported(name, "`LLM` starts a private node; for a server, run `distkv serve` and pass its `url`")
+        if name == "hf_token":
+            raise unsupported("hf_token=False", "the node always sends the token that is stored or in HF_TOKEN")
         if name == "enable_return_routed_experts" and value:
             raise unsupported(name, "only the HTTP API returns the experts")
         if isinstance(value, bool):
@@ -51,7 +58,7 @@ def command_line(options: Mapping[str, Any]) -> list[str]:
             words += [f"--{option}", *map(str, value)] if value else []
         else:
             words.append(f"--{option}={_text(name, value)}")
-    return words
+    return [*words, f"--model={model}"]
 
 
 def _text(name: str, value: object) -> str:

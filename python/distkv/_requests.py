@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import hashlib
 import io
 import json
 import numbers
@@ -48,9 +49,15 @@ def tokenization(options: Mapping[str, Any] | None) -> dict[str, Any]:
     return dict(options or {})
 
 
-def sampling(params: SamplingParams, route: str) -> dict[str, Any]:
+def derived_seed(seed: object, request_id: str) -> int | None:
+    """The node's own seeds depend on the order in which requests arrive, so a script would not repeat its samples."""
+    digest = hashlib.sha256(f"{seed} {request_id}".encode()).digest()
+    return None if seed is None else int.from_bytes(digest[:7], "big")
+
+
+def sampling(params: SamplingParams, route: str, default_seed: int | None) -> dict[str, Any]:
     # This also checks the fields that a script has assigned to.
-    fields = given(**vars(dataclasses.replace(params)))
+    fields = given(**vars(dataclasses.replace(params, seed=default_seed if params.seed in (None, -1) else params.seed)))
     for name in ("detokenize", "spaces_between_special_tokens", "flat_logprobs"):
         del fields[name]
     if fields.pop("skip_reading_prefix_cache", False):

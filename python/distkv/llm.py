@@ -118,6 +118,8 @@ class LLM:
         mm_processor_kwargs: dict[str, Any] | None = None,
     ) -> list[RequestOutput]:
         """Answers one conversation, or each of a list. As in vLLM, reasoning and tool calls stay in the text."""
+        if chat_template_content_format not in ("auto", "string"):
+            raise unsupported("chat_template_content_format", "text is given to a template as a string")
         listed: Sequence[Any] = [messages] if messages and isinstance(messages[0], Mapping) else messages
         common = given(
             chat_template=chat_template,
@@ -208,13 +210,17 @@ class LLM:
         defaults = self.get_default_sampling_params()
         all_params = for_each("sampling_params", defaults if sampling_params is None else sampling_params, count)
         adapters, priorities = for_each("lora_request", lora_request, count), for_each("priority", priority, count)
+        choices = max([1, *(params.n for params in all_params)])
+        if choices > (self._cluster.most_choices or choices):
+            raise ValueError(f"`n` is {choices}, but `max_num_queued_reqs` is only {self._cluster.most_choices}")
         self._cluster.load(adapters)
         ids, results = list(itertools.islice(self._ids, count)), {}
 
         async def job(connection: Connection, index: int) -> None:
             (route, fields, text), params, adapter = request(index), all_params[index], adapters[index]
             model = adapter.lora_name if adapter else self._cluster.model
-            body = {**fields, **_requests.sampling(params, route), **given(model=model, priority=priorities[index])}
+            sampling = _requests.sampling(params, route, _requests.derived_seed(self._cluster.seed, ids[index]))
+            body = {**fields, **sampling, **given(model=model, priority=priorities[index])}
             try:
                 reply = await _within_context(connection, route, body)
             except RequestError as error:
@@ -227,7 +233,7 @@ class LLM:
             advance(1)
 
         with progress(use_tqdm, count) as advance:
-            self._cluster.run(job, count, self._cluster.sequences // max([1, *(params.n for params in all_params)]))
+            self._cluster.run(job, count, self._cluster.sequences // choices)
         return [results[index] for index in range(count)]
 
     async def _decode(self, connection: Connection, tokens: list[int]) -> str:

@@ -7,6 +7,7 @@ from typing import Any
 
 from . import _requests
 from ._http import Server
+from .errors import unsupported
 
 
 class Tokenizer:
@@ -27,14 +28,19 @@ class Tokenizer:
         add_generation_prompt: bool = False,
         continue_final_message: bool = False,
         tokenize: bool = True,
+        chat_template: str | None = None,
         **variables: Any,
     ) -> Any:
         """Token ids, or text without `tokenize`. A list of conversations gives a list of those."""
+        for name in ("padding", "truncation", "max_length", "return_tensors", "return_dict"):
+            if variables.pop(name, None):
+                raise unsupported(name, "the result is the whole prompt, as text or as a list of token ids")
 
         def render(messages: Sequence[Mapping[str, Any]]) -> Any:
             tokens = self._tokenize(
                 messages=_requests.conversation(messages),
                 tools=tools,
+                chat_template=chat_template,
                 add_generation_prompt=add_generation_prompt,
                 continue_final_message=continue_final_message,
                 chat_template_kwargs=variables,

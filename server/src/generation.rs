@@ -39,6 +39,8 @@ pub(super) struct StopOptions {
     pub own_tokens: Vec<u32>,
     /// A kept stop token serves only for `stop_reason`, and is no part of the output.
     pub hides_stop_token: bool,
+    /// A kept stop token adds its text to the output.
+    pub decodes_stop_token: bool,
     /// The output's syntax, if it may begin with reasoning.
     pub reasoning: Option<ParserConfig>,
 }
@@ -108,7 +110,8 @@ pub(super) struct Generation<'a> {
     marker_tokens: Vec<u32>,
     own_stop_tokens: Vec<u32>,
     hides_stop_token: bool,
-    /// The one of them that has been generated.
+    decodes_stop_token: bool,
+    /// The one of `own_stop_tokens` that has been generated.
     stop_token: Option<u32>,
     wants_prompt_logprobs: bool,
     prompt_only: bool,
@@ -154,6 +157,7 @@ impl<'a> Generation<'a> {
             marker_tokens: params.stop.marker_tokens,
             own_stop_tokens: params.stop.own_tokens,
             hides_stop_token: params.stop.hides_stop_token,
+            decodes_stop_token: params.stop.decodes_stop_token,
             stop_token: None,
             routing: Vec::new(),
             routing_width: params.routing_width,
@@ -245,7 +249,7 @@ impl<'a> Generation<'a> {
         if let Some(logprobs) = logprobs {
             self.pending.push_back(OutputToken { id, logprobs, offset: self.decoded });
         }
-        if is_stop_token {
+        if is_stop_token && !self.decodes_stop_token {
             return;
         }
         let text = match self.text.push(id) {

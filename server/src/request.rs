@@ -156,6 +156,7 @@ impl Options {
         stop_tokens.dedup();
         let work = common_work(fields, caller, model)?;
         let salt = work.salts.of(model.isolates_keys);
+        let include_in_output = fields.bool("include_stop_str_in_output")?.unwrap_or(false);
         let mut sampling = sampling(fields, model)?;
         sampling.keeps_stop_token |= is_raw;
         Ok(Self {
@@ -166,7 +167,8 @@ impl Options {
             n,
             stop: StopOptions {
                 strings: stop(fields)?,
-                include_in_output: fields.bool("include_stop_str_in_output")?.unwrap_or(false),
+                include_in_output,
+                decodes_stop_token: is_raw && include_in_output,
                 keep_control_tokens: !fields.bool("skip_special_tokens")?.unwrap_or(true),
                 own_tokens,
                 ..StopOptions::default()

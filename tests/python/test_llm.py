@@ -227,6 +227,20 @@ class Requests(unittest.TestCase):
         output = self.one("ab", stop_token_ids=[token], logprobs=0).outputs[0]
         self.assertEqual((output.token_ids, output.text, len(output.logprobs)), ([token], "", 1))
         self.assertEqual((output.finish_reason, output.stop_reason), ("stop", token))
+        output = self.one("ab", stop_token_ids=[65], logit_bias={65: 100}, include_stop_str_in_output=True).outputs[0]
+        self.assertEqual((output.text, output.stop_reason), ("A", 65))
+
+    def test_a_script_repeats_its_samples_but_a_call_does_not(self):
+        def samples(llm, seed=None):
+            outputs = llm.generate(["a"] * 40, SamplingParams(max_tokens=3, ignore_eos=True, seed=seed))
+            return [tuple(output.outputs[0].token_ids) for output in outputs]
+
+        with LLM(MODEL, batch_invariant=True) as first, LLM(MODEL, tokenizer=MODEL, batch_invariant=True) as second:
+            found = samples(first)
+            self.assertEqual(found, samples(second))
+            self.assertGreater(len(set(found)), 30)
+            self.assertNotEqual(found, samples(first))
+            self.assertGreater(len(set(samples(first, seed=-1))), 30)
 
     def test_an_output_is_cut_at_the_end_of_the_context(self):
         for limit in (None, 100):
@@ -246,6 +260,9 @@ class Requests(unittest.TestCase):
             "padding": lambda: self.llm.generate("a", tokenization_kwargs={"padding": True}),
             "sampling_params": lambda: self.llm.generate(["a", "b"], [GREEDY]),
             "enable_lora": lambda: self.llm.generate("a", lora_request=LoRARequest("a", 1, "/nonexistent")),
+            "chat_template_content_format": lambda: self.llm.chat([], chat_template_content_format="openai"),
+            "truncation": lambda: self.llm.get_tokenizer().apply_chat_template([], truncation=True),
+            "max_num_queued_reqs": lambda: LLM(MODEL, max_num_queued_reqs=4).generate("a", SamplingParams(n=8)),
             "hf_overrides": lambda: LLM(MODEL, hf_overrides=lambda config: config),
             "max_model_len": lambda: LLM(url="http://127.0.0.1:1", max_model_len=8),
         }.items():

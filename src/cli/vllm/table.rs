@@ -131,7 +131,10 @@ const RULES: &[(&str, Rule)] = &[
             "only the model's tokenizer.json and chat template are used",
         ),
     ),
-    ("--chat-template-content-format", Rule::Only(&["auto", "string", "openai"], "use auto, string or openai")),
+    (
+        "--chat-template-content-format",
+        Rule::Only(&["auto", "string"], "text is given to a template as a string; omit this option"),
+    ),
     ("--mamba-ssm-cache-dtype", Rule::Only(&["auto", "float32"], "recurrent state is always float32")),
     ("--data-parallel-address", Rule::Refused(USE_A_LAUNCHER)),
     ("--data-parallel-rpc-port", Rule::Refused(USE_A_LAUNCHER)),
