@@ -16,7 +16,7 @@ from weights import rewrite_weights
 
 # The names that requests use, and the contents that each of them can have.
 NAMES, ADAPTERS = ["x", "y"], ["lora0", "lora1", "lora2"]
-OUTPUT_PROJECTIONS = re.compile(r"\.o_proj\.weight$")
+OUTPUT_PROJECTIONS = re.compile(r"\.(o_proj|wo_b)\.weight$")
 
 
 def write_updates(plan: Plan, model: Path, work: Path) -> list[Path]:

@@ -119,7 +119,9 @@ class Examples(unittest.TestCase):
         model, os.environ["DISTKV_BATCH_INVARIANT"] = os.environ["TEST_MODEL"], "true"
         self.addCleanup(os.environ.pop, "DISTKV_BATCH_INVARIANT")
         sizes = {"hidden_size": 576, "intermediate_size": 1536, "num_attention_heads": 9, "num_key_value_heads": 3}
-        like_model = synth("like-model", {**TINY, **sizes, "model_type": "llama", "head_dim": 64})
+        like_model = synth(
+            "like-model", {**TINY, **sizes, "model_type": "llama", "head_dim": 64, "num_hidden_layers": 30}
+        )
         run(sys.executable, ROOT / "scripts/random_adapter.py", like_model, WORK / "adapter")
         server = Served(
             self, model, "--served-model-name=base", "--enable-lora", f"--lora-modules=tuned={WORK}/adapter"
