@@ -135,7 +135,14 @@ class Node:
         connection = http.client.HTTPConnection(self.host, self.port, timeout=self.hang_s)
         data = None if body is None else json.dumps(body)
         connection.request("GET" if body is None else "POST", path, data, {"Connection": "close"})
-        return connection.getresponse()
+        try:
+            return connection.getresponse()
+        except TimeoutError:
+            # Closing the connection may end the hang, so this is the last chance to see what it waits for.
+            if path != "/cluster":
+                with self.log.with_suffix(".hangs").open("a") as file:
+                    print(time.strftime("%T", time.gmtime()), path, json.dumps(self.view()), file=file)
+            raise
 
     def fetch(self, path: str, body: Json | None = None) -> tuple[int, str]:
         """Returns the status, or 0 if the node cannot be reached, and the response."""
