@@ -289,7 +289,7 @@ DISTKV_KERNELS(compress, Compress, distkv::COMPRESSED_THREADS)
 DISTKV_KERNELS(entries_store, EntriesStore, distkv::COMPRESSED_THREADS)
 DISTKV_KERNELS(window_attend, AttendWindow, distkv::COMPRESSED_THREADS)
 DISTKV_KERNELS(window_remember, AttendWindow, distkv::COMPRESSED_THREADS)
-extern "C" __global__ void __launch_bounds__(distkv::COMPRESSED_THREADS) compress_remember(const __grid_constant__ distkv::Compress p) {
+extern "C" __global__ void __launch_bounds__(distkv::COMPRESSED_THREADS, 1) compress_remember(const __grid_constant__ distkv::Compress p) {
     distkv::compress_remember(p);
 }
 extern "C" __global__ void __launch_bounds__(distkv::COMPRESSED_THREADS) select_slots(const __grid_constant__ distkv::SelectSlots p) {
