@@ -5,8 +5,8 @@ use std::path::Path;
 
 use super::PEFT_FILES;
 
-const PICKLE: &str = "the weights are a Python pickle, which is not read because it can run code; load the adapter with \
-                      PEFT and save it again with safe_serialization=True";
+const PICKLE: &str = "adapter_model.bin is a Python pickle, which is not read because it can run code; load the adapter \
+                      with PEFT and save it again with safe_serialization=True";
 const MLX: &str = "unsupported: this is an adapter in MLX's format; fuse it into the model with mlx_lm.fuse";
 const LFS_POINTER: &[u8] = b"version https://git-lfs";
 /// The most subdirectories that a message names.
