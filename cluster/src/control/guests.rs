@@ -18,7 +18,7 @@ pub const OTHER_SHAPE: LoanId = LoanId(0);
 /// The most bytes that one call erases, so that the control plane does not stall. It may have to be repeated.
 const MAX_ERASED_BYTES: usize = 512 << 20;
 /// A survey is reused at most this often. Other threads can change which blocks are in use, and leave their number equal.
-const SURVEY_REUSES: u32 = 8;
+pub(super) const SURVEY_REUSES: u32 = 8;
 
 #[derive(Clone, Copy)]
 struct Cut {
@@ -208,15 +208,20 @@ impl Guests {
 
     // ---- cutting ----------------------------------------------------------------------
 
-    /// Counts the slabs that each guest could get, unless that seems unchanged. That takes a pass over the owner's table.
+    /// Counts the slabs that each guest could get. That takes a pass over the owner's table.
     pub fn survey(&mut self, owner: &KvPool) {
-        let state = Some((owner.table().counts().used, self.changes));
+        (self.surveyed, self.reuses) = (Some((owner.table().counts().used, self.changes)), 0);
+        for index in 0..self.all.len() {
+            self.all[index].cuttable = self.candidates(index, owner, true).len() as u32;
+        }
+    }
+
+    /// Repeats the survey unless nothing seems to have changed. The row may therefore offer too much for a few ticks.
+    /// [`Self::make_room`] counts again, so such an offer only leads to a refusal.
+    pub fn refresh_survey(&mut self, owner: &KvPool) {
         self.reuses += 1;
-        if std::mem::replace(&mut self.surveyed, state) != state || self.reuses > SURVEY_REUSES {
-            self.reuses = 0;
-            for index in 0..self.all.len() {
-                self.all[index].cuttable = self.candidates(index, owner, true).len() as u32;
-            }
+        if self.surveyed != Some((owner.table().counts().used, self.changes)) || self.reuses > SURVEY_REUSES {
+            self.survey(owner);
         }
     }
 

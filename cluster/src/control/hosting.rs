@@ -73,7 +73,7 @@ impl Hosting {
             Role::Lender if rmanager.may_share_cache(now) && !needs.is_draining => share_cache(rmanager, &shapes),
             Role::Lender => {}
         }
-        rmanager.survey();
+        rmanager.refresh_survey();
     }
 
     /// Sets this instance's part of the earliest urgent claim aside, if that is for another shape. A number of free blocks

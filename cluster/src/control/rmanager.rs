@@ -478,9 +478,11 @@ impl RManager {
         self.guests.iter().map(|guest| guest.pool.shape()).chain(&self.unfit).map(row).collect()
     }
 
-    /// See [`Guests::survey`].
-    pub fn survey(&mut self) {
-        self.pool().iter().for_each(|pool| self.guests.survey(pool));
+    /// See [`Guests::refresh_survey`].
+    pub fn refresh_survey(&mut self) {
+        if let Some(pool) = self.pool() {
+            self.guests.refresh_survey(&pool);
+        }
     }
 
     /// See [`Guests::release`].

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use super::network::{NodeSpec, World};
 use super::{cache, context, shape, wanted};
 use crate::control::controller::Input;
+use crate::control::guests::SURVEY_REUSES;
 use crate::control::message::Refusal;
 use crate::control::rmanager::{Grant, PoolSource, RManager};
 use crate::control::row::Tier;
@@ -48,6 +49,13 @@ fn blocks_of(manager: &RManager, grant: &Grant) -> (Arc<KvPool>, Vec<BlockRef>) 
     (record.pool.clone(), record.blocks.clone())
 }
 
+/// Lets as many ticks pass as a survey may be reused for.
+fn settle_survey(manager: &mut RManager) {
+    for _ in 0..=SURVEY_REUSES {
+        manager.refresh_survey();
+    }
+}
+
 /// A loan, or else the owner, with its blocks and the byte that fills them.
 type Holder = (Option<Grant>, Arc<KvPool>, Vec<BlockRef>, u8);
 
@@ -64,7 +72,7 @@ proptest! {
         for ((operation, count), step) in operations.into_iter().zip(1..) {
             let taken = match operation {
                 0..3 => {
-                    manager.survey();
+                    settle_survey(&mut manager);
                     let (shape, lendable) = (shapes()[operation], manager.lendable(&shapes()[operation]));
                     let grant = manager.reserve(NOW, DEBTOR, 1, count, &shape).ok();
                     prop_assert_eq!(grant.is_some(), count <= lendable, "{} of {}", count, lendable);
@@ -192,11 +200,30 @@ fn a_memory_only_node_divides_its_cache_among_the_shapes_and_lends_to_all_at_onc
 #[test]
 fn a_refusal_while_the_owner_briefly_uses_its_pool_does_not_hide_that_memory_afterwards() {
     let ((mut manager, owner), guest) = (hosting(60, 1.0), shapes()[1]);
-    manager.survey();
+    manager.refresh_survey();
     let lendable = manager.lendable(&guest);
     let used = owner.cache().reserve(60, LoanId(999)).unwrap();
     assert_eq!(manager.reserve(NOW, DEBTOR, 1, 1, &guest).err(), Some(Refusal::NoRoom));
     used.into_iter().for_each(|block| owner.cache().release(block));
-    manager.survey();
+    manager.refresh_survey();
     assert!(lendable > 0 && manager.lendable(&guest) == lendable);
+}
+
+#[test]
+fn an_offer_is_corrected_when_the_owner_uses_other_blocks_but_equally_many() {
+    let ((mut manager, owner), guest) = (hosting(60, 1.0), shapes()[1]);
+    let hold = |is_held: fn(u32) -> bool| {
+        let all = owner.cache().reserve(60, LoanId(999)).unwrap();
+        let (held, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|block| is_held(block.index));
+        others.into_iter().for_each(|block| owner.cache().release(block));
+        held
+    };
+    let adjacent = hold(|index| index < 30);
+    manager.refresh_survey();
+    let offered = manager.lendable(&guest);
+    adjacent.into_iter().for_each(|block| owner.cache().release(block));
+    // No slab is free any more.
+    hold(|index| index % 2 == 0);
+    settle_survey(&mut manager);
+    assert!(offered > 0 && manager.lendable(&guest) == 0, "{offered}, then {}", manager.lendable(&guest));
 }
