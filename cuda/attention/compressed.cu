@@ -42,7 +42,7 @@ template <class T> __device__ __forceinline__ uint8_t *entry_at(const Entries &p
     return static_cast<uint8_t *>(p.pool) + slot / p.block_tokens * p.layer_stride + token * p.dim * (p.fp8 != 0 ? 1 : sizeof(T));
 }
 
-// The keys of one row: those of its window that are in the state, those that are in the step, and then the entries.
+// The keys of one row: its window's keys in the state, its window's keys in the step, and then the entries.
 template <class T> struct Keys {
     const AttendWindow &p;
     Seq seq, entry_seq;

@@ -3,7 +3,7 @@
 use distkv_compute::device::{CompressorShape, IndexShape};
 use serde::{Deserialize, Serialize};
 
-/// See [`CompressedKernels`](distkv_compute::device::CompressedKernels). The heads are those of
+/// See [`CompressedKernels`](distkv_compute::device::CompressedKernels). The heads have the shape in
 /// [`ModelConfig::attention`](super::ModelConfig::attention).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compressed {

@@ -1,4 +1,4 @@
-//! How kernels other than those of the delta net find their rows of the recurrent state.
+//! How kernels outside the delta net find their rows of the recurrent state.
 
 use distkv_kv::pool::KvPool;
 
