@@ -3,6 +3,7 @@
 
   scripts/goldens_adapters.py peft            the adapters as PEFT saves them, and what it computes after loading them
   scripts/goldens_adapters.py gguf LLAMA_CPP  adapter `a`, as the converter in that source tree of llama.cpp writes it
+  scripts/goldens_adapters.py pickle          Llama's adapter `a` as adapter_model.bin, and a small pickle of a huge tensor
 
 Uses the environment and the weights of goldens.py.
 """
@@ -185,6 +186,15 @@ def make_gguf(llama_cpp: Path) -> None:
             subprocess.run([*command, "--outfile", FOLDER / model / "a.gguf", FOLDER / model / "a"], check=True)
 
 
+def make_pickles() -> None:
+    golden, folder = golden_of("llama-head-dim"), FOLDER / "llama-head-dim"
+    model = peft.PeftModel.from_pretrained(goldens.build_model(golden["config"], golden["seed"]), folder / "a")
+    with tempfile.TemporaryDirectory() as saved:
+        model.save_pretrained(saved, safe_serialization=False, save_embedding_layers=False)
+        (folder / "a.bin").write_bytes(Path(saved, "adapter_model.bin").read_bytes())
+    torch.save({"lora_A.weight": torch.zeros(1).expand(1 << 15, 1 << 16)}, folder / "expanded.bin")
+
+
 def main() -> None:
     torch.set_grad_enabled(False)
     torch.set_num_threads(1)
@@ -193,6 +203,8 @@ def main() -> None:
             make_peft()
         case ["gguf", folder]:
             make_gguf(Path(folder))
+        case ["pickle"]:
+            make_pickles()
         case _:
             sys.exit(__doc__)
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use distkv_compute::device::tensor::DType;
-use distkv_model::adapter::PEFT_FILES;
+use distkv_model::adapter::{PEFT_FILES, PEFT_PICKLE};
 use distkv_model::synth;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -446,6 +446,21 @@ fn an_adapter_is_downloaded_by_name() {
     load(NAME).unwrap();
     post("/v1/completions", json!({"model": "second", "prompt": [1], "max_tokens": 1})).unwrap();
     assert_eq!(setup.hub.downloaded(), PEFT_FILES);
+}
+
+#[test]
+fn an_adapter_without_safetensors_is_downloaded_as_a_pickle() {
+    let folder = adapters::path(adapters::LLAMA, "a");
+    let files = [(PEFT_FILES[0], folder.join(PEFT_FILES[0])), (PEFT_PICKLE, folder.with_extension("bin"))];
+    let setup =
+        Setup::new(files.map(|(name, path)| (name.to_owned(), std::fs::read(path).unwrap())).into_iter().collect());
+    let (_, model) = crate::parallel::golden(adapters::LLAMA);
+    let mut command = setup.serve(model.path().to_str().unwrap());
+    command.args(["--enable-lora", "--lora-modules", "first=org/tiny"]);
+    let server = Server::start(command);
+    assert_eq!(setup.hub.downloaded(), [PEFT_FILES[0], PEFT_PICKLE]);
+    let body = json!({"model": "first", "prompt": [1], "max_tokens": 1});
+    ureq::post(format!("{}/v1/completions", server.url)).send_json(body).unwrap();
 }
 
 #[test]

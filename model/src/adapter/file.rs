@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use distkv_compute::device::UpdateRule;
@@ -23,8 +23,16 @@ use crate::weights::{LayerParam as P, Param};
 
 /// The configuration and the weights in a PEFT directory.
 pub const PEFT_FILES: [&str; 2] = ["adapter_config.json", "adapter_model.safetensors"];
+/// The weights that PEFT saves with `safe_serialization=False`. They are read if there are no others.
+pub const PEFT_PICKLE: &str = "adapter_model.bin";
 /// A file is read if it exceeds the largest adapter in f32 by less than this, so that the error can name the tensor.
 const EXCESS_BYTES: usize = 1 << 30;
+
+/// The file with the weights of the PEFT directory `dir`, which may be missing.
+pub fn peft_weights(dir: &Path) -> PathBuf {
+    let (usual, pickle) = (dir.join(PEFT_FILES[1]), dir.join(PEFT_PICKLE));
+    if !usual.exists() && pickle.exists() { pickle } else { usual }
+}
 
 /// The tensors that update one of the checkpoint's matrices, which may stack several parameters.
 pub(super) struct Pair<'a> {
@@ -121,21 +129,30 @@ impl AdapterReader {
         }
     }
 
-    /// The file is not mapped, because a trainer may overwrite it at any time.
-    pub(super) fn read_bytes(&self, path: &Path) -> Result<Vec<u8>> {
-        let failed = |error| ModelError::io(path, error);
-        let limit = 2 * self.targets.max_bytes() + self.base_copies.max_bytes() + EXCESS_BYTES;
-        let metadata = std::fs::metadata(path).map_err(failed)?;
+    pub(super) fn max_file_bytes(&self) -> usize {
+        2 * self.targets.max_bytes() + self.base_copies.max_bytes() + EXCESS_BYTES
+    }
+
+    /// Checks that `path` is a regular file that is not too large, and returns its size.
+    pub(super) fn check_file(&self, path: &Path) -> Result<u64> {
+        let metadata = std::fs::metadata(path).map_err(|error| ModelError::io(path, error))?;
         if !metadata.is_file() {
             return Err(ModelError::path(path, "the path is not a regular file"));
         }
-        if metadata.len() > limit as u64 {
+        if metadata.len() > self.max_file_bytes() as u64 {
             let problem =
                 format!("the file has {} bytes, more than any adapter within --max-lora-rank", metadata.len());
             return Err(ModelError::path(path, problem));
         }
-        let mut bytes = Vec::with_capacity(metadata.len() as usize);
-        std::fs::File::open(path).and_then(|file| file.take(metadata.len()).read_to_end(&mut bytes)).map_err(failed)?;
+        Ok(metadata.len())
+    }
+
+    /// The file is not mapped, because a trainer may overwrite it at any time.
+    pub(super) fn read_bytes(&self, path: &Path) -> Result<Vec<u8>> {
+        let size = self.check_file(path)?;
+        let mut bytes = Vec::with_capacity(size as usize);
+        let read = std::fs::File::open(path).and_then(|file| file.take(size).read_to_end(&mut bytes));
+        read.map_err(|error| ModelError::io(path, error))?;
         Ok(bytes)
     }
 

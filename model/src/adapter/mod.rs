@@ -9,6 +9,7 @@ mod gguf;
 mod near_miss;
 mod peft;
 mod peft_config;
+mod pickle;
 pub(crate) mod sites;
 #[cfg(test)]
 mod tests;
@@ -25,7 +26,7 @@ use crate::config::ModelConfig;
 use crate::params::possible_params;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
-pub use self::file::{AdapterReader, PEFT_FILES};
+pub use self::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, peft_weights};
 
 /// What is wrong with one of an adapter's matrices or patterns, or with its encoding.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,10 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
-use super::PEFT_FILES;
+use super::{PEFT_FILES, peft_weights};
 
-const PICKLE: &str = "adapter_model.bin is a Python pickle, which is not read because it can run code; load the adapter \
-                      with PEFT and save it again with safe_serialization=True";
 const MLX: &str = "unsupported: this is an adapter in MLX's format; fuse it into the model with mlx_lm.fuse";
 const LFS_POINTER: &[u8] = b"version https://git-lfs";
 /// The most subdirectories that a message names.
@@ -14,7 +12,7 @@ const LISTED: usize = 3;
 
 /// `None` if nothing is known to be wrong with `path`.
 pub(super) fn explain(path: &Path) -> Option<String> {
-    let weights = if path.is_dir() { path.join(PEFT_FILES[1]) } else { path.into() };
+    let weights = if path.is_dir() { peft_weights(path) } else { path.into() };
     if starts_with(&weights, LFS_POINTER) {
         return Some("the weights are a Git LFS pointer; fetch them with `git lfs pull`".into());
     }
@@ -31,8 +29,8 @@ fn starts_with(path: &Path, magic: &[u8]) -> bool {
 
 fn explain_file(path: &Path) -> Option<String> {
     Some(match path.extension()?.to_str()? {
-        "safetensors" | "json" => format!("give the directory that has {}, not a file in it", PEFT_FILES.join(" and ")),
-        "bin" | "pt" | "pth" => PICKLE.into(),
+        "safetensors" | "json" | "bin" => format!("give the directory that has {}, not a file in it", PEFT_FILES[0]),
+        "pt" | "pth" => "this is a PyTorch checkpoint; give a directory that PEFT's save_pretrained has written".into(),
         "zip" | "tar" | "gz" | "tgz" => "unpack the archive, and give the adapter's directory".into(),
         _ => return None,
     })
@@ -40,16 +38,14 @@ fn explain_file(path: &Path) -> Option<String> {
 
 fn explain_directory(dir: &Path) -> Option<String> {
     let has = |name: &str| dir.join(name).exists();
-    if PEFT_FILES.into_iter().all(has) {
+    if has(PEFT_FILES[0]) && peft_weights(dir).exists() {
         return None;
     }
     let entries = std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let mut adapters: Vec<_> =
         entries.filter(|name| name.ends_with(".gguf") || dir.join(name).join(PEFT_FILES[0]).exists()).collect();
     adapters.sort_unstable();
-    Some(if has("adapter_model.bin") {
-        PICKLE.into()
-    } else if has("adapters.safetensors") {
+    Some(if has("adapters.safetensors") {
         MLX.into()
     } else if !adapters.is_empty() && !has(PEFT_FILES[0]) {
         adapters.truncate(LISTED);

@@ -6,9 +6,9 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 
-use super::file::{AdapterReader, PEFT_FILES, Pair, Pairs, Selection, unsupported_tensor};
+use super::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, Pair, Pairs, Selection, peft_weights, unsupported_tensor};
 use super::peft_config::Config;
-use super::{Adapter, InvalidAdapter, Target};
+use super::{Adapter, InvalidAdapter, Target, pickle};
 use crate::config::Family;
 use crate::error::{ModelError, Result};
 use crate::safetensors::deepseek_v4_module;
@@ -29,9 +29,15 @@ const AUDIO_MODULES: [&str; 2] = ["audio_tower", "embed_audio"];
 const TRAINING_STATE: [&str; 2] = ["lora_velora_embed", "lora_monteclora_sampler"];
 
 pub(super) fn read(reader: &AdapterReader, dir: &Path) -> Result<Adapter> {
-    let [config, weights] = PEFT_FILES.map(|name| dir.join(name));
+    let [config, weights] = [dir.join(PEFT_FILES[0]), peft_weights(dir)];
     let config = Config::read(&config.display().to_string(), &reader.read_bytes(&config)?)?;
-    parse(reader, &config, &weights.display().to_string(), &reader.read_bytes(&weights)?)
+    let bytes = if weights.ends_with(PEFT_PICKLE) {
+        reader.check_file(&weights)?;
+        pickle::to_safetensors(&weights, reader.max_file_bytes())?
+    } else {
+        reader.read_bytes(&weights)?
+    };
+    parse(reader, &config, &weights.display().to_string(), &bytes)
 }
 
 pub(super) fn parse(reader: &AdapterReader, config: &Config, file: &str, bytes: &[u8]) -> Result<Adapter> {

@@ -153,11 +153,58 @@ fn a_copy_of_the_head_must_be_the_models() {
     assert_refused(&reader, with(&values).path(), "in the row of token 7");
 }
 
+/// Llama's adapter `a`, with this file in place of its safetensors.
+fn pickled(file: &[u8]) -> TempDir {
+    let dir = edited(&json!({}), |weights| weights);
+    std::fs::remove_file(dir.path().join(PEFT_FILES[1])).unwrap();
+    std::fs::write(dir.path().join(PEFT_PICKLE), file).unwrap();
+    dir
+}
+
+fn golden_pickle(name: &str) -> Vec<u8> {
+    std::fs::read(golden(&format!("adapters/{LLAMA}/{name}.bin"))).unwrap()
+}
+
+#[test]
+fn a_pickle_gives_the_same_adapter_as_safetensors() {
+    let (reader, usual) = (reader(LLAMA, LIMITS), edited(&json!({}), |weights| weights));
+    let expected = reader.read(usual.path()).unwrap().id();
+    assert_eq!(reader.read(pickled(&golden_pickle("a")).path()).unwrap().id(), expected);
+    // As in PEFT, the safetensors take precedence.
+    std::fs::write(usual.path().join(PEFT_PICKLE), "stale").unwrap();
+    assert_eq!(reader.read(usual.path()).unwrap().id(), expected);
+}
+
+#[test]
+fn a_pickle_runs_no_code_and_takes_bounded_memory() {
+    let (reader, dir) = (reader(LLAMA, LIMITS), tempfile::tempdir().unwrap());
+    let created = dir.path().join("created");
+    let calls_mkdir = format!("cos\nmkdir\n(V{}\ntR.", created.display());
+    assert_refused(&reader, pickled(calls_mkdir.as_bytes()).path(), PEFT_PICKLE);
+    assert!(!created.exists());
+    assert_refused(&reader, pickled(&golden_pickle("expanded")).path(), "more than any adapter");
+}
+
+#[test]
+fn a_damaged_pickle_is_refused_or_changes_nothing() {
+    let (reader, file) = (reader(LLAMA, LIMITS), golden_pickle("a"));
+    let expected = reader.read(pickled(&file).path()).unwrap().id();
+    for at in (0..file.len()).step_by(211) {
+        assert_refused(&reader, pickled(&file[..at]).path(), PEFT_PICKLE);
+        let mut damaged = file.clone();
+        damaged[at] ^= 0x10;
+        if let Ok(adapter) = reader.read(pickled(&damaged).path()) {
+            assert_eq!(adapter.id(), expected, "byte {at}");
+        }
+    }
+}
+
 #[test]
 fn near_misses_say_what_to_give() {
     let reader = reader(LLAMA, LIMITS);
     for (files, given, expected) in [
-        (&["adapter_config.json", "adapter_model.bin"][..], "", "safe_serialization=True"),
+        (&["adapter_model.bin"][..], "adapter_model.bin", "give the directory"),
+        (&["adapter.pt"], "adapter.pt", "save_pretrained"),
         (&["adapter_model.safetensors"], "adapter_model.safetensors", "give the directory"),
         (&["checkpoint-5/adapter_config.json", "README.md"], "", "such as checkpoint-5"),
         (&["a.gguf"], "", "such as a.gguf"),

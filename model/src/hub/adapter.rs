@@ -8,7 +8,7 @@ use super::cache::{Check, Repository};
 use super::client::{Listing, RemoteFile};
 use super::settings::Settings;
 use super::{HubModel, Remote, download, gguf};
-use crate::adapter::PEFT_FILES;
+use crate::adapter::{PEFT_FILES, PEFT_PICKLE, peft_weights};
 
 /// Returns the PEFT directory or the GGUF file in the cache. It is downloaded unless it is cached.
 pub fn locate_adapter(adapter: &HubModel) -> Result<PathBuf> {
@@ -21,7 +21,8 @@ pub fn locate_adapter(adapter: &HubModel) -> Result<PathBuf> {
     if let Some(commit) = repository.commit(&adapter.revision) {
         let (listing, snapshot) = (repository.listing(&commit), repository.snapshot(&commit));
         // Another program has filled the cache.
-        if listing.is_none() && adapter.tag.is_none() && PEFT_FILES.iter().all(|name| snapshot.join(name).exists()) {
+        let is_complete = snapshot.join(PEFT_FILES[0]).exists() && peft_weights(&snapshot).exists();
+        if listing.is_none() && adapter.tag.is_none() && is_complete {
             return Ok(snapshot);
         }
         if let Some(listing) = &listing
@@ -42,7 +43,8 @@ pub fn locate_adapter(adapter: &HubModel) -> Result<PathBuf> {
 fn choose<'a>(listing: &'a Listing, adapter: &HubModel) -> Result<Vec<&'a RemoteFile>> {
     let names: Vec<_> = listing.files.iter().map(|file| file.path.as_str()).collect();
     if adapter.tag.is_none() && (names.contains(&PEFT_FILES[1]) || !names.iter().any(|name| gguf::is_model(name))) {
-        return PEFT_FILES.iter().map(|name| listing.file(name)).collect();
+        let weights = [PEFT_FILES[1], PEFT_PICKLE].into_iter().find(|name| names.contains(name));
+        return [PEFT_FILES[0], weights.unwrap_or(PEFT_FILES[1])].iter().map(|name| listing.file(name)).collect();
     }
     let parts = gguf::choose(&names, adapter)?;
     ensure!(parts.len() == 1, "a GGUF adapter is a single file");
