@@ -1,4 +1,4 @@
-// Kernel arguments: one struct per kernel, passed by value. compute/build.rs generates the same structs in Rust, so
+// Kernel arguments: one struct per kernel, passed by value. crates/compute/build.rs generates the same structs in Rust, so
 // this file may contain only `constexpr uint32_t` constants and structs of scalars, pointers, arrays and earlier
 // structs, with one field per line and its shape in a trailing comment.
 //
@@ -281,7 +281,7 @@ struct LatentExpansion {
 
 // --- Sparse attention ---
 //
-// compute/src/device/sparse.rs defines a selection, and kv/src/index.rs the layout of the index keys.
+// crates/compute/src/device/sparse.rs defines a selection, and crates/kv/src/index.rs the layout of the index keys.
 
 constexpr uint32_t INDEX_MAX_HEADS = 64;
 constexpr uint32_t INDEX_MAX_DIM = 128;
@@ -400,7 +400,7 @@ constexpr uint32_t DELTA_SCAN_SHARED = 86016;    // and of `delta_chunk_scan`
 
 // Kernels `delta_convolve_<T>`, `delta_recur_<T>`, `delta_chunk_prepare_<T>`, `delta_chunk_scan_<T>` and `delta_norm_<T>`,
 // launched in this order; the last may be `delta_norm_sigmoid_<T>`, and for Mamba-2 is `mamba_norm_<T>`.
-// `DeltaShape` in compute/src/device/mixers.rs defines the state, which kernels address in *lines*
+// `DeltaShape` in crates/compute/src/device/mixers.rs defines the state, which kernels address in *lines*
 // of value_dim floats. C, the number of convolved channels, is 2 * key_heads * key_dim + value_heads * value_dim.
 struct GatedDelta {
     const void *qkvz;       // T [rows, C + value_heads * value_dim]
@@ -443,7 +443,7 @@ struct GatedDelta {
 
 // --- Several residual streams ---
 //
-// compute/src/device/streams.rs describes the kernels. A row of `streams` is f32 [count, cols].
+// crates/compute/src/device/streams.rs describes the kernels. A row of `streams` is f32 [count, cols].
 
 // Kernel `streams_norm_<T>`, with a thread block for each row and stream.
 struct StreamsNorm {
@@ -489,7 +489,7 @@ struct StreamsWrite {
 
 constexpr uint32_t MAX_BALANCED_STREAMS = 8;
 
-// Kernel `streams_balance`: turns scores into weights; see `Balancing` in compute/src/device/streams.rs.
+// Kernel `streams_balance`: turns scores into weights; see `Balancing` in crates/compute/src/device/streams.rs.
 struct StreamsBalance {
     float *scores;        // [rows, (2 + count) * count]
     const float *factors; // [(2 + count) * count]
@@ -513,7 +513,7 @@ struct StreamsSum {
 
 // --- Hashed n-gram embeddings ---
 //
-// compute/src/device/ngrams.rs describes the kernels and the state.
+// crates/compute/src/device/ngrams.rs describes the kernels and the state.
 
 constexpr uint32_t NGRAM_MAX_TOKENS = 4;
 constexpr uint32_t NGRAM_MAX_HEADS = 64;
@@ -584,7 +584,7 @@ struct NgramConvolve {
     uint32_t reserved;    // 0
 };
 
-// --- Compressed attention; see compute/src/device/compressed.rs ---
+// --- Compressed attention; see crates/compute/src/device/compressed.rs ---
 
 constexpr uint32_t COMPRESSED_THREADS = 128;
 constexpr uint32_t COMPRESSED_MAX_DIM = 512;
@@ -961,7 +961,7 @@ struct AddBias {
     uint32_t reserved;    // 0
 };
 
-// Activations; mirrors `Gating` in compute/src/device/experts.rs.
+// Activations; mirrors `Gating` in crates/compute/src/device/experts.rs.
 constexpr uint32_t GATING_SILU = 0;    // silu(gate) * up
 constexpr uint32_t GATING_GELU = 1;    // gelu(gate) * up, with the tanh approximation
 constexpr uint32_t GATING_CLAMPED = 2; // gate * sigmoid(1.702 * gate) * (up + 1), with gate <= 7 and |up| <= 7
@@ -1239,7 +1239,7 @@ struct RopeAppend {
     uint32_t reserved;     // 0
 };
 
-// Kernels `convert_<from>_<to>`: converts a tensor from a format of compute/src/device/tensor.rs to f32, f16 or bf16,
+// Kernels `convert_<from>_<to>`: converts a tensor from a format of crates/compute/src/device/tensor.rs to f32, f16 or bf16,
 // rounding to nearest even. For block formats, `offset` and `elements` are multiples of the block length.
 struct Convert {
     const void *bytes; // any alignment

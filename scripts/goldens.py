@@ -8,7 +8,7 @@ DISTKV_GOLDENS_MODELS, a list of names with commas, limits it to those models.
 
   models/<name>.json  transformers' logits and greedy tokens (float32, CPU) for a
                       small seeded model of every family and option. The weights
-                      are not stored: model/src/synth computes the same from the
+                      are not stored: crates/model/src/synth computes the same from the
                       seed.
   chat.json           transformers' renderings of chat templates.
   smollm2.json        llama.cpp's tokens for varied texts, and its greedy tokens,
@@ -48,7 +48,7 @@ def enter_environment():
 
 
 def splitmix64(x):
-    """Of a uint64 or an array of them; model/src/synth has the same."""
+    """Of a uint64 or an array of them; crates/model/src/synth has the same."""
     import numpy as np
 
     with np.errstate(over="ignore"):
@@ -66,7 +66,7 @@ def fnv1a64(text):
 
 
 def weights(name, shape, seed):
-    """The float32 tensor `name`; see model/src/synth for the definition."""
+    """The float32 tensor `name`; see crates/model/src/synth for the definition."""
     import numpy as np
 
     key = splitmix64(seed ^ fnv1a64(name))

@@ -41,7 +41,7 @@ def stored_name(name: str) -> str:
 
 
 def expert_table(name: str, shape: tuple[int, int], experts: int, seed: int) -> list[list[int]]:
-    """The experts of each token; model/src/synth has the same."""
+    """The experts of each token; crates/model/src/synth has the same."""
     key = int(goldens.splitmix64(seed ^ goldens.fnv1a64(stored_name(name))))
     firsts = [int(goldens.splitmix64((key + token) % 2**64)) for token in range(shape[0])]
     return [[(first + pick) % experts for pick in range(shape[1])] for first in firsts]

@@ -77,7 +77,7 @@ def toy_tokenizer(kind: str) -> Any:
 
 
 def seeded(name: str, shape: list[int]) -> Any:
-    """model/tests/encoders/golden.rs computes the same."""
+    """crates/model/tests/encoders/golden.rs computes the same."""
     np = import_module("numpy")
     with np.errstate(over="ignore"):
         index = np.uint64(goldens.fnv1a64(name)) + np.arange(int(np.prod(shape)), dtype=np.uint64)

@@ -139,7 +139,7 @@ def models() -> dict[str, tuple[dict[str, Any], dict[str, Any]]]:
 
 
 def toy_tokenizer(kind: str, **named: str) -> Any:
-    """As model/src/synth/text.rs writes it."""
+    """As crates/model/src/synth/text.rs writes it."""
     characters = importlib.import_module("transformers.convert_slow_tokenizer").bytes_to_unicode()
     inner = tokenizers.Tokenizer(tokenizers.models.BPE({characters[byte]: byte for byte in range(256)}, []))
     inner.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
@@ -177,7 +177,7 @@ def text_name(name: str) -> str | None:
 
 
 def tower_weights(name: str, shape: tuple[int, ...], seed: int) -> Any:
-    """See model/src/synth/tower.rs."""
+    """See crates/model/src/synth/tower.rs."""
     with np.errstate(over="ignore"):
         index = goldens.splitmix64(seed ^ goldens.fnv1a64(name)) + np.arange(math.prod(shape), dtype=np.uint64)
     u = (goldens.splitmix64(index) >> np.uint64(40)).astype(np.float32) * np.float32(2.0**-23) - np.float32(1)

@@ -1,6 +1,6 @@
 //! `--batch-invariant` gives the bits of release 0.2.0, whose disk caches and nodes it shares KV with.
 //!
-//! If a change must alter these values, it must also raise `INVARIANT_RELEASE` in `engine/src/node/identity.rs`.
+//! If a change must alter these values, it must also raise `INVARIANT_RELEASE` in `crates/engine/src/node/identity.rs`.
 
 use std::process::Command;
 

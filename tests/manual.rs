@@ -307,7 +307,7 @@ fn reference_has_the_metrics() {
     let on_gpu = Metrics::new(Arc::new(|| EngineStats { device_ns: (1, 1), ..Default::default() }));
     existing.extend(exported_metrics(&on_gpu.encode().unwrap()));
     // These have no sample before a failover or a move.
-    let source = read("server/src/dispatch/stats.rs");
+    let source = read("crates/server/src/dispatch/stats.rs");
     for name in ["requests_continued", "requests_moved"].iter().filter(|name| source.contains(&format!("(\"{name}\"")))
     {
         existing.insert(format!("{name}_total{{reason}}"));

@@ -240,6 +240,7 @@ const LONG_FUNCTIONS: &[(&str, &str)] = &[
 const MODIFIERS: &[&str] = &["const", "async", "unsafe", "extern", "\"C\"", "super)", "crate)"];
 
 struct File {
+    /// Relative to `crates/` for the files there, and otherwise to the repository's root.
     path: String,
     text: String,
     /// `text` without comments.
@@ -249,15 +250,16 @@ struct File {
 fn tree() -> Vec<File> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::new();
-    let others = ["src", "fabric/src", "fabric/tests", "tests", "benches", "fuzz/fuzz_targets"];
-    for folder in [LAYERED_CRATES, WHOLE_CRATES, &others].concat() {
+    let others = ["src", "fabric/src", "fabric/tests", "tests", "benches", "crates/fuzz/fuzz_targets"];
+    let crates = [LAYERED_CRATES, WHOLE_CRATES].concat().into_iter().map(|name| format!("crates/{name}"));
+    for folder in crates.chain(others.map(String::from)) {
         collect(&root.join(folder), &mut paths);
     }
     paths.sort();
     assert!(paths.len() > 20, "too few source files were found");
     let file = |path: &PathBuf| {
         let text = fs::read_to_string(path).unwrap();
-        let path = path.strip_prefix(root).unwrap().to_str().unwrap().to_owned();
+        let path = path.strip_prefix(root).unwrap().to_str().unwrap().trim_start_matches("crates/").to_owned();
         File { path, code: without_comments(&text), text }
     };
     paths.iter().map(file).collect()
@@ -401,9 +403,10 @@ fn modules_import_downwards_only() {
 #[test]
 fn only_the_program_depends_on_the_leaves() {
     let mut violations = Vec::new();
-    for folder in [LAYERED_CRATES, WHOLE_CRATES, &["fabric", "fuzz"]].concat() {
+    let crates = [LAYERED_CRATES, WHOLE_CRATES, &["fuzz"]].concat().into_iter().map(|name| format!("crates/{name}"));
+    for folder in crates.chain(["fabric".into()]) {
         let manifest =
-            fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder).join("Cargo.toml")).unwrap();
+            fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&folder).join("Cargo.toml")).unwrap();
         let used = LEAVES.iter().filter(|leaf| manifest.contains(&format!("\ndistkv-{leaf}")));
         violations.extend(used.map(|leaf| format!("{folder} depends on the leaf {leaf}")));
     }

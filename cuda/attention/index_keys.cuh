@@ -1,4 +1,4 @@
-// The addresses of index keys; see kv/src/index.rs.
+// The addresses of index keys; see crates/kv/src/index.rs.
 #pragma once
 #include "driver/rows.cuh"
 

@@ -1,4 +1,4 @@
-// Index keys that stand for groups of tokens; see kv/src/index.rs. A thread block takes a row, and a thread one element.
+// Index keys that stand for groups of tokens; see crates/kv/src/index.rs. A thread block takes a row, and a thread one element.
 #include "attention/index_keys.cuh"
 #include "driver/e4m3.cuh"
 

@@ -1,4 +1,4 @@
-// FP8 E4M3: the storage type, and conversion to the 16-bit operands of the tensor cores. See compute/src/e4m3.rs.
+// FP8 E4M3: the storage type, and conversion to the 16-bit operands of the tensor cores. See crates/compute/src/e4m3.rs.
 #pragma once
 #include <cuda_bf16.h>
 #include <cuda_fp16.h>

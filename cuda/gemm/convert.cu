@@ -1,5 +1,5 @@
 // Converts or dequantizes weights from their file format at load time. Rounds exactly as
-// compute/src/device/cpu/quant.rs does.
+// crates/compute/src/device/cpu/quant.rs does.
 //
 // Kernels `convert_<from>_<to>`: from f32, f16, bf16, q8_0, q4_0, q4_1, q4_k,
 // q6_k; to f32, f16, bf16.

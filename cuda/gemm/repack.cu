@@ -1,5 +1,5 @@
 // Repacks quantized weights at load time, from their file format into the layouts of gemm/quantized.cuh and
-// moe/quantized.cuh. The result has the same bits as compute/src/device/cuda/gemm/repack.rs gives.
+// moe/quantized.cuh. The result has the same bits as crates/compute/src/device/cuda/gemm/repack.rs gives.
 #include "driver/mma.cuh"
 #include "gemm/quantized.cuh"
 
@@ -20,7 +20,7 @@ struct SourceBlock {
     __device__ __forceinline__ float half_at(uint32_t at) const { return __half2float(__ushort_as_half(uint16_t(two(at)))); }
 };
 
-// 32 weights in the affine form of compute/src/device/cpu/affine.rs.
+// 32 weights in the affine form of crates/compute/src/device/cpu/affine.rs.
 struct AffineStrip {
     uint32_t codes[REPACK_STRIP / 4]; // one byte each
     float2 terms[2];                  // scale and offset of each 16 weights

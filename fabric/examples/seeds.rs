@@ -1,7 +1,7 @@
 //! Writes seed corpora for the `secure` and verbs fuzz targets, since a fuzzer would not find a valid handshake by
 //! chance.
 //!
-//!     cargo run -p distkv-fabric --example seeds fuzz/corpus
+//!     cargo run -p distkv-fabric --example seeds crates/fuzz/corpus
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use std::path::Path;
 use distkv_fabric::secure::{Purpose, Secret, Session};
 
 fn main() -> std::io::Result<()> {
-    let dir = std::env::args().nth(1).unwrap_or_else(|| "fuzz/corpus".into());
+    let dir = std::env::args().nth(1).unwrap_or_else(|| "crates/fuzz/corpus".into());
     let secret = Secret::new([7; 32]);
     let session = |purpose| Session::connect(&secret, purpose).map_err(std::io::Error::other);
     // Unauthenticated peer: 0, chunk size, raw bytes. Authenticated peer: 1, chunk size, then records as kind, length,

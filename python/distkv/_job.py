@@ -15,7 +15,7 @@ from ._http import Server
 from ._node import Node
 from .errors import NodeError
 
-# The variables with the rank and the size, in the order of engine/src/node/rank.rs.
+# The variables with the rank and the size, in the order of crates/engine/src/node/rank.rs.
 LAUNCHERS = [
     ("DISTKV_RANK", ["DISTKV_SIZE"]),
     ("RANK", ["WORLD_SIZE"]),
