@@ -35,7 +35,7 @@ pub(super) fn to_safetensors(path: &Path, max_bytes: usize) -> Result<Vec<u8>> {
     let views = contents.iter().map(|(name, dtype, shape, bytes)| {
         TensorView::new(*dtype, shape.to_vec(), bytes).map(|view| (name.as_str(), view))
     });
-    (views.collect::<Result<Vec<_>, _>>())
+    (views.collect::<std::result::Result<Vec<_>, _>>())
         .and_then(|views| safetensors::serialize(views, None))
         .map_err(|error| ModelError::file(&file, error.to_string()))
 }
