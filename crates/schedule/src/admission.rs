@@ -5,6 +5,7 @@ use std::time::Duration;
 use distkv_kv::name::Segment;
 use distkv_kv::tiers::{CacheStats, CacheTier, Hits, Tiers};
 
+use super::affinity::{self, CacheAffinity};
 use super::block_table::HeldLoan;
 use super::blocked::Blocked;
 use super::capacity::MIN_LOCAL_BLOCKS;
@@ -13,7 +14,6 @@ use super::locate::{Locations, Locator, Query};
 use super::lookup::LoadPlan;
 use super::memory::Memory;
 use super::queue::Queue;
-use super::residency::{self, Residency};
 use super::sequence::{Pending, SeqId, Sequence, State};
 use super::{claims, oversized, pricing};
 
@@ -25,7 +25,7 @@ const MAX_ANNOUNCED: usize = 16;
 pub(super) struct Admission {
     pub tiers: Tiers,
     pub locator: Box<dyn Locator>,
-    pub residency: Residency,
+    pub affinity: CacheAffinity,
     pub blocked: Option<Blocked>,
     /// The local blocks that were available before the last lookup.
     available: usize,
@@ -69,14 +69,14 @@ impl Headroom {
 
 impl Admission {
     pub fn new(tiers: Tiers, locator: Box<dyn Locator>) -> Self {
-        let residency = Residency::new();
-        Self { tiers, locator, residency, blocked: None, available: 0, announced: Vec::new(), pin_started: None }
+        let affinity = CacheAffinity::new();
+        Self { tiers, locator, affinity, blocked: None, available: 0, announced: Vec::new(), pin_started: None }
     }
 
     /// Looks at a new sequence. With a resident context, it may be admitted although the head of the queue has to wait.
     pub fn arrived(&mut self, s: &mut Sequence) {
-        s.lookup.expected = residency::resident_tokens(s, &self.tiers);
-        if self.residency.arrived(s) || residency::is_resident(s, &self.tiers) {
+        s.lookup.expected = affinity::resident_tokens(s, &self.tiers);
+        if self.affinity.arrived(s) || affinity::is_resident(s, &self.tiers) {
             self.blocked = None;
         }
     }
@@ -119,7 +119,7 @@ impl Admission {
     /// Admits sequences until one has to wait.
     pub fn admit(&mut self, now: Duration, queue: &mut Queue, admitted: &mut Vec<Sequence>, memory: &mut Memory) {
         queue.wake(admitted);
-        if self.residency.advance(now) {
+        if self.affinity.advance(now) {
             self.blocked = None;
         }
         let mut reuse = true;
@@ -173,7 +173,7 @@ impl Admission {
             let loses_blocks = self.tiers.host.is_none() && self.tiers.disk.is_none();
             if loses_blocks && !headroom.must_borrow && headroom.fits() {
                 let surplus = headroom.available - headroom.missing - headroom.hold;
-                headroom.hold += self.residency.retained(&mut s, surplus, &*self.locator);
+                headroom.hold += self.affinity.retained(&mut s, surplus, &*self.locator);
             }
             if s.pending().is_some() || reserve(&mut s, &headroom, queue, admitted, memory) {
                 admitted.push(s);
@@ -197,7 +197,7 @@ impl Admission {
 
     /// Makes a request with a resident context the head of the queue, if it may pass the present one.
     fn prefer_resident(&mut self, queue: &mut Queue, admitted: &[Sequence], memory: &Memory) {
-        let flow = self.residency.preferred(queue, admitted, memory, (&self.tiers, &*self.locator));
+        let flow = self.affinity.preferred(queue, admitted, memory, (&self.tiers, &*self.locator));
         flow.and_then(|flow| queue.waiting.pop(flow)).into_iter().for_each(|s| queue.waiting.push_front(s));
     }
 

@@ -13,7 +13,7 @@
 //! | `memory`, [`capacity`], `exclusions` | the local pool, what the cluster can lend, and the outputs to the driver |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
 //! | `blocked` | what admission saw when it last had to wait |
-//! | `residency` | the contexts that have just ended, and the preference for resident ones |
+//! | `affinity` | the contexts that have just ended, and the preference for resident ones |
 //! | `loads`, `checkpoint_search` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `batcher`, `chunk`, [`halves`] | the step, the policy that fills it, its prefill budget, and its split |
 //! | [`cooperative`], [`turn_blocks`] | a long prompt that several instances compute together |
@@ -30,6 +30,7 @@
 extern crate self as distkv_schedule;
 
 mod admission;
+mod affinity;
 pub mod batch;
 mod batcher;
 pub mod block_map;
@@ -72,7 +73,6 @@ mod queue;
 mod recovery;
 pub mod relay;
 mod replication;
-mod residency;
 pub mod scheduler;
 pub mod sequence;
 pub mod speculation;
@@ -85,6 +85,8 @@ mod waiting;
 pub mod waits;
 pub mod windows;
 
+#[cfg(test)]
+mod affinity_tests;
 #[cfg(test)]
 mod cache_tests;
 #[cfg(test)]
@@ -107,8 +109,6 @@ mod oversized_tests;
 mod pricing_tests;
 #[cfg(test)]
 mod recovery_tests;
-#[cfg(test)]
-mod residency_tests;
 #[cfg(test)]
 mod serving_tests;
 #[cfg(test)]

@@ -32,7 +32,7 @@ use super::blocked::Blocked;
 use super::claims::{self, Verdict};
 use super::cooperative::decode;
 use super::cooperative::helper::{HELPED, Helper};
-use super::cooperative::runner::{self, Runner};
+use super::cooperative::runner::{self, RingCoordinator};
 use super::cooperative::wire::{Body, Message};
 use super::interface::{Action, Claim, Counters, Event, Lendable, Mode, Outstanding, SchedulerConfig, Stats};
 use super::loads::Loads;
@@ -60,7 +60,7 @@ pub struct Scheduler {
     pub(super) batcher: Batcher,
     migrations: Migrations,
     /// This instance's two possible roles in a ring.
-    runner: Runner,
+    coordinator: RingCoordinator,
     pub(super) helper: Helper,
     counters: Counters,
     /// The claim that the control plane was last given.
@@ -94,7 +94,7 @@ impl Scheduler {
             loads: Loads::default(),
             batcher: Batcher::new(config),
             migrations: Migrations::new(config.move_blocks, block_tokens),
-            runner: Runner::new(config, fingerprint),
+            coordinator: RingCoordinator::new(config, fingerprint),
             helper: Helper::new(fingerprint),
             counters: Counters::default(),
             claim: None,
@@ -154,13 +154,13 @@ impl Scheduler {
         let before = self.memory.pool.obtainable();
         self.release_memory(s);
         let blocks = self.memory.pool.obtainable().saturating_sub(before);
-        self.admission.residency.ended(s, blocks, &*self.admission.locator);
+        self.admission.affinity.ended(s, blocks, &*self.admission.locator);
     }
 
     fn release_memory(&mut self, s: &mut Sequence) {
         self.migrations.cancel_fetches(&self.memory, |fetch| fetch.seq == s.id);
         self.migrations.relays.retain(|relay| relay.seq != s.id);
-        self.runner.fail(s.id);
+        self.coordinator.fail(s.id);
         self.detached.retain(|seq| *seq != s.id);
         self.memory.release(s);
     }
@@ -202,10 +202,10 @@ impl Scheduler {
             Event::Fetched(ticket, arrived) => self.migrations.finish_fetch(ticket, arrived, admitted, memory),
             Event::Relayed(ticket, stored) => self.migrations.finish_relay(ticket, stored),
             Event::Ring(Message { ring, body: Body::Reply { candidate, max_rows } }) => {
-                self.runner.on_reply(ring, candidate, max_rows)
+                self.coordinator.on_reply(ring, candidate, max_rows)
             }
             Event::Ring(Message { ring, body: Body::Scores { first, scores } }) => {
-                self.runner.on_scores(ring, first, scores, admitted, memory)
+                self.coordinator.on_scores(ring, first, scores, admitted, memory)
             }
             Event::Scored(first, scores) => self.helper.send_scores(first, scores, memory),
             Event::Ring(message) => {
@@ -214,7 +214,7 @@ impl Scheduler {
             }
             Event::TurnFailed(HELPED) => self.helper.fail(),
             Event::TurnFailed(seq) => {
-                self.runner.fail(seq);
+                self.coordinator.fail(seq);
                 find(admitted, seq).into_iter().for_each(Sequence::undo_step);
             }
             Event::BusyNeighbor(is_busy) => self.batcher.has_busy_neighbor = is_busy,
@@ -440,7 +440,7 @@ impl Scheduler {
             // The sequence may have to restart, for which its last step must have finished.
             return batch.clear();
         }
-        let may_help = runner::excluded_by(self.memory.mode).is_none() && !self.runner.is_active();
+        let may_help = runner::excluded_by(self.memory.mode).is_none() && !self.coordinator.is_active();
         let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
         batch.clear();
         if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
@@ -460,13 +460,13 @@ impl Scheduler {
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
             self.admitted.iter_mut().for_each(recovery::avoid_gap_in_image);
             let (rows, locator) = (self.batcher.prefill_rows, &*self.admission.locator);
-            self.runner.advance(now, rows, &mut self.admitted, locator, &mut self.memory);
+            self.coordinator.advance(now, rows, &mut self.admitted, locator, &mut self.memory);
             if self.admitted.iter().any(Sequence::can_requeue) {
                 continue;
             }
             decode::pin_shares(&mut self.admitted, &mut self.memory);
             self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory, &*self.admission.locator);
-            batch.turn = self.runner.turn(&self.admitted);
+            batch.turn = self.coordinator.turn(&self.admitted);
             // Each of these may free memory or make progress possible.
             let waits = |s: &Sequence| {
                 s.pending().is_some()

@@ -113,7 +113,7 @@ pub(super) struct Precedence {
     pub claim_had_share: bool,
     /// When an oversized prompt first let others pass.
     pub deferred_at: Option<Duration>,
-    /// When it first had to wait in favor of [resident](super::residency) contexts.
+    /// When it first had to wait in favor of [resident](super::affinity) contexts.
     pub held_back_at: Option<Duration>,
 }
 

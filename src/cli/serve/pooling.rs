@@ -14,7 +14,7 @@ use super::Args;
 pub struct PoolingOptions {
     /// Whether the model generates text, or computes embeddings or scores.
     #[arg(long, env = "DISTKV_RUNNER", value_enum, default_value_t, hide_short_help = true)]
-    runner: Runner,
+    runner: RunnerType,
     /// Serve the model as an embedding model or as a classifier, whatever it was saved as.
     #[arg(long, env = "DISTKV_CONVERT", value_enum, default_value_t, hide_short_help = true)]
     convert: ConvertArg,
@@ -24,7 +24,7 @@ pub struct PoolingOptions {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Runner {
+enum RunnerType {
     #[default]
     Auto,
     Generate,
@@ -50,7 +50,7 @@ impl Args {
             ConvertArg::Embed => Convert::To(Task::Embed),
             ConvertArg::Classify => Convert::To(Task::Classify),
         };
-        let pools = (runner != Runner::Auto).then_some(runner == Runner::Pooling);
+        let pools = (runner != RunnerType::Auto).then_some(runner == RunnerType::Pooling);
         let model = self.model.converted(Conversion { pools, convert, pooler: pooler_config.unwrap_or_default() });
         if self.head_excluded_by().is_some() { model.without_head() } else { model }
     }
@@ -58,7 +58,7 @@ impl Args {
     /// The option that leaves no use for a prediction head, if there is one.
     pub(super) fn head_excluded_by(&self) -> Option<&'static str> {
         let converts = matches!(self.pooling.convert, ConvertArg::Embed | ConvertArg::Classify);
-        let pools = (self.pooling.runner == Runner::Pooling).then_some("--runner pooling");
+        let pools = (self.pooling.runner == RunnerType::Pooling).then_some("--runner pooling");
         pools.or(converts.then_some("--convert")).or(self.engine.speculation.head_excluded_by())
     }
 }

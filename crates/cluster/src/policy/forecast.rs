@@ -10,7 +10,7 @@ use distkv_kv::name::{BlockHash, BlockName, Segment};
 use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::CacheTier;
 
-use super::routing::{Candidate, Demand, Hints, Load, Prompt, Ticket};
+use super::routing::{Candidate, Hints, Load, Prompt, RouteRequest, Ticket};
 use super::survey::{Span, tie_breaker};
 use crate::control::cost::{Delay, Prices, RESOLUTION, Speed, Work, expected_steps};
 use crate::control::ledger::Ledger;
@@ -114,7 +114,7 @@ pub(super) struct Forecast<'a> {
     prices: Prices<'a>,
     ingress: NodeId,
     now: Duration,
-    demand: &'a Demand<'a>,
+    demand: &'a RouteRequest<'a>,
     spans: Vec<(Option<Supply>, Span)>,
     prefills: &'a dyn Fn(InstanceId, Segment) -> Option<u32>,
     /// Running requests per candidate.
@@ -141,7 +141,7 @@ impl<'a> Forecast<'a> {
     pub fn new(
         (ledger, hints): (&'a Ledger, Hints<'a>),
         (ingress, now): (NodeId, Duration),
-        demand: &'a Demand<'a>,
+        demand: &'a RouteRequest<'a>,
         candidates: &[Candidate],
         seed: u64,
     ) -> Self {

@@ -50,7 +50,7 @@ pub struct Prompt<'a> {
 
 /// The properties of a request that determine its placement.
 #[derive(Clone, Copy, Debug)]
-pub struct Demand<'a> {
+pub struct RouteRequest<'a> {
     pub prompt: Prompt<'a>,
     /// The tokens with which it resumes. They count towards `max_tokens`.
     pub generated: usize,
@@ -59,7 +59,7 @@ pub struct Demand<'a> {
     pub left: &'a [NodeId],
 }
 
-impl Demand<'_> {
+impl RouteRequest<'_> {
     pub(super) fn context(&self) -> usize {
         self.prompt.tokens + self.generated
     }
@@ -182,7 +182,7 @@ impl Router {
         &mut self,
         directory: &Contents,
         now: Duration,
-        demand: &Demand<'_>,
+        demand: &RouteRequest<'_>,
         candidates: &[Candidate],
         chosen: Option<usize>,
     ) -> Route {
@@ -200,7 +200,7 @@ impl Router {
         &self,
         directory: &Contents,
         now: Duration,
-        demand: &Demand<'_>,
+        demand: &RouteRequest<'_>,
         candidates: &[Candidate],
         stay: Stay,
     ) -> Option<usize> {
@@ -240,7 +240,7 @@ impl Router {
         &self,
         known: (&Ledger, Hints<'_>),
         (now, seed): (Duration, u64),
-        demand: &Demand<'_>,
+        demand: &RouteRequest<'_>,
         candidates: &[Candidate],
         stay: Option<Ticket>,
     ) -> Vec<Estimate> {
@@ -276,7 +276,7 @@ impl Router {
         &mut self,
         known: (&Ledger, Hints<'_>),
         now: Duration,
-        demand: &Demand<'_>,
+        demand: &RouteRequest<'_>,
         candidates: &[Candidate],
         chosen: Option<usize>,
     ) -> Route {
@@ -324,7 +324,7 @@ impl Router {
         &self,
         known: (&Ledger, Hints<'_>),
         now: Duration,
-        demand: &Demand<'_>,
+        demand: &RouteRequest<'_>,
         candidates: &[Candidate],
         Stay { ticket, credit, moves }: Stay,
     ) -> Option<usize> {

@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::locator::ClusterLocator;
-use super::routing::{Candidate, Demand, Hints, Load, Prompt, Route, Router, Stay};
+use super::routing::{Candidate, Hints, Load, Prompt, Route, RouteRequest, Router, Stay};
 use crate::control::cost::{Prices, Sizes};
 use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
@@ -49,6 +49,7 @@ pub(crate) fn row(instance: u64) -> Row {
             role: Role::Engine,
             model: Some([1; 32]),
             host: 0,
+            location: Default::default(),
             rank: 0,
             layout: Default::default(),
             control: address(),
@@ -179,9 +180,9 @@ impl Cluster {
     }
 }
 
-fn demand(names: &[BlockName]) -> Demand<'_> {
+fn demand(names: &[BlockName]) -> RouteRequest<'_> {
     let prompt = Prompt { names, tokens: names.len() * 16 + 10, sizes: Sizes::of(&SHAPE, &HEADS) };
-    Demand { prompt, generated: 0, max_tokens: 1000, left: &[] }
+    RouteRequest { prompt, generated: 0, max_tokens: 1000, left: &[] }
 }
 
 fn holders(hints: &[(Segment, Hint)]) -> impl Fn(Segment) -> Vec<Hint> {

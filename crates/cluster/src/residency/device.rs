@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::group::{Change, Group, Member};
-use super::{Files, Grant, LOAN_PATIENCE, Phase, Refusal, Residency, ResidencyAction, Resident, Turn};
+use super::{Files, Grant, LOAN_PATIENCE, ModelQueue, Phase, Refusal, Residency, ResidencyAction, Resident};
 
 impl Residency {
     /// The residents that are not on their way out.
@@ -33,7 +33,7 @@ impl Residency {
     /// Commits the node to a turn. A client that gives up now finds its model when it tries again.
     fn commit(&mut self, position: usize) {
         let turn = self.turns.remove(position).expect("the turn exists");
-        self.turns.push_front(Turn { is_firm: true, ..turn });
+        self.turns.push_front(ModelQueue { is_firm: true, ..turn });
     }
 
     pub(super) fn advance(&mut self, now: Duration) {
@@ -66,7 +66,7 @@ impl Residency {
         let Some((position, Files::Open)) = self.next_turn(now).filter(|_| self.loading().is_none()) else {
             return Vec::new();
         };
-        let Turn { model, since, .. } = self.turns[position];
+        let ModelQueue { model, since, .. } = self.turns[position];
         let change = self.group().change_for(model).unwrap_or_default();
         let leaving = Vec::from_iter(change.unloaded().filter_map(|model| self.position_of(model)));
         let stay = |index: &usize| match self.residents[*index] {
@@ -142,7 +142,7 @@ impl Residency {
             return;
         };
         let group = self.group();
-        let can_load = |turn: &Turn| {
+        let can_load = |turn: &ModelQueue| {
             self.models[turn.model].files == Files::Open && group.change_for(turn.model).is_ok_and(|it| it.is_empty())
         };
         // An encoder whose bytes are reserved need not wait for the stay of another model.

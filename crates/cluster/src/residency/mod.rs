@@ -117,8 +117,8 @@ struct Seat {
     lendable: LendableRow,
 }
 
-/// The requests that wait for one model.
-struct Turn {
+/// The requests that wait for one model to have its turn on the device.
+struct ModelQueue {
     model: usize,
     /// With their times of arrival and their tenants.
     tickets: BTreeMap<Ticket, (Duration, u64)>,
@@ -157,7 +157,7 @@ pub struct Residency {
     residents: Vec<Resident>,
     seats: Vec<Seat>,
     /// While a model loads, its turn is the first.
-    turns: VecDeque<Turn>,
+    turns: VecDeque<ModelQueue>,
     /// When the latest unload or load has begun, or the load has read more.
     progressed: Duration,
     /// See [`Outlook::progress`].
@@ -497,9 +497,9 @@ impl Residency {
             .or_else(|| self.pinned_against(model).map(Refusal::Pinned))
     }
 
-    fn turn(&mut self, now: Duration, model: usize) -> &mut Turn {
+    fn turn(&mut self, now: Duration, model: usize) -> &mut ModelQueue {
         let position = self.turns.iter().position(|turn| turn.model == model).unwrap_or_else(|| {
-            self.turns.push_back(Turn { model, tickets: BTreeMap::new(), is_firm: false, since: now });
+            self.turns.push_back(ModelQueue { model, tickets: BTreeMap::new(), is_firm: false, since: now });
             self.turns.len() - 1
         });
         &mut self.turns[position]

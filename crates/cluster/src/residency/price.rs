@@ -208,10 +208,10 @@ impl Share {
     }
 }
 
-/// The prices at one moment.
-pub struct Market(BTreeMap<ModelId, Share>);
+/// The prices of loading each model, at one moment.
+pub struct SwapPrices(BTreeMap<ModelId, Share>);
 
-impl Market {
+impl SwapPrices {
     pub fn new<'a>(sites: impl IntoIterator<Item = &'a Site>) -> Self {
         let mut shares = BTreeMap::<_, Share>::new();
         for site @ Site { row, .. } in sites {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
 
-use super::{Model, Phase, Residency, Resident, Turn};
+use super::{Model, ModelQueue, Phase, Residency, Resident};
 use crate::control::residency_row::{GroupRow, KnownModel, ResidencyRow, ResidentRow, Room, SeatRow, Stage, TurnRow};
 
 /// A row has this many significant bits of the rate. An exact one would change, and be gossiped, at every opportunity for
@@ -52,7 +52,7 @@ impl Residency {
             None => now,
         };
         let footprints = self.listed().map(|listed| listed.footprint).collect();
-        let turn = |turn: &Turn| TurnRow {
+        let turn = |turn: &ModelQueue| TurnRow {
             model: position(turn.model).expect("only a listed model has a turn"),
             waiting: turn.tickets.len() as u32,
             opening_s: self.slow_opening(now, turn.model).map_or(0, |time| time.as_secs().min(u8::MAX.into()) as u8),

@@ -18,22 +18,22 @@ struct Tickets {
 }
 
 /// The turn ends when this is dropped.
-pub struct Turn {
+pub struct TurnGuard {
     turns: Arc<Turns>,
     ticket: u64,
 }
 
 impl Turns {
-    pub fn take(self: &Arc<Self>) -> Turn {
+    pub fn take(self: &Arc<Self>) -> TurnGuard {
         let mut tickets = self.lock();
         let ticket = tickets.draw();
         drop(self.advanced.wait_while(tickets, |it| it.serving < ticket).unwrap_or_else(PoisonError::into_inner));
-        Turn { turns: self.clone(), ticket }
+        TurnGuard { turns: self.clone(), ticket }
     }
 
     /// Like [`take`](Self::take), for turns that exclude nothing by themselves. A holder loses its turn to the next caller if
     /// nobody has used `work` for the time of `patience`.
-    pub fn take_from_idle(self: &Arc<Self>, work: &Self, patience: Duration) -> Turn {
+    pub fn take_from_idle(self: &Arc<Self>, work: &Self, patience: Duration) -> TurnGuard {
         let mut tickets = self.lock();
         let ticket = tickets.draw();
         while tickets.serving < ticket {
@@ -51,10 +51,10 @@ impl Turns {
                 self.advanced.notify_all();
             }
         }
-        Turn { turns: self.clone(), ticket }
+        TurnGuard { turns: self.clone(), ticket }
     }
 
-    /// True if another caller has come since the turn with this [`ticket`](Turn::ticket) began.
+    /// True if another caller has come since the turn with this [`ticket`](TurnGuard::ticket) began.
     pub fn has_been_wanted_since(&self, ticket: u64) -> bool {
         self.lock().next > ticket + 1
     }
@@ -71,13 +71,13 @@ impl Tickets {
     }
 }
 
-impl Turn {
+impl TurnGuard {
     pub fn ticket(&self) -> u64 {
         self.ticket
     }
 }
 
-impl Drop for Turn {
+impl Drop for TurnGuard {
     fn drop(&mut self) {
         let mut tickets = self.turns.lock();
         if tickets.serving == self.ticket {

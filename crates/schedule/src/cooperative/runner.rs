@@ -59,7 +59,7 @@ struct FormerRing {
     ended_as_planned: bool,
 }
 
-pub(crate) struct Runner {
+pub(crate) struct RingCoordinator {
     config: SchedulerConfig,
     fingerprint: Vec<u8>,
     ring: Option<Ring>,
@@ -126,7 +126,7 @@ fn coverable_blocks(s: &Sequence) -> usize {
     if passed > MAX_IMAGES { 0 } else { checkpoint.min(text_end.min(MAX_TOKENS) / size) }
 }
 
-impl Runner {
+impl RingCoordinator {
     pub fn new(config: SchedulerConfig, fingerprint: &[u8]) -> Self {
         let (fingerprint, next_search, declined) = (fingerprint.to_vec(), Duration::ZERO, BTreeMap::new());
         Self { config, fingerprint, ring: None, serial: 0, next_search, failures: 0, former: None, declined }

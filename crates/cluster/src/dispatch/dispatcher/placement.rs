@@ -13,8 +13,8 @@ use crate::control::ledger::Ledger;
 use crate::control::message::Role;
 use crate::control::row::Row;
 use crate::dispatch::message::{HEARTBEAT_INTERVAL, Message, Offer, OfferId, Output, Refusal, Status};
-use crate::policy::routing::{Candidate, Demand, Load, Route};
-use crate::residency::price::{Market, Pressure, Site};
+use crate::policy::routing::{Candidate, Load, Route, RouteRequest};
+use crate::residency::price::{Pressure, Site, SwapPrices};
 
 /// After this many runners in a row have been lost without a new token, only the ingress's own node is tried.
 const MAX_LOSSES: u32 = 4;
@@ -242,16 +242,16 @@ impl<R: Payload> Dispatcher<R> {
         });
         let own = holders.iter().any(|holder| holder.node == self.own).then(|| cluster.status());
         let contents = self.directory.read();
-        let survey = Survey { dispatcher: self, now, ledger: &contents.ledger, own, market: OnceCell::new() };
+        let survey = Survey { dispatcher: self, now, ledger: &contents.ledger, own, swap_prices: OnceCell::new() };
         let candidates = holders.into_iter().filter_map(|holder| survey.candidate(holder));
         (candidates.filter(|(_, candidate)| !search.is_hopeless || candidate.turn.is_none()).collect(), full)
     }
 }
 
 impl<R> Request<R> {
-    pub(super) fn demand(&self, cluster: &impl Cluster<R>) -> Demand<'_> {
+    pub(super) fn demand(&self, cluster: &impl Cluster<R>) -> RouteRequest<'_> {
         let Self { job, tokens, left, .. } = self;
-        Demand { prompt: cluster.prompt(&job.request), generated: tokens.len(), max_tokens: job.max_tokens, left }
+        RouteRequest { prompt: cluster.prompt(&job.request), generated: tokens.len(), max_tokens: job.max_tokens, left }
     }
 }
 
@@ -261,7 +261,7 @@ struct Survey<'a, R: Payload> {
     now: Duration,
     ledger: &'a Ledger,
     own: Option<Status>,
-    market: OnceCell<Market>,
+    swap_prices: OnceCell<SwapPrices>,
 }
 
 impl<R: Payload> Survey<'_, R> {
@@ -286,10 +286,10 @@ impl<R: Payload> Survey<'_, R> {
         Some(Site::new(node, residency.clone()?, pressure))
     }
 
-    fn market(&self) -> &Market {
-        self.market.get_or_init(|| {
+    fn swap_prices(&self) -> &SwapPrices {
+        self.swap_prices.get_or_init(|| {
             let swapping = self.ledger.rows().filter(|row| row.residency.is_some());
-            Market::new(&Vec::from_iter(swapping.filter_map(|row| self.site(row.node()))))
+            SwapPrices::new(&Vec::from_iter(swapping.filter_map(|row| self.site(row.node()))))
         })
     }
 
@@ -310,7 +310,7 @@ impl<R: Payload> Survey<'_, R> {
         };
         let seat = site.as_ref().map_or(Some(node), |site| Some(site.row.on_device(model)?.seat.unwrap_or(node)));
         let instance = seat.and_then(of_seat);
-        let turn = site.filter(|site| !site.row.serves(model)).map(|site| self.market().price(&site, model));
+        let turn = site.filter(|site| !site.row.serves(model)).map(|site| self.swap_prices().price(&site, model));
         let class = match turn {
             Some(None) => Class::Unable,
             _ if peer.is_some_and(|peer| self.now < peer.shunned_until) && !is_own => Class::Shunned,

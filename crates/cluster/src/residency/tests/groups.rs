@@ -173,13 +173,13 @@ fn a_quiet_model_joins_other_quiet_ones_rather_than_take_a_device() {
         site
     };
     let cheapest = |sites: &[Site], model| {
-        let price = |site: &Site| Market::new(sites).price(site, id(model)).map(|it| it.wait + it.others).unwrap();
+        let price = |site: &Site| SwapPrices::new(sites).price(site, id(model)).map(|it| it.wait + it.others).unwrap();
         sites.iter().min_by(|a, b| price(a).total_cmp(&price(b))).unwrap().id.0
     };
     let (busy, full, single) = (site(1, &[0], 20_000, 90), site(2, &[2, 3], 500, 5), site(3, &[4], 500, 5));
     assert_eq!(cheapest(&[busy.clone(), full.clone(), single.clone()], 1), 3);
     // The busy model displaces one quiet model rather than two.
-    let market = Market::new([&busy, &full, &single]);
-    let [two, one] = [&full, &single].map(|site| market.price(site, id(0)).unwrap().others);
+    let swap_prices = SwapPrices::new([&busy, &full, &single]);
+    let [two, one] = [&full, &single].map(|site| swap_prices.price(site, id(0)).unwrap().others);
     assert!(one < two, "{one} {two}");
 }

@@ -6,7 +6,7 @@ mod orders;
 use distkv_kv::rblock::NodeId;
 
 use super::ResidencyAction::*;
-use super::price::{Market, Site, outlook};
+use super::price::{Site, SwapPrices, outlook};
 use super::*;
 use crate::control::residency_row::{Footprint, MAX_MODELS, ModelId};
 
@@ -249,7 +249,8 @@ fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
         site
     };
     let cheapest = |sites: &[Site]| {
-        let price = |site: &&Site| Market::new(sites).price(site, id(0)).map(|it| it.wait + it.others).unwrap() as i64;
+        let price =
+            |site: &&Site| SwapPrices::new(sites).price(site, id(0)).map(|it| it.wait + it.others).unwrap() as i64;
         sites.iter().min_by_key(price).unwrap().id.0
     };
     assert_eq!(cheapest(&[with(0, 1, 20_000, 90), with(1, 2, 20_000, 90), with(2, 3, 10, 0)]), 3);

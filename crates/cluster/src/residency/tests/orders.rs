@@ -98,8 +98,8 @@ impl Driver {
         self.feed(node, input);
         let site = node.site(1);
         assert!(site.row.check().is_ok());
-        let market = Market::new([&site]);
-        let prices = (0..MODELS).filter_map(|model| market.price(&site, id(model)));
+        let swap_prices = SwapPrices::new([&site]);
+        let prices = (0..MODELS).filter_map(|model| swap_prices.price(&site, id(model)));
         prices.for_each(|price| assert!(price.wait.is_finite() && price.others.is_finite()));
         node.now += Duration::from_secs(1);
     }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
 
-use crate::device::turns::{Turn, Turns};
+use crate::device::turns::{TurnGuard, Turns};
 use crate::device::{DeviceError, Result};
 
 /// Default spin time: long enough to bridge the gap between the parallel loops of a step.
@@ -89,7 +89,7 @@ pub struct ThreadPool {
     crew: Arc<Crew>,
     spinner: Spinner,
     /// If the pool is shared: its turn during a step, and the ticket of its latest one.
-    step: Option<Turn>,
+    step: Option<TurnGuard>,
     latest_step: Option<u64>,
 }
 
@@ -144,7 +144,7 @@ impl ThreadPool {
     pub fn begin_step(&mut self) {
         self.end_step();
         self.step = self.crew.sharing.as_ref().map(|it| it.steps.take_from_idle(&it.loops_of_steps, STEP_PATIENCE));
-        self.latest_step = self.step.as_ref().map(Turn::ticket);
+        self.latest_step = self.step.as_ref().map(TurnGuard::ticket);
     }
 
     pub fn end_step(&mut self) {

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use crate::device::Result;
 use crate::device::cuda::driver::{Context, Event, Stream};
-use crate::device::turns::{Turn, Turns};
+use crate::device::turns::{TurnGuard, Turns};
 
 /// State shared by the engines of one GPU.
 #[derive(Default)]
@@ -26,7 +26,7 @@ static GPUS: Mutex<BTreeMap<usize, Weak<Shared>>> = Mutex::new(BTreeMap::new());
 pub struct StepLock {
     shared: Arc<Shared>,
     ended: Arc<Event>,
-    turn: Option<Turn>,
+    turn: Option<TurnGuard>,
     /// The ticket of its latest turn.
     latest: Option<u64>,
 }

@@ -51,7 +51,7 @@ struct Ended {
     at: Duration,
 }
 
-pub(super) struct Residency {
+pub(super) struct CacheAffinity {
     /// The time of the latest iteration.
     now: Duration,
     ended: VecDeque<Ended>,
@@ -83,7 +83,7 @@ fn patience(s: &Sequence, cached: usize, locator: &dyn Locator) -> Duration {
     locator.prefill_time(cached.min(s.tokens.len())..s.tokens.len()).saturating_mul(PATIENCE).min(MAX_PATIENCE)
 }
 
-impl Residency {
+impl CacheAffinity {
     pub fn new() -> Self {
         Self { now: Duration::ZERO, ended: VecDeque::new(), continued: 1.0, pause: SHORT_PAUSE, retry_at: None }
     }
