@@ -468,17 +468,9 @@ impl Scheduler {
             self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory, &*self.admission.locator);
             batch.turn = self.coordinator.turn(&self.admitted);
             // Each of these may free memory or make progress possible.
-            let waits = |s: &Sequence| {
-                s.pending().is_some()
-                    || s.lookup.plan.is_some()
-                    || s.state() == State::AwaitingHelpers
-                    || s.awaits_image()
-                    || s.remaining() == 0
-                    || s.awaits_token()
-                    || !s.progress.flight.is_empty()
-            };
+            let waits = self.admitted.iter().any(Sequence::is_waiting);
             let frees_memory = self.loads.in_flight().next().is_some() || !self.detached.is_empty();
-            if !batch.is_empty() || self.admitted.iter().any(waits) || frees_memory || !self.preempt(now) {
+            if !batch.is_empty() || waits || frees_memory || !self.preempt(now) {
                 break;
             }
         }

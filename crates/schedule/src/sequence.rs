@@ -189,6 +189,15 @@ impl Sequence {
         self.state == State::Runnable && !self.setback.must_requeue && !self.progress.flight.is_invalid()
     }
 
+    /// True if the sequence waits for an event, after which it may be able to continue without more memory.
+    pub(super) fn is_waiting(&self) -> bool {
+        match self.state {
+            State::Queued | State::Pinning | State::Borrowing | State::Loading | State::AwaitingHelpers => true,
+            // These waits do not end the state, because a sequence may get further rows during them.
+            State::Runnable => self.pending.is_some() || self.awaits_image() || self.awaits_step(),
+        }
+    }
+
     /// Begins a wait for creditors or helpers.
     pub(super) fn wait(&mut self, state: State) {
         let has_cause = match state {
@@ -388,6 +397,11 @@ impl Sequence {
     /// The device is still sampling the newest token.
     pub(super) fn awaits_token(&self) -> bool {
         self.tokens.last().is_some_and(|token| token & CHOSEN != 0)
+    }
+
+    /// One of its steps has not been committed, or has not yielded its token yet.
+    fn awaits_step(&self) -> bool {
+        !self.progress.flight.is_empty() || self.remaining() == 0 || self.awaits_token()
     }
 
     /// The step that yields the next token is on its way through the stages.
