@@ -131,8 +131,12 @@ impl<O: Options> Driver<O> {
         let lost = self.lost();
         let instances = self.memory.into_iter().chain(self.residents.into_iter().map(|resident| resident.instance));
         std::thread::scope(|scope| instances.for_each(|it| drop(scope.spawn(move || it.shut_down(deadline)))));
-        self.unloading.into_iter().for_each(|unloading| drop(unloading.blocking_recv()));
-        self.around.ranks.iter().for_each(|ranks| ranks.stop());
+        if let Some(unloading) = self.unloading {
+            drop(unloading.blocking_recv());
+        }
+        if let Some(ranks) = &self.around.ranks {
+            ranks.stop();
+        }
         self.seats.all().for_each(Node::leave);
         let lost = || lost.iter().find_map(Lost::reason).map(|reason| anyhow!("exiting because {reason}"));
         self.failure.or_else(lost).map_or(Ok(()), Err)

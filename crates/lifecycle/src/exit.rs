@@ -28,7 +28,9 @@ pub fn limit_shutdown(drain_limit: Duration) {
     let delay = drain_limit + STOP_DELAY;
     let start = |name: &str, delay, end: fn()| {
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || (std::thread::sleep(delay), end()));
-        thread.err().into_iter().for_each(|error| tracing::warn!(%error, "cannot limit the time of the shutdown"));
+        if let Err(error) = thread {
+            tracing::warn!(%error, "cannot limit the time of the shutdown");
+        }
     };
     start("exit", delay, || {
         let cause = watchdog::stalled().unwrap_or_else(|| "the shutdown has not ended within --drain-seconds".into());

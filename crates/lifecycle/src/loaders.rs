@@ -42,7 +42,9 @@ fn try_to_meet(settings: &Settings, rank: &Rank, bootstrap: &mut Bootstrap) -> R
         let address = rendezvous::find_coordinator(&config, bootstrap, MEETING_TIMEOUT / 2)?;
         let assignment =
             introduce(transport, &address, &member, 2 * MEETING_TIMEOUT).map_err(|error| anyhow!(error))?;
-        assignment.seed.into_iter().for_each(|seed| bootstrap.follow_seed(rank, seed));
+        if let Some(seed) = assignment.seed {
+            bootstrap.follow_seed(rank, seed);
+        }
         assignment
     } else {
         let (mut coordinator, deadline) =

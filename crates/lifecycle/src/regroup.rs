@@ -99,7 +99,9 @@ impl Ranks {
         if !self.is_fixed {
             self.watch.stop();
         }
-        self.orders.try_lock().into_iter().for_each(|mut orders| drop(orders.take()));
+        if let Ok(mut orders) = self.orders.try_lock() {
+            drop(orders.take());
+        }
     }
 
     fn orders(&self) -> MutexGuard<'_, Option<Group>> {

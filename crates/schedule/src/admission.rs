@@ -198,7 +198,9 @@ impl Admission {
     /// Makes a request with a resident context the head of the queue, if it may pass the present one.
     fn prefer_resident(&mut self, queue: &mut Queue, admitted: &[Sequence], memory: &Memory) {
         let flow = self.affinity.preferred(queue, admitted, memory, (&self.tiers, &*self.locator));
-        flow.and_then(|flow| queue.waiting.pop(flow)).into_iter().for_each(|s| queue.waiting.push_front(s));
+        if let Some(s) = flow.and_then(|flow| queue.waiting.pop(flow)) {
+            queue.waiting.push_front(s);
+        }
     }
 
     /// Takes references to the blocks that the main pool has, and makes the other reusable blocks gaps.

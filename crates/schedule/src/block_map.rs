@@ -81,7 +81,9 @@ impl BlockMap {
         let (blocks, loans) = self.full.clear();
         // The end of a context is the first to be evicted.
         for index in (0..blocks.len().max(self.local.end())).rev() {
-            blocks.get(index).into_iter().flatten().for_each(|&block| cache.release(block));
+            for &block in blocks.get(index).into_iter().flatten() {
+                cache.release(block);
+            }
             self.local.release(index, names.get(index), cache);
         }
         (self.committed, self.pending_spills, self.quota, self.gave_up_replica) = (0, 0, 0, false);

@@ -128,7 +128,9 @@ mod tests {
             in_flight.push_back(chunk.rows());
             assert!(step(chunk.rows(), 0) < 12.0 * MS, "{} rows", chunk.rows());
             if in_flight.len() == 8 {
-                in_flight.pop_front().into_iter().for_each(|rows| chunk.observe(rows, step(rows, 0), 4.0 * MS));
+                if let Some(rows) = in_flight.pop_front() {
+                    chunk.observe(rows, step(rows, 0), 4.0 * MS);
+                }
             }
         }
         assert!(step(chunk.rows(), 0) > 8.0 * MS, "{} rows", chunk.rows());

@@ -429,8 +429,12 @@ impl World {
         if let LocalGroups::Windows(windows) = self.groups {
             self.attend_in_windows(batch, contexts, windows);
         }
-        self.groups.state_blocks().into_iter().for_each(|size| self.advance_states(batch, contexts, size));
-        self.groups.index().into_iter().for_each(|group| self.score_index_keys(batch, contexts, group));
+        if let Some(size) = self.groups.state_blocks() {
+            self.advance_states(batch, contexts, size);
+        }
+        if let Some(group) = self.groups.index() {
+            self.score_index_keys(batch, contexts, group);
+        }
         self.attend(batch, contexts);
     }
 

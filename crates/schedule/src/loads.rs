@@ -208,7 +208,9 @@ impl Loads {
                 // Named when the sequence's first step has finished, which an overlapped load is part of.
                 (Some(_), true) | (None, false) => {}
                 (Some((s, &index)), false) => {
-                    s.blocks.full.drop_local(index).into_iter().for_each(|block| cache.release(block))
+                    if let Some(block) = s.blocks.full.drop_local(index) {
+                        cache.release(block);
+                    }
                 }
                 (None, true) => drop(cache.insert(name, block)),
             }
@@ -224,7 +226,9 @@ impl Loads {
         if tokens > 0 && matches!(load.source, Source::Peer(_)) {
             s.lookup.supplier = Some(load.source);
         }
-        s.lookup.plan.iter_mut().for_each(|plan| plan.ticket = None);
+        if let Some(plan) = &mut s.lookup.plan {
+            plan.ticket = None;
+        }
     }
 }
 

@@ -124,6 +124,8 @@ impl Lookup {
     /// Undoes a lookup. The next is likely to find `expected` tokens.
     pub(super) fn reset(&mut self, expected: usize) {
         (self.plan, self.expected) = (None, expected);
-        self.hits.iter_mut().for_each(|hits| **hits = CacheStats::default());
+        if let Some(hits) = &mut self.hits {
+            **hits = CacheStats::default();
+        }
     }
 }

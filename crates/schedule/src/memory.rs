@@ -250,7 +250,9 @@ impl Memory {
         let committed = std::mem::replace(&mut s.blocks.committed, complete);
         self.name_blocks(s, committed..complete);
         if s.blocks.local.groups() > 0 {
-            end.checked_sub(1).into_iter().for_each(|last| _ = s.name(last));
+            if let Some(last) = end.checked_sub(1) {
+                _ = s.name(last);
+            }
             s.blocks.local.commit(tokens.end, &s.chain.names()[..end], &mut self.pool.cache());
         }
     }

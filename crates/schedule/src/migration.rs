@@ -244,7 +244,10 @@ impl Migrations {
         let Some(((_, index), s)) = wanted.zip(admitted.iter_mut().find(|s| s.id == fetch.seq)) else {
             memory.pool.cache().release(fetch.local);
             // Not requested again before the next plan.
-            return entry.into_iter().for_each(|entry| entry.requested = entry.migration.blocks as usize);
+            if let Some(entry) = entry {
+                entry.requested = entry.migration.blocks as usize;
+            }
+            return;
         };
         s.blocks.full.add_local(index, fetch.local);
         s.blocks.raise_quota(0);
@@ -252,7 +255,9 @@ impl Migrations {
         let key = (fetch.creditor, fetch.loan);
         let size = s.blocks.full.loans().iter().find(|loan| loan.key() == key).map_or(1, |loan| loan.blocks.len());
         memory.truncate_loan(s, key, size - 1);
-        entry.into_iter().for_each(|entry| entry.arrived += 1);
+        if let Some(entry) = entry {
+            entry.arrived += 1;
+        }
         self.fetched += 1;
     }
 

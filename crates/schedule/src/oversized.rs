@@ -78,7 +78,9 @@ pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], m
     memory.claimed = 0;
     if let Some(next) = next_deferred(queue, admitted, memory) {
         if !must_defer(next, now, admitted, memory) {
-            queue.deferred.pop_front().into_iter().for_each(|s| queue.waiting.push_front(s));
+            if let Some(s) = queue.deferred.pop_front() {
+                queue.waiting.push_front(s);
+            }
         } else if memory.cluster.contention.is_some() && may_claim(next, memory) {
             memory.claimed = local_share(next, memory);
         }

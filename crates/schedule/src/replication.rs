@@ -67,7 +67,9 @@ impl Replication {
     ) {
         let before = s.blocks.full.replicated(of);
         for loan in pinned {
-            s.blocks.full.add_pinned_replica(of, loan).into_iter().for_each(|unused| memory.repay(&unused));
+            if let Some(unused) = s.blocks.full.add_pinned_replica(of, loan) {
+                memory.repay(&unused);
+            }
         }
         if s.blocks.full.replicated(of) == before {
             self.fail(s.id, to);

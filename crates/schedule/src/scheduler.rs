@@ -170,11 +170,19 @@ impl Scheduler {
     pub fn handle(&mut self, event: Event<'_>) {
         let Self { admitted, memory, .. } = self;
         match event {
-            Event::Token(seq, token) => find(admitted, seq).into_iter().for_each(|s| s.push_token(token)),
+            Event::Token(seq, token) => {
+                if let Some(s) = find(admitted, seq) {
+                    s.push_token(token);
+                }
+            }
             Event::Sampling(seq, row) => self.handle(Event::Token(seq, CHOSEN | row)),
             Event::Proposal(seq, tokens) => _ = find(admitted, seq).map(|s| s.progress.proposal = tokens),
             Event::Draft(seq, count) => self.handle(Event::Proposal(seq, vec![head::DRAFTED; count])),
-            Event::Image(seq, index) => find(admitted, seq).into_iter().for_each(|s| s.images.ready = index),
+            Event::Image(seq, index) => {
+                if let Some(s) = find(admitted, seq) {
+                    s.images.ready = index;
+                }
+            }
             Event::EncodedImages => self.batcher.skips_prefill = true,
             Event::Granted(seq, loans) => self.granted(seq, loans),
             Event::Refused(seq, reason) => self.refused(seq, reason),
@@ -209,13 +217,17 @@ impl Scheduler {
             }
             Event::Scored(first, scores) => self.helper.send_scores(first, scores, memory),
             Event::Ring(message) => {
-                runner::excluded_by(memory.mode).into_iter().for_each(|reason| memory.exclusions.note(reason));
+                if let Some(reason) = runner::excluded_by(memory.mode) {
+                    memory.exclusions.note(reason);
+                }
                 self.helper.on_message(message, memory);
             }
             Event::TurnFailed(HELPED) => self.helper.fail(),
             Event::TurnFailed(seq) => {
                 self.coordinator.fail(seq);
-                find(admitted, seq).into_iter().for_each(Sequence::undo_step);
+                if let Some(s) = find(admitted, seq) {
+                    s.undo_step();
+                }
             }
             Event::BusyNeighbor(is_busy) => self.batcher.has_busy_neighbor = is_busy,
             Event::PrefillTimed { rows, took_ns, without_ns } => self.batcher.chunk.observe(rows, took_ns, without_ns),
@@ -277,7 +289,9 @@ impl Scheduler {
             let repeated = s.progress.complete_step(self.batcher.serial, item.fills_gap, leaves_open);
             self.counters.recomputed_tokens += repeated as u64;
             if !item.fills_gap && item.proposal.is_empty() && !s.progress.flight.is_invalid() {
-                s.blocks.local.state().into_iter().for_each(|state| state.complete(item.end()));
+                if let Some(state) = s.blocks.local.state() {
+                    state.complete(item.end());
+                }
             }
             true
         });

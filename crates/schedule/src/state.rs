@@ -217,7 +217,9 @@ impl StateTable {
         }
         if let Some(superseded) = std::mem::replace(&mut self.moving, (!is_permanent).then_some(length)) {
             for name in in_groups(&names[superseded - 1..superseded], self.size) {
-                cache.pin(&name.hash).into_iter().for_each(|block| cache.release_duplicate(block));
+                if let Some(block) = cache.pin(&name.hash) {
+                    cache.release_duplicate(block);
+                }
             }
         }
         self.held[0].is_named = true;
@@ -253,7 +255,9 @@ impl StateTable {
         let Some(name) = name.filter(|_| is_last || self.is_permanent(index + 1)) else { return };
         for name in in_groups(std::slice::from_ref(name), self.size) {
             cache.touch(&name.hash);
-            cache.get(&name.hash).filter(|_| is_last).into_iter().for_each(|block| cache.persist(block));
+            if let Some(block) = cache.get(&name.hash).filter(|_| is_last) {
+                cache.persist(block);
+            }
         }
     }
 

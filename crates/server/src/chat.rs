@@ -139,7 +139,9 @@ async fn generate(
     let image_bytes = conversation.load_images(state, (caller, model), options.salt).await?;
     let text = model.text.clone();
     let (mut options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
-    admitted.reservation.iter().for_each(|reservation| reservation.shrink(image_bytes));
+    if let Some(reservation) = &admitted.reservation {
+        reservation.shrink(image_bytes);
+    }
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
     let mut formatter = formatter(model, &options, &parser_config);
     match formatter.details() {

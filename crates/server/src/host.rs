@@ -152,7 +152,9 @@ impl Host {
     /// Keeps the adapters of a model's instance, which may have got them after its state.
     pub fn observe_adapters(&self, model: usize) {
         let Some(instance) = self.resident(model) else { return };
-        instance.updates.iter().for_each(|api| self.take_from(instance.model, &api.updates));
+        if let Some(api) = &instance.updates {
+            self.take_from(instance.model, &api.updates);
+        }
     }
 
     /// Keeps the state and the adapters of an instance of `model`.

@@ -24,7 +24,9 @@ pub(super) fn join(parts: &[(Option<String>, String)]) -> String {
                 (Some(label), None) if name != "#" => format!("{name}{{{label}}}{rest}\n"),
                 _ => format!("{line}\n"),
             };
-            families.get_mut(family).into_iter().for_each(|family| family.push_str(&line));
+            if let Some(family) = families.get_mut(family) {
+                family.push_str(&line);
+            }
         }
     }
     families.concat() + "# EOF\n"

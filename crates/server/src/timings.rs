@@ -83,7 +83,9 @@ impl Timings {
     }
 
     pub fn failed(&mut self) {
-        std::mem::take(&mut self.metrics).upgrade().into_iter().for_each(|metrics| metrics.failed());
+        if let Some(metrics) = std::mem::take(&mut self.metrics).upgrade() {
+            metrics.failed();
+        }
     }
 
     /// Records no end, because the choice has been refused, or goes on at another runner.
@@ -94,6 +96,8 @@ impl Timings {
 
 impl Drop for Timings {
     fn drop(&mut self) {
-        self.metrics.upgrade().into_iter().for_each(|metrics| metrics.succeeded("abort"));
+        if let Some(metrics) = self.metrics.upgrade() {
+            metrics.succeeded("abort");
+        }
     }
 }

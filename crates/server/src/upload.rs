@@ -40,7 +40,9 @@ impl Upload {
         while let Ok(()) = room {
             let Some(part) = parts.next().await? else { return Ok(upload) };
             room = upload.make_room(parts.received, limit).await;
-            room.iter().for_each(|()| upload.bytes.extend_from_slice(&part));
+            if room.is_ok() {
+                upload.bytes.extend_from_slice(&part);
+            }
         }
         drop(upload);
         // Closing a connection with unread data resets it, and a client that is still sending would not see the response.

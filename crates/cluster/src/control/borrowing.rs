@@ -372,7 +372,9 @@ impl Borrower<'_> {
                 if !self.loans.debts.holds(creditor, loan) {
                     self.peers.send_to_creditor(self.now, creditor, Message::Repay { loan, epoch });
                 }
-                pinning.iter_mut().for_each(Pinning::skip_creditor);
+                if let Some(pinning) = pinning {
+                    pinning.skip_creditor();
+                }
             }
         }
         if let Some(pinning) = pinning {

@@ -453,7 +453,9 @@ impl Controller {
         self.peers.row_updated.remove(&node);
         self.peers.config.directory.write().forget(node);
         self.caching.advertiser.reset(node);
-        instance.into_iter().for_each(|instance| self.borrower().member_down(instance));
+        if let Some(instance) = instance {
+            self.borrower().member_down(instance);
+        }
     }
 
     /// Handles a new process taking over the address of `node`. The old process is certainly dead and can no longer

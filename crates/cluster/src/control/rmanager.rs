@@ -323,7 +323,9 @@ impl RManager {
 
     /// Tells the engine and the other threads how much is lent.
     fn publish_lent(&self) {
-        self.pool().iter().for_each(|pool| pool.set_lent(self.lent()));
+        if let Some(pool) = self.pool() {
+            pool.set_lent(self.lent());
+        }
     }
 
     /// Renews a loan and releases all but its first `blocks` blocks. Returns false if the debtor holds no such loan.

@@ -384,7 +384,9 @@ impl<L> Lane<L> {
         if std::mem::replace(&mut self.placed_revision, revision) != revision && !planted(Bug::Lease) {
             let loans = &self.loans;
             self.placed.retain(|loan, runs| loans.loan(*loan).inspect(|it| runs.truncate(it.blocks.len())).is_some());
-            self.stored.iter_mut().for_each(|stored| stored.retain(|_, (loan, _)| loans.loan(*loan).is_some()));
+            if let Some(stored) = &mut self.stored {
+                stored.retain(|_, (loan, _)| loans.loan(*loan).is_some());
+            }
         }
     }
 

@@ -209,7 +209,9 @@ impl Router {
     }
 
     pub fn accepted(&mut self, ticket: Ticket) {
-        self.index_of(ticket).into_iter().for_each(|index| self.placements[index].is_accepted = true);
+        if let Some(index) = self.index_of(ticket) {
+            self.placements[index].is_accepted = true;
+        }
     }
 
     /// The request has left without starting.
@@ -218,7 +220,9 @@ impl Router {
     }
 
     pub fn finished(&mut self, ticket: Ticket) {
-        self.index_of(ticket).into_iter().for_each(|index| self.placements[index].live = false);
+        if let Some(index) = self.index_of(ticket) {
+            self.placements[index].live = false;
+        }
     }
 
     fn index_of(&self, ticket: Ticket) -> Option<usize> {

@@ -149,7 +149,9 @@ impl Residency {
         let passing = || self.turns.iter().position(|turn| self.is_standing(turn.model) && can_load(turn));
         let position =
             if can_load(&self.turns[next]) { Some(next) } else { passing().filter(|_| files == Files::Open) };
-        position.into_iter().for_each(|position| self.load(now, position));
+        if let Some(position) = position {
+            self.load(now, position);
+        }
     }
 
     fn load(&mut self, now: Duration, position: usize) {

@@ -530,7 +530,9 @@ impl Residency {
     fn opened(&mut self, now: Duration, model: usize, result: Result<(), LoadFailed>) {
         assert!(self.opening(model).is_some(), "the model's files are not being opened");
         self.models[model].files = if result.is_ok() { Files::Open } else { Files::Closed };
-        result.err().into_iter().for_each(|cause| self.fail(model, now + FAILURE_BACKOFF, cause));
+        if let Err(cause) = result {
+            self.fail(model, now + FAILURE_BACKOFF, cause);
+        }
     }
 
     fn loaded(&mut self, now: Duration, result: Result<(), LoadFailed>) {

@@ -279,7 +279,9 @@ impl<T> Transfers<T> {
     /// Starts pulling the blocks of a turn from the predecessor, one of the model's `slices` after the other.
     pub fn begin_turn(&mut self, now: Duration, turn: &Turn, slices: &Arc<[Slice]>) {
         self.cancel_pull();
-        self.locations.ring.iter_mut().for_each(|ring| ring.begin_turn(turn, slices));
+        if let Some(ring) = &mut self.locations.ring {
+            ring.begin_turn(turn, slices);
+        }
         let (legs, to) = ring::pull(turn, slices);
         let (id, _) = self.start(now, Origin::Legs(turn.predecessor, legs), (self.locations.main(), to), Purpose::Turn);
         self.pull = Pull::Active(id, slices.clone());
@@ -302,7 +304,9 @@ impl<T> Transfers<T> {
 
     /// Lets the successor pull the slices that are complete at `point`.
     pub fn provide(&mut self, now: Duration, point: Point) {
-        self.locations.ring.iter_mut().for_each(|ring| ring.reached = point);
+        if let Some(ring) = &mut self.locations.ring {
+            ring.reached = point;
+        }
         self.advance(now);
     }
 

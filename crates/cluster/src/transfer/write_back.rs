@@ -124,7 +124,9 @@ impl WriteBack {
             return self.next_drain_offer(now, directory).map(Job::Offer);
         }
         let demotion = self.next_demotion(now).map(Job::Demote);
-        self.is_flushed.iter_mut().for_each(|is_flushed| *is_flushed = !self.demoting);
+        if let Some(is_flushed) = &mut self.is_flushed {
+            *is_flushed = !self.demoting;
+        }
         demotion.or_else(|| self.next_offer(now, directory).map(Job::Offer))
     }
 

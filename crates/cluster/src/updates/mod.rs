@@ -204,7 +204,9 @@ impl Replica {
 
     /// The outputs must be executed before the report is sent.
     pub fn answer(&mut self, now: Duration, from: InstanceId, call: Call) -> Report {
-        call.state.into_iter().for_each(|state| self.merge(now, state));
+        if let Some(state) = call.state {
+            self.merge(now, state);
+        }
         self.advance(now);
         let report = self.report(now, from, &call.checks);
         Report { state: (self.digest != call.digest).then(|| self.state.clone()), ..report }
@@ -224,7 +226,9 @@ impl Replica {
                 let state = report.state.take();
                 peer.interval = (peer.interval * 5 / 4).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]);
                 (peer.report, peer.failure, peer.next_call) = (Some((serial, report)), None, now + peer.interval);
-                state.into_iter().for_each(|state| self.merge(now, state));
+                if let Some(state) = state {
+                    self.merge(now, state);
+                }
             }
             Err(error) => {
                 peer.failure = Some((peer.failure.take().map_or(now, |(since, ..)| since), serial, error.to_string()));
@@ -264,7 +268,9 @@ impl Replica {
         if now >= self.compared.0 + POLL_INTERVALS[1] && !planted(Bug::NoComparison) {
             let differing = || self.peers.iter().filter(|(_, peer)| peer.digest != self.digest).map(|(it, _)| *it);
             self.compared = (now, differing().find(|it| Some(*it) > self.compared.1).or_else(|| differing().next()));
-            self.compared.1.into_iter().for_each(|member| self.call(now, member));
+            if let Some(member) = self.compared.1 {
+                self.call(now, member);
+            }
         }
         self.awaited.clone().into_iter().for_each(|member| self.call(now, member));
     }

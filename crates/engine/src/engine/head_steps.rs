@@ -41,7 +41,9 @@ impl<B: Backend> Worker<B> {
     }
 
     fn run_head_step(&mut self, iteration: &mut Iteration, index: usize) -> Result<(), StepError> {
-        self.images.iter().for_each(|images| images.fill(&mut iteration.batch.head_steps[index]));
+        if let Some(images) = &self.images {
+            images.fill(&mut iteration.batch.head_steps[index]);
+        }
         iteration.begin_head_step(index, &mut self.backend);
         let launched = self.backend.forward(&iteration.batch.head_steps[index]);
         let own = self.backend.own_mut();

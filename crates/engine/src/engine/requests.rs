@@ -388,7 +388,9 @@ impl Clients {
         };
         client.send(Output::Token { id, logprobs });
         client.generated += 1;
-        client.request.iter_mut().for_each(|request| request.resume.push(id));
+        if let Some(request) = &mut client.request {
+            request.resume.push(id);
+        }
         if client.generated >= client.max_tokens || is_last {
             return ControlFlow::Break(self.finish(seq, FinishReason::Length));
         }

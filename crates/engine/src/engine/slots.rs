@@ -46,7 +46,9 @@ impl AdapterSlots {
         self.slots.iter_mut().for_each(|slot| slot.users = 0);
         self.draining = None;
         for adapter in in_use {
-            self.find(adapter).into_iter().for_each(|index| self.slots[index].users += 1);
+            if let Some(index) = self.find(adapter) {
+                self.slots[index].users += 1;
+            }
         }
     }
 

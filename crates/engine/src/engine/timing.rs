@@ -63,7 +63,9 @@ impl Timing {
     }
 
     pub fn begin_step(&mut self) {
-        self.begun.iter_mut().for_each(|(_, step)| *step = Instant::now());
+        if let Some((_, step)) = &mut self.begun {
+            *step = Instant::now();
+        }
     }
 
     /// The current step has `waited` for another instance, which does not count as its time.

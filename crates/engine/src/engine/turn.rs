@@ -50,7 +50,9 @@ impl<'a> TurnHook<'a> {
         (pool, slices): (&'a KvPool, Arc<[Slice]>),
         is_cancelled: &'a dyn Fn() -> bool,
     ) -> Self {
-        batch.turn.iter().for_each(|turn| transfers.begin_turn(turn, &slices));
+        if let Some(turn) = &batch.turn {
+            transfers.begin_turn(turn, &slices);
+        }
         let (by_layer, waited) = (!batch.is_decode(), Duration::ZERO);
         let first = slices.first().filter(|_| by_layer).map_or(Point::END, |slice| slice.needed_at);
         let (layer, received, provided, failure) = Default::default();

@@ -276,7 +276,9 @@ impl<B: Backend> Executor for Worker<B> {
 
     fn delivered(&mut self, ticket: Ticket, scheduler: &mut Scheduler) {
         self.timing.observe(&ticket.work, scheduler);
-        ticket.scores.iter().for_each(|(first, scores)| scheduler.handle(Event::Scored(*first, scores)));
+        if let Some((first, scores)) = &ticket.scores {
+            scheduler.handle(Event::Scored(*first, scores));
+        }
         let mut stats = self.shared.lock_stats();
         stats.prompt_tokens += ticket.prompt_tokens as u64;
         stats.generated_tokens += ticket.generated_tokens as u64;
@@ -292,7 +294,9 @@ impl<B: Backend> Worker<B> {
         self.with_host_loads(HostLoads::order_step)?;
         self.timing.begin_step();
         let _step = range(c"step");
-        self.images.iter().for_each(|images| images.fill(batch));
+        if let Some(images) = &self.images {
+            images.fill(batch);
+        }
         self.slots.fill(batch, scheduler);
         let Some(turn) = &batch.turn else { return self.backend.forward(batch) };
         let is_cancelled = || turn.seq == HELPED && self.shared.lock_queue().submitted() > 0;

@@ -71,7 +71,9 @@ impl Cache {
     /// Hands the cached blocks over to peers and writes them to the disk, as far as that is possible by `deadline`.
     pub(super) fn hand_over(&self, deadline: Instant) {
         self.service.drain();
-        self.disk.iter().for_each(|disk| disk.flush(deadline));
+        if let Some(disk) = &self.disk {
+            disk.flush(deadline);
+        }
         while !self.service.is_drained() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -79,6 +81,8 @@ impl Cache {
 
     pub(super) fn stop(&self) {
         self.service.stop();
-        self.disk.iter().for_each(|disk| disk.stop());
+        if let Some(disk) = &self.disk {
+            disk.stop();
+        }
     }
 }

@@ -83,7 +83,9 @@ impl ControlPlane for NodeLink {
     }
 
     fn creditor_failed(&mut self, failure: Failure) {
-        failure.input().into_iter().for_each(|input| self.send(NodeCommand::Input(input)));
+        if let Some(input) = failure.input() {
+            self.send(NodeCommand::Input(input));
+        }
     }
 }
 

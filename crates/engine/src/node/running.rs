@@ -203,7 +203,9 @@ impl Instance {
 
     /// Stops accepting requests. Running ones continue.
     pub fn close(&self) {
-        self.engine.iter().for_each(|engine| engine.draining.store(true, Ordering::Release));
+        if let Some(engine) = &self.engine {
+            engine.draining.store(true, Ordering::Release);
+        }
     }
 
     /// [Closes](Self::close) the instance, and [drains](Node::drain) its node.

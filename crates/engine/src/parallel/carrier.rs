@@ -137,7 +137,9 @@ impl Worker {
     }
 
     fn report(&mut self, proof: Result<(), String>) {
-        self.proven.take().into_iter().for_each(|proven| _ = proven.send(proof.clone()));
+        if let Some(proven) = self.proven.take() {
+            _ = proven.send(proof.clone());
+        }
     }
 
     /// Reconnects if that is due, and posts the link's frames.

@@ -342,7 +342,9 @@ impl Worker {
                 let total = watchdog::total_progress();
                 if std::mem::replace(&mut progress, total) != total && self.greeting.index != LEADER {
                     let leader = self.links.iter().find(|link| link.peer.index == LEADER).and_then(|link| link.id);
-                    leader.into_iter().for_each(|id| self.messenger.send(id, vec![kind::PROGRESS]));
+                    if let Some(id) = leader {
+                        self.messenger.send(id, vec![kind::PROGRESS]);
+                    }
                 }
                 if self.watch.state.has_interruption.swap(false, Ordering::Relaxed) {
                     self.broadcast(&[kind::INTERRUPTED]);

@@ -75,7 +75,9 @@ impl Watch {
     pub(super) fn end(&self, ending: Ending) -> Ending {
         let first = self.state.ending.get_or_init(|| ending).clone();
         self.waker.wake();
-        lock(&self.state.carrier).iter().for_each(Waker::wake);
+        if let Some(waker) = &*lock(&self.state.carrier) {
+            waker.wake();
+        }
         first
     }
 
@@ -89,7 +91,9 @@ impl Watch {
 
     /// Gives the work in progress its whole time limit again.
     pub(super) fn note_progress(&self) {
-        lock(&self.state.work).iter_mut().for_each(|(begun, ..)| *begun = Instant::now());
+        if let Some((begun, ..)) = &mut *lock(&self.state.work) {
+            *begun = Instant::now();
+        }
     }
 
     /// One of this rank's RDMA connections is interrupted.

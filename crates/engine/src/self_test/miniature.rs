@@ -255,8 +255,12 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     extras.latent_sources =
         layers.iter().filter_map(|&layer| source(model.extras.latent_sources.get(layer)?)).collect();
     extras.head = extras.head.filter(|_| layers.contains(&model.model_layers()));
-    extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
-    extras.token_inputs.iter_mut().for_each(|inputs| reduce(&mut inputs.vocab, VOCAB, 1));
+    if let Some(scaling) = &mut extras.query_scaling {
+        scaling.interval = scaling.interval.min(SPAN);
+    }
+    if let Some(inputs) = &mut extras.token_inputs {
+        reduce(&mut inputs.vocab, VOCAB, 1);
+    }
     config
 }
 
@@ -297,7 +301,9 @@ fn shrink(config: &mut ModelConfig, ranks: usize, keeps_ffn: bool) {
 fn condition(config: &mut ModelConfig) {
     // Limits on logits assume a standard deviation of about 1, and a near-tie of groups has no equal outcomes.
     (config.extras.logit_scale, config.max_positions) = (1.0, 1 << 20);
-    config.mixture.iter_mut().for_each(|mixture| mixture.routing.groups = None);
+    if let Some(mixture) = &mut config.mixture {
+        mixture.routing.groups = None;
+    }
     config.select_tokens(CONDITIONED_TOP_K);
     // Attention scores get a standard deviation of at most 1. A lane carries one scale for all layers.
     let mut dim = config.extras.full_heads.map_or(0, |heads| heads.head_dim).max(config.attention.head_dim);

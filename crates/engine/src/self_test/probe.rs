@@ -408,7 +408,9 @@ impl<D: Probed> Probe<D> {
         } else {
             let sum: Vec<_> = self.read(residual)?.into_iter().zip(self.read(x)?).map(|(a, b)| a + b).collect();
             self.device.write(&mut residual.lock(), &sum)?;
-            norm.into_iter().for_each(|norm| self.device.rms_norm(&residual.lock(), self.rows, norm, &mut x.lock()));
+            if let Some(norm) = norm {
+                self.device.rms_norm(&residual.lock(), self.rows, norm, &mut x.lock());
+            }
         }
         self.check_residual(Stage::Residual)?;
         self.check_and_force(Stage::Norm, x, x.cols)

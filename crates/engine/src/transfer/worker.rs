@@ -182,7 +182,9 @@ impl Worker {
     }
 
     fn disconnect(&mut self, link: LinkId) {
-        self.connections.remove(&link).into_iter().for_each(|connection| self.transport.disconnect(connection.peer));
+        if let Some(connection) = self.connections.remove(&link) {
+            self.transport.disconnect(connection.peer);
+        }
     }
 
     fn fail(&self, link: LinkId, error: &distkv_fabric::Error) {

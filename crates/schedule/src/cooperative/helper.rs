@@ -118,7 +118,9 @@ impl Helper {
 
     /// Leaves the ring before another turn, and declines an open invitation.
     pub fn quit(&mut self) {
-        self.membership.iter_mut().for_each(|membership| membership.ended = membership.ended.or(Some(false)));
+        if let Some(membership) = &mut self.membership {
+            membership.ended = membership.ended.or(Some(false));
+        }
         self.prompt = None;
     }
 

@@ -167,7 +167,9 @@ impl RingCoordinator {
 
     /// A turn of `seq` has failed, or `seq` has lost its blocks.
     pub fn fail(&mut self, seq: SeqId) {
-        self.ring.iter_mut().for_each(|ring| ring.failed |= ring.seq == seq);
+        if let Some(ring) = &mut self.ring {
+            ring.failed |= ring.seq == seq;
+        }
     }
 
     pub fn turn(&self, admitted: &[Sequence]) -> Option<Turn> {
@@ -361,7 +363,9 @@ impl RingCoordinator {
                 forced: self.config.share_prompts != SharePrompts::Auto,
             };
             if let Some(team) = locator.team(&query) {
-                self.ring.take().into_iter().for_each(|ring| ring.end(false, memory));
+                if let Some(ring) = self.ring.take() {
+                    ring.end(false, memory);
+                }
                 memory.cancel_turn(s);
                 return self.invite(now, s, team, is_sequel, memory);
             }

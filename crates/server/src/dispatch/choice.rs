@@ -224,6 +224,8 @@ const NO_MEMORY: &str = "prompt is too long for the cluster's KV memory";
 
 impl Drop for Choice {
     fn drop(&mut self) {
-        self.ending.into_iter().for_each(|reason| super::feed(&self.state, Event::Cancel(self.id, reason)));
+        if let Some(reason) = self.ending {
+            super::feed(&self.state, Event::Cancel(self.id, reason));
+        }
     }
 }

@@ -116,7 +116,9 @@ async fn serve(
     let (mut messages, mut timer) = (pin!(messages), pin!(sleep_until(clock.start.into())));
     loop {
         let due = runner.poll_timeout().map(|at| tokio::time::Instant::from(clock.start + at));
-        due.filter(|due| *due != timer.deadline()).into_iter().for_each(|due| timer.as_mut().reset(due));
+        if let Some(due) = due.filter(|due| *due != timer.deadline()) {
+            timer.as_mut().reset(due);
+        }
         tokio::select! {
             biased;
             () = &mut timer, if due.is_some() => {

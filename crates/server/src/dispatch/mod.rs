@@ -146,7 +146,9 @@ impl Inner {
                     continue;
                 }
                 Action::Disconnect(node) => {
-                    self.links.remove(&node).into_iter().for_each(|link| link.task.abort());
+                    if let Some(link) = self.links.remove(&node) {
+                        link.task.abort();
+                    }
                     continue;
                 }
                 Action::Note(note) => {

@@ -232,7 +232,9 @@ impl Tokenizing {
         // With an explicit side, the pair is cut as a whole. Otherwise its longer text is.
         let keep = self.keep.filter(|keep| self.side.is_none() && *keep > added);
         let spare = keep.filter(|_| document_limit.is_some()).and_then(|keep| keep.checked_sub(query.len() + added));
-        spare.filter(|spare| *spare > 0).into_iter().for_each(|spare| document.truncate(spare));
+        if let Some(spare) = spare.filter(|spare| *spare > 0) {
+            document.truncate(spare);
+        }
         if self.add_special {
             return Ok(self.sliced(self.tokenizer()?.join(&query, Some(&document), keep)?));
         }

@@ -368,7 +368,9 @@ impl Residence {
             let order = self.execute(inner, action);
             is_news |= order.is_some();
             // This fails only if the node is ending.
-            order.into_iter().for_each(|order| _ = self.orders.send(order));
+            if let Some(order) = order {
+                _ = self.orders.send(order);
+            }
         }
         if is_news {
             if !self.is_fixed {

@@ -223,7 +223,9 @@ pub(crate) async fn collect(state: &Arc<ServerState>, model: ModelId, group: u64
 
 /// The reply to [`Call::Adapter`].
 pub(crate) fn kept_adapter(state: &ServerState, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
-    state.host.index_of(model).into_iter().for_each(|model| state.host.observe_adapters(model));
+    if let Some(model) = state.host.index_of(model) {
+        state.host.observe_adapters(model);
+    }
     let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
     let find = |model| state.host.with_keeper(model, |keeper| keeper.get(group)?.adapters.get(&id).cloned());
     model.and_then(find).map(|content| content.encode().into_owned()).unwrap_or_default()

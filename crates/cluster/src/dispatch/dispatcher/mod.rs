@@ -255,7 +255,9 @@ impl<R: Payload> Dispatcher<R> {
 
     fn receive(&mut self, now: Duration, node: NodeId, frame: Frame<R::Detail>, cluster: &impl Cluster<R>) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.link.iter_mut().for_each(|link| link.heard(now, frame.received));
+        if let Some(link) = &mut peer.link {
+            link.heard(now, frame.received);
+        }
         if let Some(status) = frame.status {
             peer.status = Some((now, *status));
             self.next_review = if std::mem::take(&mut peer.is_probed) { Some(now) } else { self.next_review };
@@ -402,10 +404,10 @@ impl<R: Payload> Dispatcher<R> {
                     stage => stage,
                 };
                 let peer = request.stage.binding().and_then(|binding| self.peers.get_mut(&binding.node));
-                peer.into_iter().for_each(|peer| {
+                if let Some(peer) = peer {
                     peer.unstarted.remove(&id);
                     peer.started(now);
-                });
+                }
                 if std::mem::replace(&mut request.is_started, true) {
                     return Ok(());
                 }

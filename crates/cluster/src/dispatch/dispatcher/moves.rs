@@ -67,7 +67,9 @@ impl<R: Payload> Dispatcher<R> {
         let request = self.requests.get_mut(&id).expect("the request exists");
         request.moves = request.recent_moves(now) + 1;
         request.left.extend(Some(node).filter(|node| !request.left.contains(node)));
-        request.stage.binding_mut().into_iter().for_each(|binding| binding.next = Some(next));
+        if let Some(binding) = request.stage.binding_mut() {
+            binding.next = Some(next);
+        }
         self.peers.entry(node).and_modify(|peer| peer.remember_lateness(now));
         self.withdraw(now, id, cause);
     }

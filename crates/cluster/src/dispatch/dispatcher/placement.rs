@@ -169,7 +169,9 @@ impl<R: Payload> Dispatcher<R> {
         let candidates = Vec::from_iter(candidates.into_iter().filter(|it| Some(it.0) == best).map(|it| it.1));
         let chosen = candidates.iter().position(|candidate| Some(candidate.node) == next);
         let request = self.requests.get_mut(&id).expect("the request exists");
-        full.into_iter().for_each(|refusal| request.search.note(Failure::Refused(refusal)));
+        if let Some(refusal) = full {
+            request.search.note(Failure::Refused(refusal));
+        }
         if candidates.is_empty() {
             if request.search.waits(now, request.is_accepted) {
                 self.retries.insert(id);

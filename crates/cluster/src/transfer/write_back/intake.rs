@@ -85,7 +85,9 @@ impl Intake {
 
         let (limited, as_clean) = ((!is_lender).then_some(index), !is_lender && !draining);
         let accepted = Accepted { as_clean, limited, ..Accepted::allocate(&pools[index], names, stored, limit) };
-        limited.into_iter().for_each(|index| self.fetching[index] += accepted.blocks.len());
+        if let Some(index) = limited {
+            self.fetching[index] += accepted.blocks.len();
+        }
         Some(accepted)
     }
 
@@ -103,7 +105,9 @@ impl Intake {
     /// each name, whether this node has the block now.
     pub fn finish(&mut self, accepted: Accepted, found: &[bool]) -> Vec<bool> {
         let Accepted { pool, blocks, positions, mut stored, as_clean, limited } = accepted;
-        limited.into_iter().for_each(|index| self.fetching[index] -= blocks.len());
+        if let Some(index) = limited {
+            self.fetching[index] -= blocks.len();
+        }
         let mut cache = pool.cache();
         for (at, (name, block)) in blocks.into_iter().enumerate() {
             let inserted = found.get(at) == Some(&true) && cache.insert(name, block);

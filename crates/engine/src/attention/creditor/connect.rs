@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use distkv_cluster::lane::creditor::{Lane, LoanGuard, NoLane, ValidHello};
+use distkv_cluster::lane::creditor::{LoanGuard, NoLane, ValidHello};
 use distkv_cluster::lane::error::Refusal;
 use distkv_cluster::lane::wire::{Accept, LaneMessage, MAX_RING_SLOTS};
 use distkv_compute::device::DirectEndpoints;
@@ -85,7 +85,9 @@ impl Creditor {
             self.transport.disconnect(earlier);
             self.release(earlier, &link);
         }
-        self.lanes.lane(peer).filter(|lane| lane.link.ring.is_some()).into_iter().for_each(Lane::require_stores);
+        if let Some(lane) = self.lanes.lane(peer).filter(|lane| lane.link.ring.is_some()) {
+            lane.require_stores();
+        }
         self.start_relaying(peer);
         Ok(accept)
     }

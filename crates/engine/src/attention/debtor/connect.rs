@@ -140,7 +140,9 @@ impl Debtor {
                 Err(_) if path.has_failed() => None,
                 Err(_) => continue,
             };
-            transport.into_iter().for_each(|transport| self.lanes.set_round_trip(creditor, transport, time));
+            if let Some(transport) = transport {
+                self.lanes.set_round_trip(creditor, transport, time);
+            }
         }
         if !borrowed {
             self.lanes.close_if_slower(self.now(), creditor, addresses);

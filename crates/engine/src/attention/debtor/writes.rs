@@ -71,7 +71,9 @@ impl Debtor {
 
     /// On a CPU: sends the KV that `layer` has just completed.
     pub(super) fn write_completed_layer(&mut self, layer: usize) {
-        self.completed_layer(layer).into_iter().for_each(|layer| self.stream_layer(layer));
+        if let Some(layer) = self.completed_layer(layer) {
+            self.stream_layer(layer);
+        }
     }
 
     /// On a GPU: records an event after the attention of `layer`, if that completes KV to send.
@@ -185,7 +187,9 @@ impl Debtor {
             self.wait_for(creditor, started, "the creditor to store KV");
         }
         // A step may take longer than a lease.
-        self.config.leases.until(creditor).into_iter().for_each(|until| self.set_lease(creditor, until));
+        if let Some(until) = self.config.leases.until(creditor) {
+            self.set_lease(creditor, until);
+        }
     }
 
     /// Executes the queued copies, and tells the creditors which slots of their staging rings are filled.

@@ -196,7 +196,9 @@ impl EncoderEngine {
                 for item in &step.items {
                     self.queue.remove(item.job);
                     let failure = Output::Failed(RequestError::Internal(format!("a step has failed: {error}")));
-                    self.clients.remove(&item.job).into_iter().for_each(|client| client.send(failure.clone()));
+                    if let Some(client) = self.clients.remove(&item.job) {
+                        client.send(failure.clone());
+                    }
                 }
                 return Ok(());
             }

@@ -33,10 +33,16 @@ impl Tasks {
         report: impl Fn(Result<T>) -> Option<Command> + Clone + Send + 'static,
     ) {
         let (tasks, report_failure) = (self.clone(), report.clone());
-        let run = move || report(task(&tasks)).into_iter().for_each(|command| tasks.inbox.send(command));
+        let run = move || {
+            if let Some(command) = report(task(&tasks)) {
+                tasks.inbox.send(command);
+            }
+        };
         if let Err(error) = std::thread::Builder::new().name("update".into()).spawn(run) {
             let failure = report_failure(Err(UpdateError::Unavailable(format!("cannot start a thread: {error}"))));
-            failure.into_iter().for_each(|command| self.inbox.send(command));
+            if let Some(command) = failure {
+                self.inbox.send(command);
+            }
         }
     }
 

@@ -208,7 +208,9 @@ impl Worker {
             Command::Propose(change, adapter, result) => {
                 let id = rand::random();
                 self.proposals.insert(id, result);
-                adapter.into_iter().for_each(|adapter| self.hold(adapter));
+                if let Some(adapter) = adapter {
+                    self.hold(adapter);
+                }
                 self.feed(Input::Propose(id, change));
             }
             Command::Restore(state, adapters, _done) => {
@@ -262,7 +264,9 @@ impl Worker {
                 self.end_call(caller, Ok(reply));
             }
             (Incoming::Closed(error), caller) => {
-                caller.into_iter().for_each(|it| self.end_call(it, Err(error.clone())))
+                if let Some(it) = caller {
+                    self.end_call(it, Err(error.clone()));
+                }
             }
         }
     }

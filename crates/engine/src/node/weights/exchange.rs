@@ -291,7 +291,9 @@ impl Exchange {
     fn lose(&mut self, index: usize, reason: &str) {
         let lost = Peer { is_lost: true, unreported_loss: Some(reason.into()), ..Peer::default() };
         let peer = std::mem::replace(&mut self.peers[index], lost);
-        peer.connection.into_iter().for_each(|connection| self.messenger.close(connection));
+        if let Some(connection) = peer.connection {
+            self.messenger.close(connection);
+        }
         self.fetch_elsewhere(index);
     }
 
