@@ -2,7 +2,7 @@
 
 Prints the output of each step when it ends, then the times of all steps, and last "N passed, N failed, N skipped". The
 exit code is 0 only if nothing failed, and with CI=true only if nothing was skipped either. The checks that need a GPU
-are not among the steps: scripts/gpu-check runs those.
+are not among the steps: scripts/gpu-check runs those. Processes that a step leaves behind are named and ended.
 """
 
 import argparse
@@ -13,10 +13,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import counts
+import leftovers
 import steps
 from counts import Counts
 from ordering import Queue, Step, with_needs
@@ -36,17 +37,20 @@ class Result:
     start: float = 0
     wall: float = 0
     cpu: float = 0
+    # The processes that outlived the step.
+    left: list[str] = field(default_factory=list)
 
 
 def run(selected: list[Step], work: Path) -> list[Result]:
     queue, results, began = Queue(list(selected)), [], time.monotonic()
     children: dict[int, tuple[Step, subprocess.Popen[bytes], float]] = {}
+    processes = leftovers.Leftovers()
     try:
         while queue.waiting or queue.running:
             while step := queue.start_next():
                 print(f"started: {step.name}", flush=True)
                 with open(work / step.name, "wb") as output:
-                    words = shlex.split(step.command)
+                    words = [processes.marker(step.name), *shlex.split(step.command)]
                     child = subprocess.Popen(["env", *words], stdin=subprocess.DEVNULL, stdout=output, stderr=output)
                 children[child.pid] = (step, child, time.monotonic())
             pid, status, usage = os.wait4(-1, 0)
@@ -58,8 +62,8 @@ def run(selected: list[Step], work: Path) -> list[Result]:
             log = (work / step.name).read_text(errors="replace")
             counted = counts.count(step.reader, child.returncode, log)
             times = (started - began, time.monotonic() - started, usage.ru_utime + usage.ru_stime)
-            results.append(Result(step, counted, log, *times))
             print(f"\n== {step.name}: {step.about}{': FAILED' if counted.failed else ''}\n{log}", end="", flush=True)
+            results.append(Result(step, counted, log, *times, left=processes.end(step.name, leftovers.GRACE)))
             now = time.monotonic() - began
             results += [Result(other, Counts(skipped=1), start=now) for other in queue.finish(step, counted.failed > 0)]
     finally:
@@ -67,6 +71,8 @@ def run(selected: list[Step], work: Path) -> list[Result]:
             child.terminate()
         for _, child, _ in children.values():
             child.wait()
+        for process in processes.end(None, patience=0):
+            print(f"left behind by an interrupted step: {process}", flush=True)
     return results
 
 
@@ -79,6 +85,9 @@ def summarize(results: list[Result]) -> Counts:
     print(f"total: {wall:.0f} s, and {cpu:.0f} s of CPU time")
     for what in sorted({what for result in results for what in counts.untested(result.log)}):
         print(f"not tested: {what}")
+    for result in results:
+        for process in result.left:
+            print(f"left behind by {result.step.name}: {process}")
     for result in results:
         if result.counts.failed:
             reasons = [reason[:REASON_CHARACTERS] for reason in counts.reasons(result.log)[:REASONS]]

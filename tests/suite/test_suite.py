@@ -2,14 +2,19 @@
 
 import contextlib
 import io
+import shlex
+import subprocess
 import sys
 import tempfile
+import time
 import unittest
 from pathlib import Path
+from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "scripts/suite"))
 
 import counts
+import leftovers
 import main
 import steps
 from counts import Counts, count
@@ -92,3 +97,50 @@ class Running(unittest.TestCase):
         with contextlib.redirect_stdout(io.StringIO()) as output:
             main.summarize([main.Result(step("rust"), Counts(failed=2), log)])
         self.assertIn(panic + "AssertionError: timed out\n", output.getvalue())
+
+
+class LeftBehind(unittest.TestCase):
+    def setUp(self):
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        self.work = Path(folder.name)
+        self.pid_file = self.work / "pid"
+
+    def daemon(self, prelude=""):
+        """A shell command that starts a process in a session of its own, and returns once that is ready."""
+        body = shlex.quote(f"{prelude} echo $$ >{self.pid_file}; exec sleep 100")
+        return f"setsid sh -c {body} & until [ -s {self.pid_file} ]; do sleep 0.01; done"
+
+    def run_steps(self, grace, **scripts):
+        selected = [step(name, f"sh -c {shlex.quote(script)}") for name, script in scripts.items()]
+        with mock.patch.object(leftovers, "GRACE", grace), contextlib.redirect_stdout(io.StringIO()) as output:
+            total = main.summarize(main.run(selected, self.work))
+        self.assertEqual(total, (len(selected), 0, 0))
+        return [line for line in output.getvalue().splitlines() if line.startswith("left behind")]
+
+    def assert_daemon_has_ended(self):
+        # A zombie has no command line either.
+        self.assertFalse(any(leftovers.read(int(self.pid_file.read_text()), "cmdline")))
+
+    def test_a_daemon_is_named_and_ended_even_if_it_ignores_sigterm(self):
+        left = self.run_steps(2, leaky=self.daemon("trap '' TERM;"))
+        self.assertEqual(left, [f"left behind by leaky: {int(self.pid_file.read_text())} sleep 100"])
+        self.assert_daemon_has_ended()
+
+    def test_a_process_that_is_about_to_end_is_not_named(self):
+        self.assertEqual(self.run_steps(60, tidy="sleep 0.3 &"), [])
+
+    def test_the_processes_of_other_steps_and_other_runs_are_left_alone(self):
+        with subprocess.Popen(["env", leftovers.Leftovers().marker("a"), "cat"], stdin=subprocess.PIPE) as other:
+            self.assertEqual(self.run_steps(0, a="true", ab="sleep 1"), [])
+            self.assertIsNone(other.poll())
+
+    def test_an_interrupted_run_leaves_nothing_behind(self):
+        def interrupt(*_):
+            while not (self.pid_file.exists() and self.pid_file.read_text()):
+                time.sleep(0.01)
+            raise KeyboardInterrupt
+
+        with mock.patch.object(main.os, "wait4", interrupt), self.assertRaises(KeyboardInterrupt):
+            self.run_steps(60, endless=f"{self.daemon()}; wait")
+        self.assert_daemon_has_ended()
