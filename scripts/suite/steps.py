@@ -17,7 +17,7 @@ from ordering import Step
 
 Size = Enum("Size", "QUICK FULL LONG")
 
-LINTS = ("format", "python", "features", "clippy")
+LINTS = ("format", "python", "features", "workflows", "licenses", "clippy")
 # Shares of the machine. The Rust tests run one test per core, but many of them wait for timeouts or for other processes.
 # Scenarios alongside them fill that time. A light scenario keeps less than half of a core busy.
 RUST, SCENARIO, LIGHT, ALONE = 1 / 2, 1 / 3, 1 / 6, 1
@@ -45,6 +45,8 @@ def preparations() -> list[Step]:
             single,
             "compilers",
         ),
+        step("workflows", "actionlint", "scripts/suite/lint workflows", single, "compilers"),
+        step("licenses", "the licenses of the dependencies", "scripts/suite/lint licenses", single, "compilers"),
         step("clippy", "clippy on all Rust code", clippy, single, "compilers"),
         step(
             "tools",
@@ -80,6 +82,14 @@ def rust_tests(profile: str) -> Step:
     return scenario("rust", "the Rust tests", command, nextest, RUST)
 
 
+def docs() -> Step:
+    # The program has the name of its library, so Cargo documents only the library. Cargo locks the build folder
+    # meanwhile, which is why this does not run in idle time: it would hold up other steps that call Cargo.
+    command = "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps"
+    step = scenario("docs", "rustdoc, without warnings", command)
+    return replace(step, needs=("compilers",), after=(*step.needs, *step.after))
+
+
 def quick() -> list[Step]:
     return [
         rust_tests("quick"),
@@ -110,6 +120,7 @@ def full(is_long: bool) -> list[Step]:
         script("kill-creditor", "a creditor that is killed", "kill-creditor"),
         script("drain-creditor", "a creditor that drains", "drain-creditor"),
         script("rolling-restart", "a rolling restart", "rolling-restart"),
+        docs(),
         script("openai", "OpenAI's and Anthropic's Python clients", "test-openai", unittest),
         script("retrieval", "LangChain's and Cohere's clients with three models", "retrieval", unittest),
         script("python-package", "the Python package from its wheel", "python", unittest),
