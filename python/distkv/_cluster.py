@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import secrets
 import weakref
@@ -11,7 +12,7 @@ from typing import Any
 from . import _job, _options
 from ._http import Connection, Server
 from ._node import Node
-from .errors import NodeError, unsupported
+from .errors import NodeError, RequestError, unsupported
 from .lora.request import LoRARequest
 
 # The defaults of `distkv serve`.
@@ -21,20 +22,24 @@ SEQUENCES_AT_URL = 256
 
 
 class Cluster:
+    server: Server
     _has_run_in_job = False
 
     def __init__(self, model: str | None, url: str | None, options: dict[str, Any]) -> None:
         self._node: Node | None = None
         # From which requests without a seed derive theirs.
-        self.seed: object = None
+        self._seed: object = None
+        self._owner = os.getpid()
         # The size of the queue, if the script has set it. It must have room for all choices of a request.
         self.most_choices: int | None = None
-        # The paths of the adapters that this object has loaded.
-        self._adapters: dict[str, str] = {}
+        # The path and the id with which each adapter was last used, and the adapters that this object has loaded.
+        self._adapters: dict[str, tuple[str, int]] = {}
+        self._own_adapters: set[str] = set()
         if url is not None:
             self._connect(url, options)
             self.model = model or self.server.call("/v1/models")["data"][0]["id"]
             self.server.call("/tokenize", {"model": self.model, "prompt": ""})
+            self.server = dataclasses.replace(self.server, may_restart=True)
             return
         if model is None:
             raise TypeError("`LLM` needs a `model` or a `url`")
@@ -45,9 +50,14 @@ class Cluster:
             self.close()
             raise
 
+    @property
+    def seed(self) -> object:
+        """Forked workers count their requests alike, so each needs a seed of its own."""
+        return self._seed if self._seed is None or os.getpid() == self._owner else (self._seed, os.getpid())
+
     def _connect(self, url: str, options: dict[str, Any]) -> None:
-        key = options.pop("api_key", None) or _key_from_environment()
-        for name in options:
+        key = _api_key(options)
+        for name in (name for name, value in options.items() if value is not None):
             raise unsupported(name, "with a `url`, the running cluster has its own options")
         if not url.startswith(("http://", "https://", "unix:")):
             raise ValueError(f"`url` must begin with http://, https:// or unix:, but is {url!r}")
@@ -58,13 +68,13 @@ class Cluster:
 
     def _start(self, model: str, options: dict[str, Any]) -> None:
         rank, environment = _job.rank(), {}
-        key = options.pop("api_key", None) or _key_from_environment()
+        key = _api_key(options)
         sequences = _number(options, "DISTKV_MAX_SEQUENCES", "max_num_seqs", "max_sequences") or MAX_SEQUENCES
         queue = _number(options, "DISTKV_MAX_WAITING", "max_num_queued_reqs", "max_waiting")
         words = [f"--max-waiting={queue or max(2 * sequences, MAX_WAITING)}", "--trust-request-chat-template"]
         if "DISTKV_DEVICE" not in os.environ:
             words.append("--device=auto")
-        self.seed, self.most_choices = options.pop("seed", os.environ.get("DISTKV_SEED", "0")), queue
+        self._seed, self.most_choices = options.pop("seed", os.environ.get("DISTKV_SEED", "0")), queue
         if isinstance(options.get("hf_token"), str):
             # Other users can read a command line.
             environment["HF_TOKEN"] = options.pop("hf_token")
@@ -98,7 +108,7 @@ class Cluster:
 
     def run(self, job: Callable[[Connection, int], Awaitable[None]], count: int, at_once: int) -> None:
         try:
-            self.server.run(job, count, max(at_once, 1))
+            self.server.run(job, count, max(at_once, 1), announces_waits=True)
         except NodeError:
             # A node that dies closes its connections just before it is known to have ended.
             if self._node and self._node.has_ended(within_seconds=1):
@@ -111,27 +121,36 @@ class Cluster:
         for adapter in filter(None, adapters):
             if by_name.setdefault(adapter.lora_name, adapter).lora_path != adapter.lora_path:
                 raise ValueError(f"`lora_request` has two adapters with the name {adapter.lora_name!r}")
+        # Another client, or a restart, may have changed them since the last call.
+        roots = {entry["id"]: entry["root"] for entry in self.server.call("/v1/models")["data"]} if by_name else {}
         for name, adapter in by_name.items():
             path = os.fspath(adapter.lora_path)
             path = os.path.abspath(path) if os.path.exists(path) else path
-            if not adapter.load_inplace and (not path or self._adapters.get(name) == path):
+            if not path and not adapter.load_inplace:
                 continue
-            roots = {entry["id"]: entry["root"] for entry in self.server.call("/v1/models")["data"]}
-            if adapter.load_inplace or roots.get(name) != path:
+            used = (path, adapter.lora_int_id)
+            earlier = self._adapters.get(name, used)
+            if adapter.load_inplace or roots.get(name) != path or earlier != used:
                 # The adapter of another client is replaced only on request.
-                replaces = adapter.load_inplace or name in self._adapters
-                self._load({"lora_name": name, "lora_path": path, "load_inplace": replaces})
-            self._adapters[name] = path
+                is_own = name in self._own_adapters and roots.get(name) == earlier[0]
+                self._load({"lora_name": name, "lora_path": path, "load_inplace": adapter.load_inplace or is_own})
+                self._own_adapters.add(name)
+            self._adapters[name] = used
 
     def _load(self, body: dict[str, Any]) -> None:
         try:
             self.server.call("/v1/load_lora_adapter", body)
-        except ValueError as error:
-            raise ValueError(f"`lora_request` {body['lora_name']!r} (it needs `enable_lora=True`): {error}") from None
+        except RequestError as error:
+            lacks_route = "load_lora_adapter" in str(error) or "--enable-lora" in str(error)
+            hint = " (it needs `enable_lora=True`)" if lacks_route else ""
+            raise RequestError(f"`lora_request` {body['lora_name']!r}{hint}: {error}", error.code) from None
 
 
-def _key_from_environment() -> str | None:
-    return os.environ.get("DISTKV_API_KEY") or os.environ.get("VLLM_API_KEY")
+def _api_key(options: dict[str, Any]) -> str | None:
+    key = options.pop("api_key", None) or os.environ.get("DISTKV_API_KEY") or os.environ.get("VLLM_API_KEY")
+    if key is not None and not isinstance(key, str):
+        raise TypeError(f"`api_key` must be one string, not a {type(key).__name__}")
+    return key
 
 
 def _number(options: dict[str, Any], variable: str, *names: str) -> int | None:

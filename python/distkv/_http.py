@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import resource
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -17,10 +18,12 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
-from .errors import NodeError, RequestError
+from .errors import NodeError, RequestError, Silence
 
 # How long a request is repeated while the cluster is overloaded or unavailable.
 WAIT_SECONDS = 600
+# How often a call says that it is repeating requests.
+ANNOUNCE_SECONDS = 60.0
 # File descriptors that are left to the script.
 SPARE_FILES = 256
 
@@ -30,22 +33,35 @@ class Server:
     # `unix:PATH`, or an HTTP or HTTPS address without `/v1`.
     url: str
     api_key: str | None = field(default=None, repr=False)
+    # A request is then repeated if its connection fails.
+    may_restart: bool = False
 
-    def call(self, path: str, body: object = None) -> Any:
+    def call(self, path: str, body: object = None, timeout_s: float | None = None) -> Any:
         replies = []
 
         async def job(connection: Connection, _: int) -> None:
-            replies.append(await connection.call(path, body))
+            try:
+                replies.append(await asyncio.wait_for(connection.call(path, body), timeout_s))
+            except asyncio.TimeoutError:
+                raise Silence(f"no reply from {self.url} within {timeout_s} s") from None
 
         self.run(job, 1, 1)
         return replies[0]
 
-    def run(self, job: Callable[[Connection, int], Awaitable[None]], count: int, at_once: int) -> None:
+    def run(
+        self, job: Callable[[Connection, int], Awaitable[None]], count: int, at_once: int, announces_waits: bool = False
+    ) -> None:
         """Runs `job` for each number below `count`. An exception or Ctrl-C cancels all requests."""
-        numbers = iter(range(count))
+        numbers, announced = iter(range(count)), -ANNOUNCE_SECONDS
+
+        def announce_wait(reason: str) -> None:
+            nonlocal announced
+            if time.monotonic() - announced >= ANNOUNCE_SECONDS:
+                announced = time.monotonic()
+                print(f"distkv: repeating requests for up to {WAIT_SECONDS} s: {reason}", file=sys.stderr)
 
         async def work() -> None:
-            connection = Connection(self)
+            connection = Connection(self, announce_wait if announces_waits else None)
             try:
                 for number in numbers:
                     await job(connection, number)
@@ -98,8 +114,8 @@ def _plain(value: object) -> object:
 class Connection:
     """Carries one request at a time. Closing it makes the node cancel that request."""
 
-    def __init__(self, server: Server) -> None:
-        self._server, self._address = server, urlsplit(server.url)
+    def __init__(self, server: Server, announce_wait: Callable[[str], None] | None = None) -> None:
+        self._server, self._address, self._announce_wait = server, urlsplit(server.url), announce_wait
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     def close(self) -> None:
@@ -116,7 +132,11 @@ class Connection:
                 status, headers, reply = await self._exchange(path, content)
             except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
                 self.close()
-                raise NodeError(f"no reply from {self._server.url}: {error}") from None
+                message = f"no reply from {self._server.url}: {error}"
+                if not self._server.may_restart or time.monotonic() > deadline:
+                    raise NodeError(message) from None
+                await self._wait(message, 1)
+                continue
             if status == 200:
                 return json.loads(reply) if "json" in headers.get("content-type", "") else None
             message, code = f"HTTP {status}: {reply[:200].decode(errors='replace')}", None
@@ -128,7 +148,12 @@ class Connection:
             # The node would close an idle connection meanwhile.
             self.close()
             pause = headers.get("retry-after", "")
-            await asyncio.sleep(int(pause) if pause.isdigit() else 1)
+            await self._wait(message, int(pause) if pause.isdigit() else 1)
+
+    async def _wait(self, reason: str, seconds: int) -> None:
+        if self._announce_wait:
+            self._announce_wait(reason)
+        await asyncio.sleep(seconds)
 
     async def _exchange(self, path: str, content: bytes | None) -> tuple[int, dict[str, str], bytes]:
         address, is_unix = self._address, self._address.scheme == "unix"

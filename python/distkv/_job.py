@@ -6,6 +6,7 @@ import hashlib
 import hmac
 import os
 import secrets
+import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Any, NoReturn
 
 from ._http import Server
 from ._node import Node
-from .errors import NodeError
+from .errors import NodeError, Silence
 
 # The variables with the rank and the size, in the order of crates/engine/src/node/rank.rs.
 LAUNCHERS = [
@@ -28,6 +29,8 @@ LAUNCHERS = [
 # Step IDs from this value up denote the batch script or an interactive shell.
 SLURM_OWN_STEPS = 0xFFFF_FFF0
 POLL_SECONDS = 0.5
+# A rank ends after this many polls without a reply. One would not do, because the job may have been suspended.
+SILENT_POLLS, POLL_TIMEOUT_SECONDS = 3, 20
 
 
 def rank() -> int | None:
@@ -63,9 +66,9 @@ def api_key(cluster_key_file: str | os.PathLike[str]) -> str:
     return hmac.new(Path(cluster_key_file).read_bytes().strip(), b"api key", hashlib.sha256).hexdigest()
 
 
-def instances(server: Server) -> list[dict[str, Any]]:
+def instances(server: Server, timeout_s: float | None = None) -> list[dict[str, Any]]:
     """The cluster's instances that have a model."""
-    return [instance for instance in server.call("/cluster")["instances"] if instance["role"] == "engine"]
+    return [row for row in server.call("/cluster", timeout_s=timeout_s)["instances"] if row["role"] == "engine"]
 
 
 def wait_for_ranks(server: Server) -> None:
@@ -78,20 +81,37 @@ def wait_for_ranks(server: Server) -> None:
 def follow(node: Node, api_key: str) -> NoReturn:
     """On the other ranks: lets the node work until rank 0's has ended, and then ends the script."""
     url = node.wait_until_ready()
-    leader = None
-    while url and not node.has_ended(POLL_SECONDS):
+    leader, silent_polls = None, 0
+    while url and silent_polls < SILENT_POLLS and not node.has_ended(POLL_SECONDS):
         try:
-            rows = [row for row in instances(Server(url, api_key)) if row["rank"] == 0 and row["state"] == "serving"]
+            rows = instances(Server(url, api_key), POLL_TIMEOUT_SECONDS)
+            rows = [row for row in rows if row["rank"] == 0 and row["state"] == "serving"]
             if rows:
                 leader = rows[0]["peers"]
             elif leader is None:
                 break
             else:
                 # A node that was paused is missing for a while, and then rejoins.
-                Server(f"http://{leader}").call("/version")
+                Server(f"http://{leader}").call("/version", timeout_s=POLL_TIMEOUT_SECONDS)
+            silent_polls = 0
+        except Silence:
+            silent_polls += 1
         except NodeError:
             break
     node.stop()
     if node.has_failed():
-        raise node.error()
-    raise SystemExit(0)
+        print(f"distkv: {node.error()}", file=sys.stderr)
+        _exit(1)
+    # MPI's launchers fail a job if a rank exits without this call.
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi and mpi.Is_initialized() and not mpi.Is_finalized():
+        mpi.Finalize()
+    _exit(0)
+
+
+def _exit(code: int) -> NoReturn:
+    """Runs no `finally` block and no exit handler of the script, which could overwrite the output of rank 0."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    os._exit(code)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -21,6 +22,8 @@ from .errors import NodeError
 ADDRESS = re.compile(r"^distkv: instance .*; (unix:.+|http://\S+) fabric ")
 # How many of the node's last lines an exception repeats.
 LINES_IN_ERRORS = 20
+# A node that has not ended this long after SIGTERM is killed. An orderly shutdown has a shorter limit of its own.
+STOP_SECONDS = 120
 
 
 def binary() -> str:
@@ -86,6 +89,9 @@ class Node:
             sys.stderr.write(line)
         # A node that starts several instances numbers their lines.
         line = line[len("[0] ") :] if line.startswith("[0] ") else line
+        if line.startswith("{"):
+            with suppress(ValueError, KeyError):
+                line = f"distkv: {json.loads(line)['message']}"
         if self.url is None and (found := ADDRESS.match(line)):
             self.url = found[1]
         if self.url and line.startswith("distkv: ready"):
@@ -109,10 +115,11 @@ class Node:
         return NodeError(f"the node {how}:\n{''.join(self._lines).rstrip()}")
 
     def stop(self) -> None:
-        """Waits for the node's orderly shutdown, which has its own time limit."""
         # A forked child has a copy of this object.
         if self._process and os.getpid() == self._owner and not self._ended.is_set():
             self._process.terminate()
+            # A stopped process handles no signal.
+            self._process.send_signal(signal.SIGCONT)
             # The garbage collector can run in any thread.
-            if threading.current_thread().name != "distkv-node":
-                self._ended.wait()
+            if threading.current_thread().name != "distkv-node" and not self._ended.wait(STOP_SECONDS):
+                self._process.kill()

@@ -25,7 +25,7 @@ RESERVED = (
 )
 # vLLM's defaults for options that DistKV has no use for. A script may spell them out.
 NEUTRAL: dict[str, Any] = {
-    "cpu_offload_gb": 0,
+    "additional_config": {},
     "allowed_local_media_path": "",
     "hf_token": True,
     "logits_processors": [],
@@ -64,6 +64,8 @@ def command_line(model: str, options: Mapping[str, Any]) -> list[str]:
 def _text(name: str, value: object) -> str:
     if isinstance(value, (str, os.PathLike)):
         return os.fsdecode(value)
+    if type(value).__module__ == "torch" and type(value).__name__ == "dtype":
+        return str(value)[len("torch.") :]
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         value = {key: item for key, item in dataclasses.asdict(value).items() if item is not None}
     try:

@@ -29,6 +29,16 @@ def prompt_list(prompts: Any) -> Sequence[Any]:
     return [listed] if listed and isinstance(listed[0], numbers.Integral) else listed
 
 
+def check_prompts(prompts: Sequence[Any]) -> None:
+    """Finds a prompt of the wrong type, such as the NaN of an empty cell, before anything is computed."""
+    for index, prompt in enumerate(prompts):
+        content = text_or_tokens(prompt)
+        is_list = isinstance(content, (list, tuple, range)) or getattr(content, "ndim", 0) == 1
+        if not isinstance(content, str) and not (is_list and all(hasattr(it, "__index__") for it in content[:1])):
+            expected = "a text, a list of token ids or a dictionary"
+            raise TypeError(f"prompt {index}: a prompt is {expected}, not {content!r:.80}")
+
+
 def for_each(name: str, value: Any, count: int) -> Sequence[Any]:
     """An argument may have one value for all prompts, or one for each."""
     if not isinstance(value, Sequence):
@@ -65,7 +75,8 @@ def sampling(params: SamplingParams, route: str, default_seed: int | None) -> di
     if params.structured_outputs:
         fields["structured_outputs"] = given(**vars(params.structured_outputs))
     if params.logit_bias:
-        fields["logit_bias"] = {str(token): bias for token, bias in params.logit_bias.items()}
+        # As in vLLM, where -inf is a common way to ban a token.
+        fields["logit_bias"] = {str(token): min(max(bias, -100), 100) for token, bias in params.logit_bias.items()}
     if params.logprobs is not None and route == CHAT:
         fields.update(logprobs=True, top_logprobs=params.logprobs)
     fields.setdefault("max_tokens", -1)
@@ -92,8 +103,6 @@ def completion(prompt: Any) -> tuple[str, dict[str, Any]]:
     images = media.get("image", [])
     parts = [_image_part(image) for image in (images if isinstance(images, (list, tuple)) else [images])]
     if not parts:
-        if not isinstance(content, str) and len(content) > 0 and not isinstance(content[0], numbers.Integral):
-            raise TypeError(f"a prompt is a text, a list of token ids or a dictionary, not {content!r:.80}")
         return COMPLETIONS, {**fields, "prompt": content}
     if not isinstance(content, str):
         raise unsupported("prompt_token_ids", "a prompt with images must be a text")

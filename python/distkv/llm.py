@@ -14,7 +14,7 @@ from ._cluster import Cluster
 from ._http import Connection
 from ._progress import progress
 from ._requests import CHAT, for_each, given
-from .errors import RequestError, unsupported
+from .errors import DistKVError, RequestError, unsupported
 from .inputs import TextPrompt, TokensPrompt
 from .lora.request import LoRARequest
 from .outputs import (
@@ -68,7 +68,7 @@ class LLM:
         self.close()
 
     def get_tokenizer(self) -> Tokenizer:
-        return Tokenizer(self._cluster.server, self._cluster.model)
+        return Tokenizer(self._cluster)
 
     def get_default_sampling_params(self) -> SamplingParams:
         """Its sampling fields are `None`, which leaves them to the model's `generation_config.json`."""
@@ -91,6 +91,7 @@ class LLM:
     ) -> list[RequestOutput]:
         """Continues each prompt. The results are in the order of the prompts."""
         listed = _requests.prompt_list(prompts)
+        _requests.check_prompts(listed)
         common = {**_requests.tokenization(tokenization_kwargs), **given(mm_processor_kwargs=mm_processor_kwargs)}
 
         def request(index: int) -> tuple[str, dict[str, Any], str | None]:
@@ -121,6 +122,9 @@ class LLM:
         if chat_template_content_format not in ("auto", "string"):
             raise unsupported("chat_template_content_format", "text is given to a template as a string")
         listed: Sequence[Any] = [messages] if messages and isinstance(messages[0], Mapping) else messages
+        for index, conversation in enumerate(listed):
+            if not isinstance(conversation, Sequence) or not all(isinstance(it, Mapping) for it in conversation):
+                raise TypeError(f"conversation {index}: a conversation is a list of dictionaries")
         common = given(
             chat_template=chat_template,
             add_generation_prompt=add_generation_prompt,
@@ -225,15 +229,20 @@ class LLM:
                 reply = await _within_context(connection, route, body)
             except RequestError as error:
                 raise RequestError(f"prompt {index}: {error}", error.code) from None
-            results[index] = result = _replies.request_output(ids[index], text, reply, params, adapter)
+            result = _replies.request_output(ids[index], text, reply, params, adapter)
             if route == CHAT and text is None:
                 result.prompt = await self._decode(connection, result.prompt_token_ids)
             if params.detokenize:
                 await self._name_tokens(connection, result)
+            results[index] = result
             advance(1)
 
-        with progress(use_tqdm, count) as advance:
-            self._cluster.run(job, count, self._cluster.sequences // choices)
+        try:
+            with progress(use_tqdm, count) as advance:
+                self._cluster.run(job, count, self._cluster.sequences // choices)
+        except DistKVError as error:
+            error.outputs = [results.get(index) for index in range(count)]
+            raise
         return [results[index] for index in range(count)]
 
     async def _decode(self, connection: Connection, tokens: list[int]) -> str:
@@ -287,6 +296,7 @@ class LLM:
 
 def _inputs(prompts: Any) -> list[Any]:
     listed = _requests.prompt_list(prompts)
+    _requests.check_prompts(listed)
     for prompt in listed:
         for name in prompt.keys() & {"multi_modal_data", "cache_salt"} if isinstance(prompt, Mapping) else ():
             raise unsupported(name, "the prompt of an embedding, a class or a score is only text or token ids")

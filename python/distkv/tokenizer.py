@@ -3,22 +3,61 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from functools import cached_property
+from typing import Any, Dict
+from urllib.parse import quote
 
 from . import _requests
-from ._http import Server
+from ._cluster import Cluster
 from .errors import unsupported
 
 
+class Encoding(Dict[str, Any]):
+    @property
+    def input_ids(self) -> Any:
+        return self["input_ids"]
+
+
 class Tokenizer:
-    def __init__(self, server: Server, model: str) -> None:
-        self._server, self._model = server, model
+    def __init__(self, cluster: Cluster) -> None:
+        # The reference keeps the node running.
+        self._cluster, self._server, self._model = cluster, cluster.server, cluster.model
+
+    def __call__(self, text: str | Sequence[str], add_special_tokens: bool = True) -> Encoding:
+        if isinstance(text, str):
+            return Encoding(input_ids=self.encode(text, add_special_tokens))
+        return Encoding(input_ids=[self.encode(one, add_special_tokens) for one in text])
+
+    @cached_property
+    def _info(self) -> dict[str, Any]:
+        return dict(self._server.call(f"/tokenizer_info?model={quote(self._model)}"))
+
+    @property
+    def bos_token(self) -> str | None:
+        return self._info["bos_token"] or None
+
+    @property
+    def eos_token(self) -> str | None:
+        return self._info["eos_token"] or None
+
+    @cached_property
+    def bos_token_id(self) -> int | None:
+        return self._id(self.bos_token)
+
+    @cached_property
+    def eos_token_id(self) -> int | None:
+        return self._id(self.eos_token)
+
+    def _id(self, special_token: str | None) -> int | None:
+        return None if special_token is None else self.encode(special_token, add_special_tokens=False)[-1]
 
     def encode(self, text: str, add_special_tokens: bool = True) -> list[int]:
         return self._tokenize(prompt=text, add_special_tokens=add_special_tokens)
 
-    def decode(self, token_ids: Sequence[int]) -> str:
-        return str(self._server.call("/detokenize", {"model": self._model, "tokens": token_ids})["prompt"])
+    def decode(self, token_ids: int | Sequence[int], skip_special_tokens: bool = False) -> str:
+        tokens = token_ids if hasattr(token_ids, "__len__") else [token_ids]
+        body = {"model": self._model, "tokens": tokens, "skip_special_tokens": skip_special_tokens}
+        return str(self._server.call("/detokenize", body)["prompt"])
 
     def apply_chat_template(
         self,

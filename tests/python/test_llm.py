@@ -271,6 +271,29 @@ class Requests(unittest.TestCase):
             with self.subTest(name), self.assertRaisesRegex((ValueError, TypeError), name):
                 call()
 
+    def test_a_bad_prompt_is_found_first_or_leaves_the_finished_results(self):
+        for bad in (float("nan"), None, ["a"], {"prompt": 5}):
+            with self.assertRaisesRegex(TypeError, "prompt 1: "):
+                self.llm.generate([[5] * 2048, bad])
+        with self.assertRaisesRegex(TypeError, "conversation 0"):
+            self.llm.chat("hello")
+        with self.assertRaises(RequestError) as caught:
+            self.llm.generate([[5]] * 2000 + [[5] * 2048], SamplingParams(max_tokens=1))
+        outputs = caught.exception.outputs
+        self.assertEqual((len(outputs), outputs[0].prompt_token_ids, outputs[-1]), (2001, [5], None))
+
+    def test_an_infinite_bias_bans_a_token(self):
+        token = self.one("ab").outputs[0].token_ids[0]
+        self.assertNotIn(token, self.one("ab", logit_bias={token: float("-inf")}).outputs[0].token_ids)
+
+    def test_a_tokenizer_has_the_usual_attributes_and_keeps_its_node(self):
+        tokenizer = LLM(os.environ["TEST_MODEL"], log_format="json").get_tokenizer()
+        gc.collect()
+        self.assertEqual((tokenizer.eos_token, tokenizer.eos_token_id, tokenizer.decode(2)), ("<|im_end|>", 2, "<|im_end|>"))
+        tokens = tokenizer("Hi<|im_end|>").input_ids
+        self.assertEqual(tokenizer(["Hi<|im_end|>"])["input_ids"], [tokens])
+        self.assertEqual(tokenizer.decode(tokens, skip_special_tokens=True), "Hi")
+
     def test_a_call_works_within_an_event_loop(self):
         async def in_notebook():
             return self.one("ab")
@@ -354,6 +377,59 @@ except KeyboardInterrupt:
         self.assertEqual(process.stdout.readline(), "running\n")
         os.killpg(process.pid, signal.SIGINT)
         self.assertEqual((process.stdout.read().splitlines()[-1], process.wait()), ("3", 0))
+
+    def test_forked_workers_draw_different_samples(self):
+        process = self.script("""
+import multiprocessing
+llm = LLM(model)
+def sample(_):
+    return tuple(llm.generate('a', SamplingParams(max_tokens=8, ignore_eos=True))[0].outputs[0].token_ids)
+with multiprocessing.get_context('fork').Pool(1, maxtasksperchild=1) as pool:
+    print(len(set(pool.map(sample, range(3), 1))))
+""")
+        self.assertEqual(process.communicate(timeout=TIMEOUT_S)[0], "3\n")
+
+    def test_a_stopped_node_ends_too(self):
+        with LLM(self.model):
+            os.kill(nodes_of(self.model)[0], signal.SIGSTOP)
+        self.assertEqual(nodes_of(self.model), [])
+
+    def test_other_ranks_run_no_finally_block(self):
+        process = self.script("try:\n    LLM(model)\nfinally:\n    print('saved')", *MPIRUN, "-np", "2")
+        self.assertEqual((process.communicate(timeout=TIMEOUT_S)[0], process.returncode), ("saved\n", 0))
+
+    def adapter(self, name, seed):
+        run(sys.executable, ROOT / "scripts/random_adapter.py", self.model, WORK / name, "--seed", str(seed))
+        return str(WORK / name)
+
+    def test_adapters_follow_their_ids_their_owners_and_a_restart(self):
+        def logprob(llm, *adapter):
+            (output,) = llm.generate("a", SamplingParams(temperature=0, logprobs=0), lora_request=LoRARequest(*adapter))
+            return output.outputs[0].cumulative_logprob
+
+        socket = WORK / "restarted.sock"
+        command = [binary(), "serve", self.model, f"--uds={socket}", "--enable-lora", "--batch-invariant"]
+
+        def start():
+            process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
+            self.addCleanup(process.wait)
+            self.addCleanup(process.terminate)
+            return process
+
+        server = start()
+        until("the server", socket.exists)
+        owner, other, path = LLM(url=f"unix:{socket}"), LLM(url=f"unix:{socket}"), self.adapter("trained", 1)
+        first = logprob(owner, "a", 1, path)
+        self.adapter("trained", 2)
+        second = logprob(owner, "a", 2, path)
+        self.assertNotEqual(first, second)
+        self.assertEqual(logprob(other, "a", 2, path), second)
+        with self.assertRaisesRegex(RequestError, "`lora_request` 'a': "):
+            logprob(other, "a", 2, self.adapter("foreign", 3))
+        server.terminate()
+        server.wait()
+        start()
+        self.assertEqual(logprob(owner, "a", 2, path), second)
 
     def test_ranks_share_the_work_and_only_rank_0_goes_on(self):
         body = """

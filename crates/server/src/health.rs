@@ -174,7 +174,7 @@ pub(super) async fn tokenize(
         fields.get("messages").map(|_| Conversation::read(&fields, &*text, model.policy)).transpose()?;
     if let Some(conversation) = &mut conversation {
         let salt = cache::salts(&fields, caller)?.of(model.isolates_keys);
-        conversation.load_images(&state, (caller, model), salt).await?;
+        conversation.load_images(&state, caller, model, salt).await?;
     }
     blocking(move || {
         let tokens = match (conversation, fields.string("prompt")) {
@@ -236,7 +236,7 @@ pub(super) async fn detokenize(
     let tokens = token_ids("tokens", tokens, model.input_vocab)?;
     let prompt = model
         .text
-        .decode(&tokens, false)
+        .decode(&tokens, fields.flag("skip_special_tokens")?)
         .map_err(|error| ApiError::field("tokens", format!("cannot detokenize `tokens`: {error:#}")))?;
     Ok(Json(json!({"prompt": prompt})).into_response())
 }

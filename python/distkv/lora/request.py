@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class LoRARequest:
-    """The adapter is loaded at its first use. DistKV identifies it by `lora_name`, and does not use `lora_int_id`."""
+    """The adapter is loaded at its first use. It is read again if its name comes with another path or id."""
 
     lora_name: str
     lora_int_id: int

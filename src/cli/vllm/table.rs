@@ -143,7 +143,7 @@ const RULES: &[(&str, Rule)] = &[
     ("--tokenizer", Rule::Refused("the model's own tokenizer is used; put tokenizer.json in its directory")),
     ("--weight-transfer-config", Rule::Refused("weights are not received over NCCL; use checkpoints or adapters")),
     ("--kv-transfer-config", Rule::Refused("KV connectors are not implemented; nodes share KV with --join")),
-    ("--cpu-offload-gb", Rule::Refused("only experts can stay in host memory; use --host-experts")),
+    ("--cpu-offload-gb", Rule::OnlyDefault(&["0", "0.0"], "only experts can stay in host memory; use --host-experts")),
     ("--middleware", Rule::Refused(NO_PLUGINS)),
     ("--reasoning-parser-plugin", Rule::Refused(NO_PLUGINS)),
     ("--tool-parser-plugin", Rule::Refused(NO_PLUGINS)),
