@@ -259,8 +259,8 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
     let monitor = Monitor::new(stats, cluster, model.as_ref().map_or("", |model| &model.name));
     let Some(Model { engine, text, name, root, aliases, max_len, vocab, hidden, eos, defaults, embedding }) = model
     else {
-        let models = (residence(&member, None), Vec::new());
-        return ServerState::new(member, models, monitor, ready);
+        let residence = residence(&member, None);
+        return ServerState::new(member, residence, Vec::new(), monitor, ready);
     };
     let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
     let own = OwnModel { names, root, adapters, routes, reuses_prefixes: true };
@@ -299,8 +299,8 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
         discovers_until: Instant::now(),
         activity,
     };
-    let models = (residence(&member, Some(&own)), vec![(own, packed)]);
-    ServerState::new(member, models, monitor, ready).with_instance(instance)
+    let residence = residence(&member, Some(&own));
+    ServerState::new(member, residence, vec![(own, packed)], monitor, ready).with_instance(instance)
 }
 
 /// That of a node whose fixed `model` has been loaded.

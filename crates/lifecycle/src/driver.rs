@@ -201,7 +201,7 @@ impl<O: Options> Driver<O> {
         let (started, opened) = (Instant::now(), self.around.opener.take(model).context("no files are open"));
         let seat = self.seats.get(grant.seat, &self.around.residence).await;
         let vacant = seat.as_ref().ok().cloned();
-        let start = async { self.start_instance((model, opened?), (seat?, grant)).await };
+        let start = async { self.start_instance(model, opened?, seat?, grant).await };
         let Err(error) = start.await else { return Ok(()) };
         let Surroundings { options, residence, .. } = &self.around;
         if residence.is_starting() && !options.settings().has_several_models {
@@ -215,11 +215,7 @@ impl<O: Options> Driver<O> {
         Ok(())
     }
 
-    async fn start_instance(
-        &mut self,
-        (model, opened): (usize, Opened<O>),
-        (seat, grant): (Node, Grant),
-    ) -> Result<()> {
+    async fn start_instance(&mut self, model: usize, opened: Opened<O>, seat: Node, grant: Grant) -> Result<()> {
         let (Surroundings { node, config, room, state, residence, list, rank, ranks, progress, .. }, started) =
             (&self.around, Instant::now());
         let has_only_weights = grant.has_only_weights;

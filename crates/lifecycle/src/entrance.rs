@@ -48,7 +48,7 @@ impl Entrance {
         let (settings, rank) = (options.settings(), role.rank.as_ref());
         let (mut bootstrap, ranks, mut loaders) = match role.formation.take() {
             Some(Formation { bootstrap, group, loaders, config, rank, .. }) => {
-                (bootstrap, Some(Arc::new(Ranks::new(group, (config, rank), &settings))), loaders)
+                (bootstrap, Some(Arc::new(Ranks::new(group, config, rank, &settings))), loaders)
             }
             None => (settings.join.bootstrap(rank, &settings.fabric.cluster)?, None, None),
         };
@@ -66,7 +66,7 @@ impl Entrance {
         if let (Some(rank), None) = (rank, &ranks) {
             loaders = loaders::meet(&settings, rank, &mut bootstrap);
         }
-        let config = options.node_config(rank, &bootstrap, (address, &url))?;
+        let config = options.node_config(rank, &bootstrap, address, &url)?;
         Ok(Self { bootstrap, config, ranks, loaders, server, url, progress, is_for_peers })
     }
 }
@@ -81,7 +81,7 @@ pub struct Joining {
 
 impl Joining {
     /// For a `node` in a job of this many `nodes`.
-    pub fn new(bootstrap: Bootstrap, settings: &Settings, (node, nodes): (&Node, usize), takes_updates: bool) -> Self {
+    pub fn new(bootstrap: Bootstrap, settings: &Settings, node: &Node, nodes: usize, takes_updates: bool) -> Self {
         let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
         Self { bootstrap, min_members: settings.min_members.unwrap_or(joins.into()).max(nodes - 1), takes_updates }
     }

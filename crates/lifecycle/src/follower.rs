@@ -29,14 +29,14 @@ pub fn run<O: Options>(models: Arc<[O]>, formation: Formation) -> anyhow::Result
         let _dropped_last = sender;
         let mut prepare = |order: Load<O::Words>| {
             let options = order.options(&models)?;
-            let (mut config, files) = (options.node_config(Some(&rank), &bootstrap, (None, ""))?, options.open()?);
+            let (mut config, files) = (options.node_config(Some(&rank), &bootstrap, None, "")?, options.open()?);
             let mut parts = options.model_parts(Some(&rank), &files, order.host_tiers, &mut config)?;
             load::share_reading(&mut parts, loaders.take(), &files)?;
             parts.progress = Box::new(drop);
             anyhow::Ok((options, config, parts))
         };
         // Every error ends the ranks' watch.
-        let ranks = Ranks::new(group, (config, rank.clone()), &models[0].settings());
+        let ranks = Ranks::new(group, config, rank.clone(), &models[0].settings());
         while let Ok((order, group)) = ranks.follow::<O>() {
             match group.map(|group| (prepare(order), group)) {
                 Ok((Ok((options, config, parts)), group)) => {

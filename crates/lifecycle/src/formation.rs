@@ -67,7 +67,7 @@ impl Formation {
             if rank.is_single_host() || settings.has_several_models { Vec::new() } else { weights::listen(&config)? };
         member.loader = for_weights.iter().map(|transport| transport.address().0).collect();
         let (job, mut children) = (meeting.as_ref().and_then(|meeting| meeting.job), Children::default());
-        let mut assignment = meet(&config, member, rank.size, (meeting, inherited), &mut children)?;
+        let mut assignment = meet(&config, member, rank.size, meeting, inherited, &mut children)?;
         let bootstrap = match assignment.seed {
             Some(seed) if settings.join.join.is_empty() => Bootstrap::of_leader(&rank, listen.ip(), seed, job),
             _ => settings.join.bootstrap(None, &settings.fabric.cluster)?,
@@ -100,7 +100,8 @@ fn meet(
     config: &NodeConfig,
     member: Member,
     size: u32,
-    (meeting, inherited): (Option<Bootstrap>, Option<Address>),
+    meeting: Option<Bootstrap>,
+    inherited: Option<Address>,
     children: &mut Children,
 ) -> Result<Assignment> {
     let transport = rendezvous::bind(config)?;

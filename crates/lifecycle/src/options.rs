@@ -87,12 +87,13 @@ pub trait Options: Clone + Send + Sync + 'static {
         any_port_of: Option<IpAddr>,
     ) -> impl Future<Output = Result<(Listener, String)>>;
 
-    /// `http` is the server's bound address, and its URL.
+    /// `http` is the server's bound address, and `url` its printed form.
     fn node_config(
         &self,
         rank: Option<&Rank>,
         bootstrap: &Bootstrap,
-        http: (Option<SocketAddr>, &str),
+        http: Option<SocketAddr>,
+        url: &str,
     ) -> Result<NodeConfig>;
 
     /// Adds the limits and the keys of the HTTP server.

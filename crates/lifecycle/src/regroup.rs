@@ -58,7 +58,7 @@ impl<W: Clone> Load<W> {
 
 impl Ranks {
     /// `config` is for the transports between the ranks.
-    pub fn new(first: Group, (config, rank): (NodeConfig, Rank), settings: &Settings) -> Self {
+    pub fn new(first: Group, config: NodeConfig, rank: Rank, settings: &Settings) -> Self {
         let (watch, config) = (first.watch().clone(), (config, rank, settings.device));
         Self { watch, orders: Mutex::new(Some(first)), is_fixed: settings.is_fixed, config }
     }

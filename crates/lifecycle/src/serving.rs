@@ -69,12 +69,18 @@ pub struct Serving<O: Options> {
     drain_limit: Duration,
 }
 
+/// Whether the node has joined the cluster, for each of the two parts that wait for it.
+struct Joined {
+    for_server: Arc<AtomicBool>,
+    for_driver: watch::Sender<bool>,
+}
+
 /// What remains of the start once the server is open.
 struct Startup {
     joining: Joining,
     residence: Arc<Residence>,
     /// The server and the driver read these.
-    has_joined: (Arc<AtomicBool>, watch::Sender<bool>),
+    has_joined: Joined,
     /// On rank 0: the node's models, the number of nodes in the job, and how many models each keeps resident.
     job: Option<(Vec<KnownModel>, usize, usize)>,
 }
@@ -99,21 +105,24 @@ impl<O: Options> Serving<O> {
         let memory = bytes.map(|bytes| Instance::lender(&config, bytes)).transpose()?;
 
         let room = O::room(models, role.rank.as_ref())?;
-        let (residence, orders) =
-            residence(&settings, (&node, &config), (&entries, room, role.nodes), progress.clone());
+        let (residence, orders) = residence(&settings, &node, &config, &entries, room, role.nodes, progress.clone());
         let (ready, (joined, has_joined)) = (Arc::new(AtomicBool::new(false)), watch::channel(false));
         let monitor = report::monitor(memory.as_ref().map_or_else(|| Observed::from(&node), Observed::from), None);
         let own = entries.iter().map(|entry| (entry.own.clone(), entry.packed.clone())).collect();
-        let state =
-            ServerState::new(member(&settings, &node, &config), (residence.clone(), own), monitor, ready.clone());
+        let state = ServerState::new(member(&settings, &node, &config), residence.clone(), own, monitor, ready.clone());
         let clearing = node.clone();
         let state = Arc::new(options.configure(state.with_cache_clearer(move |limit| clearing.clear_cache(limit)))?);
 
         let takes_updates = entries.iter().any(|entry| entry.own.routes.takes_updates());
-        let joining = Joining::new(bootstrap, &settings, (&node, role.nodes), takes_updates);
+        let joining = Joining::new(bootstrap, &settings, &node, role.nodes, takes_updates);
         let known = || entries.iter().map(|entry| entry.known.clone()).collect();
         let job = (config.rank == 0).then(|| (known(), role.nodes, room.max_resident.into()));
-        let startup = Startup { joining, residence: residence.clone(), has_joined: (ready, joined), job };
+        let startup = Startup {
+            joining,
+            residence: residence.clone(),
+            has_joined: Joined { for_server: ready, for_driver: joined },
+            job,
+        };
         if purpose == Purpose::BatchRunner {
             Startup::set_joined(&startup.has_joined);
         }
@@ -202,7 +211,7 @@ impl<O: Options> Serving<O> {
 }
 
 impl Startup {
-    fn set_joined((for_server, for_driver): &(Arc<AtomicBool>, watch::Sender<bool>)) {
+    fn set_joined(Joined { for_server, for_driver }: &Joined) {
         for_server.store(true, Ordering::Release);
         for_driver.send_replace(true);
     }
@@ -226,8 +235,11 @@ impl Startup {
 
 fn residence<O: Options>(
     settings: &Settings,
-    (node, config): (&Node, &NodeConfig),
-    (entries, room, nodes): (&[Entry<O>], Room, usize),
+    node: &Node,
+    config: &NodeConfig,
+    entries: &[Entry<O>],
+    room: Room,
+    nodes: usize,
     progress: Arc<LoadProgress>,
 ) -> (Arc<Residence>, mpsc::UnboundedReceiver<Order>) {
     let (models, publishing) = (Vec::from_iter(entries.iter().map(|entry| entry.known.clone())), node.clone());

@@ -197,7 +197,7 @@ impl Admission {
 
     /// Makes a request with a resident context the head of the queue, if it may pass the present one.
     fn prefer_resident(&mut self, queue: &mut Queue, admitted: &[Sequence], memory: &Memory) {
-        let flow = self.affinity.preferred(queue, admitted, memory, (&self.tiers, &*self.locator));
+        let flow = self.affinity.preferred(queue, admitted, memory, &self.tiers, &*self.locator);
         if let Some(s) = flow.and_then(|flow| queue.waiting.pop(flow)) {
             queue.waiting.push_front(s);
         }

@@ -150,7 +150,8 @@ impl CacheAffinity {
         queue: &mut Queue,
         admitted: &[Sequence],
         memory: &Memory,
-        (tiers, locator): (&Tiers, &dyn Locator),
+        tiers: &Tiers,
+        locator: &dyn Locator,
     ) -> Option<Flow> {
         queue.waiting.iter().nth(1)?;
         let (shares, available) = (queue.shares(admitted), memory.available(admitted));

@@ -127,10 +127,10 @@ mod tests {
         for _ in 0..200 {
             in_flight.push_back(chunk.rows());
             assert!(step(chunk.rows(), 0) < 12.0 * MS, "{} rows", chunk.rows());
-            if in_flight.len() == 8 {
-                if let Some(rows) = in_flight.pop_front() {
-                    chunk.observe(rows, step(rows, 0), 4.0 * MS);
-                }
+            if in_flight.len() == 8
+                && let Some(rows) = in_flight.pop_front()
+            {
+                chunk.observe(rows, step(rows, 0), 4.0 * MS);
             }
         }
         assert!(step(chunk.rows(), 0) > 8.0 * MS, "{} rows", chunk.rows());

@@ -68,11 +68,11 @@ pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence, kind: HeadKind) {
     steps.resize_with(steps.len().max(indices.end), Batch::default);
     for (index, depth) in indices.zip(0..) {
         steps[index].head.kind = if index == 0 { StepKind::HeadKv } else { StepKind::Draft };
-        let place = match kind {
+        let (position, keys) = match kind {
             HeadKind::OwnKv => (start - 1 + depth, start + depth),
             HeadKind::SharedKv => (start, start),
         };
-        token = CHOSEN | add_row(&mut steps[index], s, place, token, saved);
+        token = CHOSEN | add_row(&mut steps[index], s, position, keys, token, saved);
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) fn finish(batch: &mut Batch) {
 }
 
 /// Adds the row of `position`, which attends to the first `keys` tokens, to a step of the head. Returns its index.
-fn add_row(step: &mut Batch, s: &Sequence, (position, keys): (usize, usize), next_token: u32, saved: u32) -> u32 {
+fn add_row(step: &mut Batch, s: &Sequence, position: usize, keys: usize, next_token: u32, saved: u32) -> u32 {
     let (row, run, size) = (step.tokens.len() as u32, step.runs.len() as u32, s.block_tokens());
     let block = s.blocks.full.attended_locally(position / size).expect("an incomplete block is local").index;
     step.tokens.push(next_token);

@@ -107,7 +107,7 @@ impl Loads {
                     let mut cache = memory.pool.cache();
                     let blocks = names.into_iter().map_while(|name| Some((name, cache.allocate()?))).collect();
                     drop(cache);
-                    plan.ticket = self.submit(now, s.id, source, (blocks, Vec::new()), memory);
+                    plan.ticket = self.submit(now, s.id, source, blocks, Vec::new(), memory);
                 }
             }
         }
@@ -119,7 +119,8 @@ impl Loads {
         now: Duration,
         seq: SeqId,
         source: Source,
-        (blocks, indices): (Vec<(BlockName, BlockRef)>, Vec<usize>),
+        blocks: Vec<(BlockName, BlockRef)>,
+        indices: Vec<usize>,
         memory: &mut Memory,
     ) -> Option<u64> {
         if blocks.is_empty() {
@@ -168,7 +169,7 @@ impl Loads {
         }
         drop(cache);
         let continues = spills > 0 && !blocks.is_empty();
-        plan.ticket = self.submit(now, s.id, *source, (blocks, indices), memory);
+        plan.ticket = self.submit(now, s.id, *source, blocks, indices, memory);
         if continues {
             *listed = ranges(rest);
         } else {
@@ -184,7 +185,8 @@ impl Loads {
         mut loaded: Loaded,
         admitted: &mut [Sequence],
         memory: &mut Memory,
-        (locator, stats): (&mut dyn Locator, &mut CacheStats),
+        locator: &mut dyn Locator,
+        stats: &mut CacheStats,
     ) {
         let Some(InFlight { seq, load, indices, started }) = self.in_flight.remove(&loaded.ticket) else { return };
         assert_eq!(loaded.found.len(), load.blocks.len(), "a load reports on each of its blocks");

@@ -261,7 +261,7 @@ impl Memory {
     pub fn finish_step(&mut self, s: &mut Sequence) {
         let Some(step) = s.progress.flight.pop() else { return };
         step.blocks.into_iter().for_each(|block| self.pool.cache().release_duplicate(block));
-        self.actions.extend(step.repayments.into_iter().map(shrink));
+        self.actions.extend(step.repayments.into_iter().map(|(key, keep)| shrink(key, keep)));
     }
 
     /// Releases all of a sequence's blocks and loans. Named blocks stay as cache, locally and at the creditors.
@@ -316,7 +316,7 @@ impl Memory {
     pub fn return_blocks(&mut self, s: &mut Sequence, sizes: Vec<(LoanKey, usize)>) {
         match s.progress.flight.last_reader() {
             Some(step) => step.repayments.extend(sizes),
-            None => self.actions.extend(sizes.into_iter().map(shrink)),
+            None => self.actions.extend(sizes.into_iter().map(|(key, keep)| shrink(key, keep))),
         }
     }
 
@@ -344,6 +344,6 @@ impl Memory {
     }
 }
 
-fn shrink(((creditor, loan), keep): (LoanKey, usize)) -> Action {
+fn shrink((creditor, loan): LoanKey, keep: usize) -> Action {
     if keep == 0 { Action::Repay { creditor, loan } } else { Action::Shrink { creditor, loan, keep } }
 }

@@ -271,7 +271,7 @@ impl Migrations {
         }
         for index in 0..self.plan.len() {
             let (entry, ticket) = (&self.plan[index], self.next_ticket + 1);
-            let Some(pair) = self.relayed(entry) else { continue };
+            let Some((from, to)) = self.relayed(entry) else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == entry.migration.request) else { continue };
             let rest = (entry.migration.blocks as usize).saturating_sub(entry.requested);
             let count = rest.min(self.installment()).min(relay::MAX_BLOCKS);
@@ -279,7 +279,7 @@ impl Migrations {
             if count > 0
                 && s.is_steady()
                 && !is_moving
-                && let Some(relay) = Relay::begin(ticket, s, pair, count, memory)
+                && let Some(relay) = Relay::begin(ticket, s, from, to, count, memory)
             {
                 self.next_ticket = ticket;
                 self.plan[index].requested += relay.blocks.len();
@@ -311,7 +311,7 @@ impl Migrations {
         if !self.relays[index].handle_stored(stored) {
             match self.relays.remove(index) {
                 Relay { seq, to, is_copy: true, .. } => self.replication.fail(seq, to),
-                Relay { seq, from, to, .. } => self.record_relay(seq, (from.0, to), 0),
+                Relay { seq, from, to, .. } => self.record_relay(seq, from.0, to, 0),
             }
         }
     }
@@ -320,17 +320,19 @@ impl Migrations {
     pub fn switch_creditor(
         &mut self,
         s: &mut Sequence,
-        (from, to): (LoanKey, InstanceId),
+        from: LoanKey,
+        to: InstanceId,
         pinned: Vec<HeldLoan>,
         memory: &mut Memory,
     ) {
         let moved = relay::switch_creditor(s, from, pinned, memory);
-        self.record_relay(s.id, (from.0, to), moved);
+        self.record_relay(s.id, from.0, to, moved);
     }
 
-    fn record_relay(&mut self, seq: SeqId, pair: (InstanceId, InstanceId), moved: usize) {
+    fn record_relay(&mut self, seq: SeqId, from: InstanceId, to: InstanceId, moved: usize) {
+        let pair = (from, to);
         if moved == 0 && self.detours.insert(pair) {
-            tracing::debug!(from = %pair.0, to = %pair.1, "a direct migration failed; moving blocks by way of home");
+            tracing::debug!(%from, %to, "a direct migration failed; moving blocks by way of home");
         }
         self.sent += moved as u64;
         for entry in self.plan.iter_mut().filter(|it| it.migration.request == seq && it.creditors() == Some(pair)) {

@@ -6,8 +6,10 @@
 //! How much slowdown is too much follows from the price. Doubling the rate halves the steps for which the waiting requests
 //! lack the memory, and slows the running ones. While no request waits, nothing is gained by a rate above [`CALM_TOKENS`].
 
-/// The slowdown of a step from which migrations are blamed for it, and the most that is accepted however many requests wait.
-const TOLERANCE: [f64; 2] = [0.1, 0.5];
+/// The slowdown of a step from which migrations are blamed for it.
+const MIN_SLOWDOWN: f64 = 0.1;
+/// The most slowdown that is accepted, however many requests wait.
+const MAX_SLOWDOWN: f64 = 0.5;
 /// The most tokens per step while no request waits.
 const CALM_TOKENS: usize = 256;
 /// Minimum rate, so that every plan eventually finishes.
@@ -28,7 +30,7 @@ impl Pace {
     /// A maximum of 0 disables migrations.
     pub fn new(max_rate: usize, block_tokens: usize) -> Self {
         let limits = [Self::calm_rate(max_rate, block_tokens), max_rate];
-        Self { limits, max_rate: limits[0] as f64, tolerance: TOLERANCE[0], rate: max_rate.min(1) as f64, credit: 0.0 }
+        Self { limits, max_rate: limits[0] as f64, tolerance: MIN_SLOWDOWN, rate: max_rate.min(1) as f64, credit: 0.0 }
     }
 
     pub fn calm_rate(max_rate: usize, block_tokens: usize) -> usize {
@@ -38,7 +40,7 @@ impl Pace {
     /// Sets the numbers of requests that would gain from a faster migration, and of those that it would slow.
     pub fn weigh(&mut self, waiting: usize, running: usize) {
         self.max_rate = self.limits[usize::from(waiting > 0)] as f64;
-        self.tolerance = (waiting as f64 / (2 * running.max(1)) as f64).clamp(TOLERANCE[0], TOLERANCE[1]);
+        self.tolerance = (waiting as f64 / (2 * running.max(1)) as f64).clamp(MIN_SLOWDOWN, MAX_SLOWDOWN);
     }
 
     /// The present rate, but at least the highest calm one.

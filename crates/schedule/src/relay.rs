@@ -41,7 +41,8 @@ impl Relay {
     pub(super) fn begin(
         ticket: u64,
         s: &mut Sequence,
-        (from, to): (InstanceId, InstanceId),
+        from: InstanceId,
+        to: InstanceId,
         count: usize,
         memory: &mut Memory,
     ) -> Option<Self> {

@@ -61,7 +61,8 @@ impl Replication {
     pub fn finish(
         &mut self,
         s: &mut Sequence,
-        (of, to): (LoanKey, InstanceId),
+        of: LoanKey,
+        to: InstanceId,
         pinned: Vec<HeldLoan>,
         memory: &mut Memory,
     ) {

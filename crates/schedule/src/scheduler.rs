@@ -201,7 +201,7 @@ impl Scheduler {
             }
             Event::Loaded(now, loaded) => {
                 let (locator, stats) = (&mut *self.admission.locator, &mut self.counters.cache);
-                self.loads.finish(now, loaded, admitted, memory, (locator, stats));
+                self.loads.finish(now, loaded, admitted, memory, locator, stats);
             }
             Event::Plan(plan) => {
                 self.migrations.set_plan(plan.into_iter().filter(|_| !memory.mode.local_only));
@@ -288,10 +288,12 @@ impl Scheduler {
             let leaves_open = item.ends && self.memory.mode.head.is_some();
             let repeated = s.progress.complete_step(self.batcher.serial, item.fills_gap, leaves_open);
             self.counters.recomputed_tokens += repeated as u64;
-            if !item.fills_gap && item.proposal.is_empty() && !s.progress.flight.is_invalid() {
-                if let Some(state) = s.blocks.local.state() {
-                    state.complete(item.end());
-                }
+            if !item.fills_gap
+                && item.proposal.is_empty()
+                && !s.progress.flight.is_invalid()
+                && let Some(state) = s.blocks.local.state()
+            {
+                state.complete(item.end());
             }
             true
         });
@@ -629,9 +631,9 @@ impl Scheduler {
             Some((Pending::Pin, s)) => admission::add_pins(s, loans),
             Some((Pending::Helper, s)) => decode::add_helper(s, loans, memory),
             Some((Pending::Relay { from, to, is_copy: true }, s)) => {
-                self.migrations.replication.finish(s, (from, to), loans, memory)
+                self.migrations.replication.finish(s, from, to, loans, memory)
             }
-            Some((Pending::Relay { from, to, .. }, s)) => self.migrations.switch_creditor(s, (from, to), loans, memory),
+            Some((Pending::Relay { from, to, .. }, s)) => self.migrations.switch_creditor(s, from, to, loans, memory),
             Some((Pending::Replica(of), s)) => borrowing::add_replicas(s, of, loans, memory),
             Some((Pending::Blocks(_) | Pending::Migration, s)) => {
                 let replicate = memory.config.replicas > 1 && memory.rival_of(s).is_none();

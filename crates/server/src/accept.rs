@@ -107,8 +107,14 @@ impl Listener {
 
     async fn accept(&self, dispatcher: &Dispatcher) -> io::Result<()> {
         match self {
-            Self::Tcp(listener) => dispatcher.spawn_tcp(listener.accept().await?, None),
-            Self::Tls(listener, acceptor) => dispatcher.spawn_tcp(listener.accept().await?, Some(acceptor)),
+            Self::Tcp(listener) => {
+                let (socket, client) = listener.accept().await?;
+                dispatcher.spawn_tcp(socket, client, None);
+            }
+            Self::Tls(listener, acceptor) => {
+                let (socket, client) = listener.accept().await?;
+                dispatcher.spawn_tcp(socket, client, Some(acceptor));
+            }
             Self::Unix(listener) => dispatcher.spawn_unix(listener.accept().await?.0),
         }
         Ok(())
@@ -140,7 +146,7 @@ struct Dispatcher {
 }
 
 impl Dispatcher {
-    fn spawn_tcp(&self, (socket, client): (TcpStream, SocketAddr), tls: Option<&TlsAcceptor>) {
+    fn spawn_tcp(&self, socket: TcpStream, client: SocketAddr, tls: Option<&TlsAcceptor>) {
         // Streamed tokens are small writes that must not be delayed.
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%error, "cannot set TCP_NODELAY");
@@ -154,7 +160,7 @@ impl Dispatcher {
     fn accept_backlog(&self, listener: &std::net::TcpListener, tls: Option<&TlsAcceptor>) -> io::Result<()> {
         for (socket, client) in from_fn(|| listener.accept().ok()) {
             socket.set_nonblocking(true)?;
-            self.spawn_tcp((TcpStream::from_std(socket)?, client), tls);
+            self.spawn_tcp(TcpStream::from_std(socket)?, client, tls);
         }
         Ok(())
     }

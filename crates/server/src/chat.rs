@@ -72,7 +72,7 @@ pub(super) async fn chat_completions(
         images: model.attachments(),
         clamps_max_tokens: false,
     };
-    run(state, (caller, model), request, arrival, |model, options, parser_config| {
+    run(state, caller, model, request, arrival, |model, options, parser_config| {
         Box::new(ChatFormatter {
             envelope: Envelope::new("chatcmpl", origin, model, options.include_usage),
             text: model.text.clone(),
@@ -100,19 +100,21 @@ pub(super) fn require_single_choice(fields: &Fields) -> Result<(), ApiError> {
 /// Runs a chat request; `formatter` creates the endpoint's response formatter.
 pub(super) async fn run(
     state: Arc<ServerState>,
-    (caller, model): (Caller, Arc<Model>),
+    caller: Caller,
+    model: Arc<Model>,
     mut request: ChatRequest,
     arrival: Arrival,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let names = std::mem::take(&mut request.names);
-    generate(&state, (caller, &model), request, arrival, formatter).await.map_err(|error| error.rename_fields(&names))
+    generate(&state, caller, &model, request, arrival, formatter).await.map_err(|error| error.rename_fields(&names))
 }
 
 /// Its errors name chat fields.
 async fn generate(
     state: &Arc<ServerState>,
-    (caller, model): (Caller, &Arc<Model>),
+    caller: Caller,
+    model: &Arc<Model>,
     request: ChatRequest,
     arrival: Arrival,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
@@ -133,10 +135,10 @@ async fn generate(
     options.set_logprobs(logprobs(fields)?)?;
     options.details.routing.take_if(|_| options.stream);
     let mut conversation =
-        Conversation::translated(fields, (&*model.text, model.policy), &request.tools, request.images)?;
+        Conversation::translated(fields, &*model.text, model.policy, &request.tools, request.images)?;
     admitted.reservation = fields.reservation();
     drop(request.fields);
-    let image_bytes = conversation.load_images(state, (caller, model), options.salt).await?;
+    let image_bytes = conversation.load_images(state, caller, model, options.salt).await?;
     let text = model.text.clone();
     let (mut options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
     if let Some(reservation) = &admitted.reservation {

@@ -47,13 +47,14 @@ pub(super) struct Conversation {
 
 impl Conversation {
     pub(super) fn read(fields: &Fields, text: &dyn TextModel, policy: Policy) -> Result<Self, ApiError> {
-        Self::translated(fields, (text, policy), &ToolExtensions::default(), Attachments::new(text.images().is_some()))
+        Self::translated(fields, text, policy, &ToolExtensions::default(), Attachments::new(text.images().is_some()))
     }
 
     /// For a request that was translated from another API, and may already have marks for `images`.
     pub(super) fn translated(
         fields: &Fields,
-        (text, policy): (&dyn TextModel, Policy),
+        text: &dyn TextModel,
+        policy: Policy,
         extensions: &ToolExtensions,
         mut images: Attachments,
     ) -> Result<Self, ApiError> {
@@ -98,11 +99,12 @@ impl Conversation {
     pub(super) async fn load_images(
         &mut self,
         state: &Arc<ServerState>,
-        (caller, model): (Caller, &Model),
+        caller: Caller,
+        model: &Model,
         salt: Salt,
     ) -> Result<usize, ApiError> {
         let Some(reservation) = &self.reservation else { return Ok(0) };
-        self.files = std::mem::take(&mut self.images).load(state, (caller, model), reservation, salt).await?;
+        self.files = std::mem::take(&mut self.images).load(state, caller, model, reservation, salt).await?;
         Ok(self.files.iter().flatten().map(|file| file.bytes().len()).sum())
     }
 

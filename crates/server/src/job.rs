@@ -184,7 +184,7 @@ impl Job {
     ) -> Result<Response, ApiError> {
         let Self { specs, prompt_tokens, n, stream, arrival, mut formatter } = self;
         let usage = Usage { prompt_tokens, n, ..Usage::default() };
-        let mut submitted = Box::pin(submit(state.clone(), model.clone(), specs, (n, stream), arrival.at));
+        let mut submitted = Box::pin(submit(state.clone(), model.clone(), specs, n, stream, arrival.at));
         if !stream {
             let choices = Choices::new(submitted.await?, &*model.text);
             return collect(choices, &mut *formatter, usage).await.map(|body| axum::Json(body).into_response());
@@ -224,7 +224,8 @@ async fn submit(
     state: Arc<ServerState>,
     model: Arc<Model>,
     specs: Vec<ChoiceSpec>,
-    (n, is_stream): (usize, bool),
+    n: usize,
+    is_stream: bool,
     arrived: Instant,
 ) -> Result<Vec<Accepted>, ApiError> {
     let routing_width = model.policy.routing.map_or(0, |shape| shape.width());

@@ -43,7 +43,7 @@ pub(super) async fn messages(
     let model = Model::generating(&state, &fields).await?;
     let request = request::translate(&fields, model.attachments())?;
     drop(fields);
-    chat::run(state, (caller, model), request, arrival, |model, _, parser_config| {
+    chat::run(state, caller, model, request, arrival, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))
     })
     .await
@@ -60,10 +60,10 @@ pub(super) async fn count_tokens(
     model.check_key(&state, caller).await?;
     let request = request::translate(&fields, model.attachments())?;
     let conversation =
-        Conversation::translated(&request.fields, (&*model.text, model.policy), &request.tools, request.images);
+        Conversation::translated(&request.fields, &*model.text, model.policy, &request.tools, request.images);
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
     let salt = super::cache::salts(&fields, caller)?.of(model.isolates_keys);
-    conversation.load_images(&state, (caller, model), salt).await?;
+    conversation.load_images(&state, caller, model, salt).await?;
     let (text, purpose) = (model.text.clone(), model.counting());
     let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;
     Ok(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())

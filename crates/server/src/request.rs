@@ -50,50 +50,61 @@ pub(super) struct Options {
     work: Work,
 }
 
-/// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
-/// non-neutral values are rejected rather than ignored.
-const UNSUPPORTED_FIELDS: [(&str, f64, &str); 35] = [
-    ("allowed_token_ids", 0.0, "token allowlists are not implemented; use logit_bias"),
-    ("audio", 0.0, "only text output is supported"),
-    ("bad_words", 0.0, "word blocklists are not implemented; use logit_bias"),
-    ("content_parts", 0.0, "images are taken only in the messages of the chat routes"),
-    ("dry_multiplier", 0.0, UNSUPPORTED_SAMPLER),
-    ("dynatemp_range", 0.0, UNSUPPORTED_SAMPLER),
-    ("function_call", 0.0, "it is deprecated; use tool_choice"),
-    ("functions", 0.0, "it is deprecated; use tools"),
-    ("guided_whitespace_pattern", 0.0, "the JSON whitespace pattern is fixed"),
-    ("length_penalty", 1.0, "beam search is not implemented"),
-    ("logits_processors", 0.0, "this server does not run client-supplied code"),
-    ("logprob_token_ids", 0.0, ONLY_TOP_LOGPROBS),
-    ("lora", 0.0, "an adapter is selected by its name in `model`"),
-    ("mirostat", 0.0, UNSUPPORTED_SAMPLER),
-    ("mm_payload", 0.0, "images must be content parts"),
-    ("prompt_embeds", 0.0, "prompts must be text or token ids"),
-    ("prompt_logprob_start", 0.0, ONLY_TOP_LOGPROBS),
-    ("prompt_logprob_token_ids", 0.0, ONLY_TOP_LOGPROBS),
-    ("repetition_detection", 0.0, "it is not implemented; use a penalty or max_tokens"),
-    ("return_prompt_features", 0.0, "images are taken only in the messages of the chat routes"),
-    ("return_prompt_text", 0.0, "it is not implemented; use return_token_ids and /detokenize"),
-    ("return_token_offsets", 0.0, "it is not implemented"),
-    ("structural_tag", 0.0, "it is not implemented; use tools or a grammar"),
-    ("thinking_token_budget", -1.0, "reasoning length cannot be limited"),
-    ("tfs_z", 1.0, UNSUPPORTED_SAMPLER),
-    ("top_a", 0.0, UNSUPPORTED_SAMPLER),
-    ("top_n_sigma", -1.0, UNSUPPORTED_SAMPLER),
-    ("trace_decode_token_ids", 0.0, "outputs cannot be forced; use prompt_logprobs"),
-    ("truncate_prompt_tokens", 0.0, "prompts are never truncated"),
-    ("truncation", 0.0, "prompts are never truncated"),
-    ("typical_p", 1.0, UNSUPPORTED_SAMPLER),
-    ("use_beam_search", 0.0, "beam search is not implemented"),
-    ("watermarking", 0.0, "it is not implemented"),
-    ("web_search_options", 0.0, "web search is not implemented"),
-    ("xtc_probability", 0.0, UNSUPPORTED_SAMPLER),
+struct UnsupportedField {
+    name: &'static str,
+    /// A number that turns the feature off, as 0 always does.
+    neutral: f64,
+    reason: &'static str,
+}
+
+const fn unsupported(name: &'static str, reason: &'static str) -> UnsupportedField {
+    UnsupportedField { name, neutral: 0.0, reason }
+}
+
+/// Unsupported OpenAI, vLLM and llama-server fields. They would change the output, so non-neutral values are rejected
+/// rather than ignored.
+const UNSUPPORTED_FIELDS: [UnsupportedField; 35] = [
+    unsupported("allowed_token_ids", "token allowlists are not implemented; use logit_bias"),
+    unsupported("audio", "only text output is supported"),
+    unsupported("bad_words", "word blocklists are not implemented; use logit_bias"),
+    unsupported("content_parts", "images are taken only in the messages of the chat routes"),
+    unsupported("dry_multiplier", UNSUPPORTED_SAMPLER),
+    unsupported("dynatemp_range", UNSUPPORTED_SAMPLER),
+    unsupported("function_call", "it is deprecated; use tool_choice"),
+    unsupported("functions", "it is deprecated; use tools"),
+    unsupported("guided_whitespace_pattern", "the JSON whitespace pattern is fixed"),
+    UnsupportedField { name: "length_penalty", neutral: 1.0, reason: "beam search is not implemented" },
+    unsupported("logits_processors", "this server does not run client-supplied code"),
+    unsupported("logprob_token_ids", ONLY_TOP_LOGPROBS),
+    unsupported("lora", "an adapter is selected by its name in `model`"),
+    unsupported("mirostat", UNSUPPORTED_SAMPLER),
+    unsupported("mm_payload", "images must be content parts"),
+    unsupported("prompt_embeds", "prompts must be text or token ids"),
+    unsupported("prompt_logprob_start", ONLY_TOP_LOGPROBS),
+    unsupported("prompt_logprob_token_ids", ONLY_TOP_LOGPROBS),
+    unsupported("repetition_detection", "it is not implemented; use a penalty or max_tokens"),
+    unsupported("return_prompt_features", "images are taken only in the messages of the chat routes"),
+    unsupported("return_prompt_text", "it is not implemented; use return_token_ids and /detokenize"),
+    unsupported("return_token_offsets", "it is not implemented"),
+    unsupported("structural_tag", "it is not implemented; use tools or a grammar"),
+    UnsupportedField { name: "thinking_token_budget", neutral: -1.0, reason: "reasoning length cannot be limited" },
+    UnsupportedField { name: "tfs_z", neutral: 1.0, reason: UNSUPPORTED_SAMPLER },
+    unsupported("top_a", UNSUPPORTED_SAMPLER),
+    UnsupportedField { name: "top_n_sigma", neutral: -1.0, reason: UNSUPPORTED_SAMPLER },
+    unsupported("trace_decode_token_ids", "outputs cannot be forced; use prompt_logprobs"),
+    unsupported("truncate_prompt_tokens", "prompts are never truncated"),
+    unsupported("truncation", "prompts are never truncated"),
+    UnsupportedField { name: "typical_p", neutral: 1.0, reason: UNSUPPORTED_SAMPLER },
+    unsupported("use_beam_search", "beam search is not implemented"),
+    unsupported("watermarking", "it is not implemented"),
+    unsupported("web_search_options", "web search is not implemented"),
+    unsupported("xtc_probability", UNSUPPORTED_SAMPLER),
 ];
 const ONLY_TOP_LOGPROBS: &str = "logprobs of chosen tokens are not implemented; use logprobs or prompt_logprobs";
 const UNSUPPORTED_SAMPLER: &str = "the sampler implements only temperature, top_k, top_p, min_p and penalties";
 
 fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
-    for (field, neutral, reason) in UNSUPPORTED_FIELDS {
+    for UnsupportedField { name: field, neutral, reason } in UNSUPPORTED_FIELDS {
         let is_set = match fields.get(field) {
             None | Some(Value::Bool(false)) => false,
             Some(Value::Number(number)) => number.as_f64().is_some_and(|x| x != neutral && x != 0.0),

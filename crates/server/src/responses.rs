@@ -78,7 +78,7 @@ pub(super) async fn responses(
         Ok((request, toolbox, response::echoed_fields(&fields, is_stored), entry))
     })
     .await?;
-    chat::run(state, (caller, model), request, arrival, |model, _, parser_config| {
+    chat::run(state, caller, model, request, arrival, |model, _, parser_config| {
         Box::new(ResponsesFormatter::new(origin, model, parser_config, toolbox, echoed, entry))
     })
     .await

@@ -38,7 +38,7 @@ pub(super) async fn score(
     let given = |names: &[&str; 2]| names.iter().filter(|name| fields.get(name).is_some()).count();
     let names = PAIR_FIELDS.into_iter().rev().max_by_key(given).unwrap_or(PAIR_FIELDS[0]);
     let (id, pairs) = (response_id("score", &headers, &fields)?, Pairs::read(&fields, names)?);
-    let (scores, summary) = pairs.score(&state, (caller, model), fields).await?;
+    let (scores, summary) = pairs.score(&state, caller, model, fields).await?;
     let entry = |(index, score)| json!({"index": index, "object": "score", "score": score});
     let data = Value::from_iter(scores.into_iter().enumerate().map(entry));
     Ok(summary.respond(json!({"id": id, "object": "list", "created": unix_time(), "data": data})))
@@ -58,7 +58,7 @@ pub(super) async fn rerank(
     let (id, pairs) = (response_id("score", &headers, &fields)?, Pairs::read(&fields, ["query", "documents"])?);
     let top_n = fields.count("top_n")?.filter(|count| *count > 0).unwrap_or(usize::MAX);
     let documents = fields.bool("return_documents")?.unwrap_or(true).then(|| pairs.documents.clone());
-    let (scores, summary) = pairs.score(&state, (caller, model), fields).await?;
+    let (scores, summary) = pairs.score(&state, caller, model, fields).await?;
     let mut ranked = Vec::from_iter(scores.into_iter().enumerate());
     ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
     let result = |(index, score): (usize, f32)| match &documents {
@@ -166,7 +166,8 @@ impl Pairs {
     async fn score(
         self,
         state: &Arc<ServerState>,
-        (caller, model): (Caller, &Arc<Model>),
+        caller: Caller,
+        model: &Arc<Model>,
         mut fields: Fields,
     ) -> Result<(Vec<f32>, Summary), ApiError> {
         let (Self { queries, documents, field }, config) = (self, model.scorer()?);

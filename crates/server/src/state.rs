@@ -70,7 +70,8 @@ impl ServerState {
     /// `ready` once the node has joined its cluster.
     pub fn new(
         member: Member,
-        (residence, models): (Arc<Residence>, Vec<(OwnModel, Packed)>),
+        residence: Arc<Residence>,
+        models: Vec<(OwnModel, Packed)>,
         monitor: Monitor,
         ready: Arc<AtomicBool>,
     ) -> Self {

@@ -80,7 +80,7 @@ impl Debtor {
         let (kv_heads, head_dim) = (shape.kv_heads as usize, shape.head_dim as usize);
         let heads = AttentionShape { heads: kv_heads, kv_heads, head_dim, scale: 1.0, latent: None };
         let layers: Vec<_> = (0..shape.layers as usize).map(|kv| LayerAttention { heads, window: None, kv }).collect();
-        let hello = LaneHello::new(instance, (shape, &layers), (1 << 16, QueryDtype::F32), Key::default()).encode();
+        let hello = LaneHello::new(instance, shape, &layers, 1 << 16, QueryDtype::F32, Key::default()).encode();
         let config = debtor::Config { instance, shape, transports: vec![TRANSPORT], open_timeout: DEADLINE };
         Self {
             lanes: debtor::Debtor::new(config),

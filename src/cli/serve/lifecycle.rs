@@ -87,9 +87,10 @@ impl Options for Args {
         &self,
         rank: Option<&Rank>,
         bootstrap: &Bootstrap,
-        http: (Option<SocketAddr>, &str),
+        http: Option<SocketAddr>,
+        url: &str,
     ) -> Result<NodeConfig> {
-        assemble::node_config(self, rank, bootstrap, http)
+        assemble::node_config(self, rank, bootstrap, (http, url))
     }
 
     fn configure(&self, state: ServerState) -> Result<ServerState> {

@@ -78,7 +78,7 @@ impl Lender {
         let region = transport.register(inbox.memory(), Access::RemoteWrite).unwrap();
         let layers: [_; LAYERS] = std::array::from_fn(|kv| LayerAttention { heads: HEADS, window: None, kv });
         let key = transport.remote_key(region).unwrap().into();
-        let hello = LaneHello::new(id, (KV, &layers), (ROWS as u32, GEOMETRY.dtype), key);
+        let hello = LaneHello::new(id, KV, &layers, ROWS as u32, GEOMETRY.dtype, key);
         let peer = transport.connect(&self.address, &hello.encode()).unwrap();
         let loan = LoanView { loan: grant.loan, epoch: grant.epoch, visible: 1 };
         let mut debtor = Debtor { transport, peer, inbox, query_key: RemoteKey(Vec::new()), loan, step: 0 };

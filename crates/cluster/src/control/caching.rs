@@ -120,7 +120,7 @@ impl Caching {
     }
 
     /// The row of the peer `from` says that it has cleared its cache.
-    pub fn learn_of_clear(&mut self, from: InstanceId, (at_ms, proof): (u64, Option<Proof>), peers: &mut Peers) {
+    pub fn learn_of_clear(&mut self, from: InstanceId, at_ms: u64, proof: Option<Proof>, peers: &mut Peers) {
         if at_ms == 0 || at_ms < self.clear_requested {
             return;
         }

@@ -95,7 +95,8 @@ impl Controller {
         &mut self,
         now: Duration,
         config: Config,
-        (main, host_tier): (RManager, Option<(RManager, Vec<String>)>),
+        main: RManager,
+        host_tier: Option<(RManager, Vec<String>)>,
     ) -> Result<(), ConfigError> {
         let own = config.instance;
         assert!(own.node() == self.own().node() && own != self.own(), "{own:?} cannot follow {:?}", self.own());
@@ -171,7 +172,9 @@ impl Controller {
                 self.planning.plan(
                     now,
                     report.demand,
-                    (&self.loans.debts, &self.creditors, &self.lending),
+                    &self.loans.debts,
+                    &self.creditors,
+                    &self.lending,
                     &mut self.peers,
                 );
             }
@@ -376,8 +379,7 @@ impl Controller {
             | Message::Pin { .. }
             | Message::Repay { .. } => {
                 let lent = self.lending.lent();
-                let replies =
-                    self.lending.serve(now, (from, host_tier), message, self.own_row.draining, &mut self.peers);
+                let replies = self.lending.serve(now, from, host_tier, message, self.own_row.draining, &mut self.peers);
                 if self.lending.lent() != lent {
                     self.publish_soon();
                 }
@@ -523,7 +525,8 @@ impl Controller {
         let Some((row, member)) = self.ledger().get(instance).zip(self.peers.swim.up().get(&instance.node())) else {
             return;
         };
-        let (own, incarnation, clear) = (&self.peers.config, member.incarnation, (row.cleared_at, row.clear_proof));
+        let (own, incarnation) = (&self.peers.config, member.incarnation);
+        let (cleared_at, clear_proof) = (row.cleared_at, row.clear_proof);
         let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
         let is_same_model = row.profile.model.is_some() && row.profile.model == own.profile.model;
         let may_be_hosted = may_be_hosted(row, &self.peers);
@@ -535,7 +538,7 @@ impl Controller {
         self.peers.outputs.extend(mismatch.filter(|_| is_same_model && is_new).map(ControlAction::Note));
         self.creditors.announce(instance, incarnation, &mut self.peers);
         self.creditors.announce(instance.host_tier(), incarnation, &mut self.peers);
-        self.caching.learn_of_clear(instance, clear, &mut self.peers);
+        self.caching.learn_of_clear(instance, cleared_at, clear_proof, &mut self.peers);
         // The engine cannot borrow here before it has a row that lists its shape.
         if engine_shape.is_some_and(|shape| may_be_hosted && self.lending.main.host(&shape, self.peers.config.tier)) {
             self.publish();

@@ -31,9 +31,14 @@ pub use distkv_schedule::market::Delay;
 /// Predictions are rough, so a smaller difference between two delays means nothing.
 pub const RESOLUTION: Delay = 20e6;
 
-/// Nominal memory bandwidth in bytes/s and compute in FLOP/s.
-const GPU: (f64, f64) = (3e12, 450e12);
-const CPU: (f64, f64) = (30e9, 300e9);
+/// A device's nominal memory bandwidth and compute.
+struct Roofline {
+    bytes_s: f64,
+    flop_s: f64,
+}
+
+const GPU: Roofline = Roofline { bytes_s: 3e12, flop_s: 450e12 };
+const CPU: Roofline = Roofline { bytes_s: 30e9, flop_s: 300e9 };
 /// Nominal bandwidths in bytes/s. They are optimistic, so that an unmeasured path is tried and thereby measured.
 const BUS_BYTES_S: f64 = 25e9;
 const DISK_BYTES_S: f64 = 3e9;
@@ -41,11 +46,14 @@ const SAME_HOST_BYTES_S: f64 = 10e9;
 const NETWORK_BYTES_S: f64 = 5e9;
 const GATHER_BYTES_S: f64 = 50e9;
 /// Assumed round-trip times in µs to an unmeasured creditor on the same host and on another.
-const NOMINAL_RTT_US: (u32, u32) = (5, 50);
+const SAME_HOST_RTT_US: u32 = 5;
+const NETWORK_RTT_US: u32 = 50;
 /// The prefill chunk that other instances are assumed to use.
 const NOMINAL_CHUNK_ROWS: f64 = 2048.0;
-/// A GPU that lends computes prompts in steps of about this many ns, and of at least this many rows.
-const CREDITOR_CHUNK: (f64, usize) = (20e6, 32);
+/// A GPU that lends computes prompts in steps of about this many ns.
+const CREDITOR_STEP_NS: f64 = 20e6;
+/// The fewest rows of such a step.
+const MIN_CREDITOR_ROWS: usize = 32;
 /// Kernel launches per layer of a prefill step: attention and four GEMMs.
 const PREFILL_LAUNCHES: f64 = 5.0;
 
@@ -80,7 +88,7 @@ impl Sizes {
 
     /// Roofline estimate for a dense transformer, which has about 12 × hidden² weights per layer.
     fn nominal(&self, tier: Tier) -> Speed {
-        let (bytes_s, flop_s) = roofline(tier);
+        let Roofline { bytes_s, flop_s } = roofline(tier);
         let (layers, query_bytes) = (f64::from(self.layers.max(1)), self.query_bytes as f64);
         let weights = 12.0 * layers * (query_bytes / 2.0 / layers).powi(2);
         let ns = |amount: f64, per_s: f64| (amount / per_s * 1e9) as f32;
@@ -90,7 +98,7 @@ impl Sizes {
     }
 }
 
-fn roofline(tier: Tier) -> (f64, f64) {
+fn roofline(tier: Tier) -> Roofline {
     if tier == Tier::Device { GPU } else { CPU }
 }
 
@@ -146,7 +154,7 @@ impl Speed {
     /// An estimate for another kind of device.
     fn scaled_to(self, tier: Tier) -> Self {
         let (from, to) = (roofline(self.tier), roofline(tier));
-        let (memory, compute) = ((from.0 / to.0) as f32, (from.1 / to.1) as f32);
+        let (memory, compute) = ((from.bytes_s / to.bytes_s) as f32, (from.flop_s / to.flop_s) as f32);
         let scaled = |PerfModel { fixed_ns, row_ns, key_ns }, per_key: f32| PerfModel {
             fixed_ns: fixed_ns * memory,
             row_ns: row_ns * compute,
@@ -182,8 +190,8 @@ impl Speed {
     /// The prefill chunk at `position` of a device that lends. In each layer, a debtor waits for the creditor's current
     /// kernel, so its steps take as long as the creditor's and its device idles meanwhile. CPUs have threads for debtors.
     pub fn rows_as_creditor(&self, position: usize) -> usize {
-        let rows = CREDITOR_CHUNK.0 / self.prefill_ns(Work::prefill(position..position + 1));
-        if self.tier == Tier::Device { (rows as usize).max(CREDITOR_CHUNK.1) } else { usize::MAX }
+        let rows = CREDITOR_STEP_NS / self.prefill_ns(Work::prefill(position..position + 1));
+        if self.tier == Tier::Device { (rows as usize).max(MIN_CREDITOR_ROWS) } else { usize::MAX }
     }
 
     pub fn attention_ns(&self, work: Work) -> f64 {
@@ -331,8 +339,8 @@ impl<'a> Prices<'a> {
         // A link without a bandwidth was timed only by heartbeats. Within a host, lanes use a faster transport.
         match links().find(|link| link.mb_s > 0) {
             Some(link) => (link.rtt_us, f64::from(link.mb_s) * 1e6),
-            None if self.on_same_host(self.own, pool) => (NOMINAL_RTT_US.0, SAME_HOST_BYTES_S),
-            None => (links().next().map_or(NOMINAL_RTT_US.1, |link| link.rtt_us), NETWORK_BYTES_S),
+            None if self.on_same_host(self.own, pool) => (SAME_HOST_RTT_US, SAME_HOST_BYTES_S),
+            None => (links().next().map_or(NETWORK_RTT_US, |link| link.rtt_us), NETWORK_BYTES_S),
         }
     }
 

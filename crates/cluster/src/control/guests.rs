@@ -263,7 +263,7 @@ impl Guests {
     }
 
     /// Cuts up to `owner_blocks` for the cache of `shape`, of which `evicting` may hold the owner's cached KV.
-    pub fn grow(&mut self, shape: &KvShape, (owner_blocks, evicting): (u32, u32), owner: Owner<'_>) {
+    pub fn grow(&mut self, shape: &KvShape, owner_blocks: u32, evicting: u32, owner: Owner<'_>) {
         let index = self.position(shape);
         let (size, candidates) = (self.all[index].slabs.size(), self.candidates(index, owner.pool, false));
         let empty = candidates.iter().filter(|(loss, _)| *loss == 0).count() as u32;
@@ -282,11 +282,11 @@ impl Guests {
             let mut overlapping: Vec<_> = overlapping.flat_map(|it| it.start / size..it.end.div_ceil(size)).collect();
             overlapping.sort_unstable();
             overlapping.dedup();
-            self.uncut(other, overlapping, u32::MAX, (owner.pool, &mut budget));
+            self.uncut(other, overlapping, u32::MAX, owner.pool, &mut budget);
         }
         let room = |this: &Self| owner.limit.saturating_sub(this.taken()).min(owner.available + taken - this.taken());
         let missing = (chosen.len() as u32 * slabs.size()).saturating_sub(room(self));
-        self.release_where(|other| other != index, missing, (owner.pool, &mut budget));
+        self.release_where(|other| other != index, missing, owner.pool, &mut budget);
 
         let mut cache = owner.pool.cache();
         chosen.retain(|slab| slabs.owner_blocks(*slab).all(|block| cache.is_obtainable(block)));
@@ -312,15 +312,10 @@ impl Guests {
     /// Returns idle slabs to the owner, of `shape` or of any, until it has got `owner_blocks`. Returns how many it got.
     pub fn release(&mut self, shape: Option<&KvShape>, owner_blocks: u32, owner: &KvPool) -> u32 {
         let (only, mut budget) = (shape.map(|shape| self.position(shape)), MAX_ERASED_BYTES);
-        self.release_where(|index| only.is_none_or(|only| only == index), owner_blocks, (owner, &mut budget))
+        self.release_where(|index| only.is_none_or(|only| only == index), owner_blocks, owner, &mut budget)
     }
 
-    fn release_where(
-        &mut self,
-        gives: impl Fn(usize) -> bool,
-        wanted: u32,
-        (owner, budget): (&KvPool, &mut usize),
-    ) -> u32 {
+    fn release_where(&mut self, gives: impl Fn(usize) -> bool, wanted: u32, owner: &KvPool, budget: &mut usize) -> u32 {
         let mut released = 0;
         for index in (0..self.all.len()).filter(|index| gives(*index)) {
             let guest = &self.all[index];
@@ -331,7 +326,7 @@ impl Guests {
                 |block: &BlockIndex| guest.pool.table().entry(*block).is_some_and(|it| it.state == State::Cached);
             let mut idle: Vec<_> = (0..guest.slabs.count()).filter(|slab| guest.is_idle(*slab)).collect();
             idle.sort_by_cached_key(|slab| guest.slabs.blocks(*slab).filter(is_cached).count());
-            released += self.uncut(index, idle, wanted - released, (owner, budget));
+            released += self.uncut(index, idle, wanted - released, owner, budget);
         }
         released
     }
@@ -340,7 +335,7 @@ impl Guests {
     ///
     /// Host memory is erased, because debtors of the owner's shape write to it without the creditor's knowledge. One that
     /// placed a block without writing it would otherwise attend to the guest's KV.
-    fn uncut(&mut self, index: usize, mut slabs: Vec<u32>, wanted: u32, (owner, budget): (&KvPool, &mut usize)) -> u32 {
+    fn uncut(&mut self, index: usize, mut slabs: Vec<u32>, wanted: u32, owner: &KvPool, budget: &mut usize) -> u32 {
         let guest = &mut self.all[index];
         let (geometry, pool) = (guest.slabs, guest.pool.clone());
         let (mut cache, mut written, mut released) = (pool.cache(), Vec::new(), 0);

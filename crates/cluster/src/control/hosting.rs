@@ -132,5 +132,5 @@ fn share_cache(rmanager: &mut RManager, shapes: &[KvShape]) {
             .iter()
             .for_each(|(shape, excess)| _ = rmanager.release_idle(Some(shape), share.div_ceil(GROWTH).min(*excess)));
     }
-    below.iter().for_each(|(shape, missing, evicting)| rmanager.grow_cache(shape, (*missing, *evicting)));
+    below.iter().for_each(|(shape, missing, evicting)| rmanager.grow_cache(shape, *missing, *evicting));
 }

@@ -42,7 +42,8 @@ impl Lending {
     pub fn serve(
         &mut self,
         now: Duration,
-        (debtor, host_tier): (InstanceId, bool),
+        debtor: InstanceId,
+        host_tier: bool,
         message: Message,
         is_draining: bool,
         peers: &mut Peers,

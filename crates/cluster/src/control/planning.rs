@@ -45,7 +45,9 @@ impl Planning {
         &mut self,
         now: Duration,
         demand: Demand,
-        (debts, creditors, lending): (&Debts, &Creditors, &Lending),
+        debts: &Debts,
+        creditors: &Creditors,
+        lending: &Lending,
         peers: &mut Peers,
     ) {
         self.refused.retain(|_, until| *until > now);

@@ -513,10 +513,10 @@ impl RManager {
     }
 
     /// See [`Guests::grow`].
-    pub fn grow_cache(&mut self, shape: &KvShape, blocks: (u32, u32)) {
+    pub fn grow_cache(&mut self, shape: &KvShape, owner_blocks: u32, evicting: u32) {
         if let Some(pool) = self.pool() {
             let owner = self.owner(&pool);
-            self.guests.grow(shape, blocks, owner);
+            self.guests.grow(shape, owner_blocks, evicting, owner);
         }
     }
 }

@@ -15,8 +15,10 @@ use distkv_schedule::market::POLICY;
 const MAX_STRIKES: u32 = 3;
 /// Failures that are closer together than this have one cause, and count once.
 const SAME_FAILURE: Duration = Duration::from_millis(500);
-/// The first time for which a creditor is avoided, and the longest.
-const AVOIDANCE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(320));
+/// The first time for which a creditor is avoided.
+const FIRST_AVOIDANCE: Duration = Duration::from_secs(10);
+/// That time doubles up to this one.
+const MAX_AVOIDANCE: Duration = Duration::from_secs(320);
 /// What a failure is taken to cost: the default deadline of an exchange.
 const FAILURE_NS: f64 = 5e9;
 /// A surcharge halves in this time. Trying a slow creditor again costs a few seconds, which must stay rare.
@@ -99,7 +101,7 @@ impl Standings {
         (standing.failures, standing.failures_fade_at) = (standing.failures + 1.0, now + HALF_LIFE);
         standing.strikes = standing.strikes.saturating_add(1).max(if is_final { MAX_STRIKES } else { 0 });
         let doublings = standing.strikes.checked_sub(MAX_STRIKES)?;
-        let time = AVOIDANCE.0.saturating_mul(2u32.saturating_pow(doublings)).min(AVOIDANCE.1);
+        let time = FIRST_AVOIDANCE.saturating_mul(2u32.saturating_pow(doublings)).min(MAX_AVOIDANCE);
         standing.avoided_until = Some(now + time);
         Some(time)
     }

@@ -355,7 +355,7 @@ impl<L> Lane<L> {
         let Some((tokens, top_k)) = selected.as_mut().zip(self.hello.top_k).filter(|_| *step == rows.step) else {
             return Err(Refusal::Violation("a selection without a plan for sparse attention"));
         };
-        selection::resolve(rows, (seqs, runs), (top_k, self.hello.shape.block_tokens), tokens)?;
+        selection::resolve(rows, seqs, runs, top_k, self.hello.shape.block_tokens, tokens)?;
         if tokens.runs.len() > MAX_SELECTED_KEYS {
             return Err(Refusal::Violation("a selection has too many keys"));
         }

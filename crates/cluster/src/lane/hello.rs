@@ -76,8 +76,10 @@ impl LaneHello {
     /// The hello of a debtor with these attention `layers`, which are dense. It has one rank and offers no device path.
     pub fn new(
         debtor: InstanceId,
-        (shape, layers): (KvShape, &[LayerAttention]),
-        (max_rows, queries): (u32, QueryDtype),
+        shape: KvShape,
+        layers: &[LayerAttention],
+        max_rows: u32,
+        queries: QueryDtype,
         partial_key: Key,
     ) -> Self {
         let first = layers.first().map(|layer| layer.heads);

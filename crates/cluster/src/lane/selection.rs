@@ -72,8 +72,10 @@ impl HeldSelection {
 /// its rows to `tokens`.
 pub(super) fn resolve(
     selected: &SelectedRows,
-    (seqs, runs): (&[AttnSeq], &[KvRun]),
-    (top_k, block_tokens): (u32, u32),
+    seqs: &[AttnSeq],
+    runs: &[KvRun],
+    top_k: u32,
+    block_tokens: u32,
     tokens: &mut TokenLists,
 ) -> Result<(), Refusal> {
     if selected.first_row == 0 {
@@ -110,7 +112,7 @@ mod tests {
 
     fn resolved(first_row: u32, gaps: Vec<Vec<u32>>) -> Result<TokenLists, Refusal> {
         let mut tokens = TokenLists::default();
-        resolve(&SelectedRows { step: 1, first_row, gaps }, (&SEQS, &RUNS), (3, 16), &mut tokens).map(|()| tokens)
+        resolve(&SelectedRows { step: 1, first_row, gaps }, &SEQS, &RUNS, 3, 16, &mut tokens).map(|()| tokens)
     }
 
     #[test]

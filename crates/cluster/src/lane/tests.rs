@@ -34,7 +34,7 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
 fn dense_hello(debtor: InstanceId) -> LaneHello {
     let heads = AttentionShape { heads: 1, kv_heads: 1, head_dim: 8, scale: 1.0, latent: None };
     let layers = [0, 1, 2].map(|kv| LayerAttention { heads, window: (kv == 1).then_some(Window::Sliding(6)), kv });
-    LaneHello::new(debtor, (SHAPE, &layers), (16, QueryDtype::F32), Key(vec![9]))
+    LaneHello::new(debtor, SHAPE, &layers, 16, QueryDtype::F32, Key(vec![9]))
 }
 
 fn accepted() -> Vec<u8> {

@@ -21,15 +21,19 @@ const HEADROOM_TOKENS: usize = 128;
 /// The price of forwarding a request: a further hop, a further node that can fail, and a stale view of its load. A
 /// quicker request pays about its own time instead, or a flood of them would never leave its node.
 pub(super) const FORWARDING: Delay = 100e6;
-/// A fetched prefix evicts other cached blocks. The first number is the least fraction of them that is recomputed later;
-/// without a host tier, it rises to 1 as the pool fills. The second is the fraction of a batch that this delays.
-const EVICTION: (f64, f64) = (0.12, 0.4);
+/// A fetched prefix evicts other cached blocks. This is the least fraction of them that is recomputed later; without a
+/// host tier, it rises to 1 as the pool fills.
+const MIN_EVICTION_LOSS: f64 = 0.12;
+/// The fraction of a batch that the recomputation of evicted blocks delays.
+const EVICTION_BATCH_SHARE: f64 = 0.4;
 /// The part of the difference between an instance's batch and the cluster's mean that outlasts a long wait.
 const IMBALANCE_LEFT: f64 = 0.01;
-/// A further weight for that difference, and a limit on the delay that it adds or saves. Prompts thus prefer small
-/// batches, where their long steps delay few requests. Without the limit, the longest prompts would queue on a few
+/// A further weight for the difference between an instance's batch and the cluster's mean. Prompts thus prefer small
+/// batches, where their long steps delay few requests.
+const EARLY_IMBALANCE: f64 = 0.2;
+/// A limit on the delay that [`EARLY_IMBALANCE`] adds or saves. Without it, the longest prompts would queue on a few
 /// instances while the others leave their compute unused.
-const EARLY_IMBALANCE: (f64, Delay) = (0.2, 5e9);
+const MAX_EARLY_IMBALANCE: Delay = 5e9;
 /// The time until all running requests have ended, in mean requests. Output lengths have a heavy tail.
 const DRAIN: f64 = 4.0;
 
@@ -139,8 +143,10 @@ struct Prefix {
 impl<'a> Forecast<'a> {
     /// Ties are broken by `seed`.
     pub fn new(
-        (ledger, hints): (&'a Ledger, Hints<'a>),
-        (ingress, now): (NodeId, Duration),
+        ledger: &'a Ledger,
+        hints: Hints<'a>,
+        ingress: NodeId,
+        now: Duration,
         demand: &'a RouteRequest<'a>,
         candidates: &[Candidate],
         seed: u64,
@@ -243,14 +249,14 @@ impl<'a> Forecast<'a> {
 
     /// The delay that a `fetched` prefix causes beyond its copying. Of the `total` blocks, these are `left` after the
     /// request, unless that has to wait for memory.
-    fn eviction(&self, (instance, total): (InstanceId, u32), fetched: Work, left: Option<u64>, batch: f64) -> Delay {
+    fn eviction(&self, instance: InstanceId, total: u32, fetched: Work, left: Option<u64>, batch: f64) -> Delay {
         let has_host_tier = self.prices.ledger.get(instance).is_some_and(|row| row.host_tier.is_some());
         let in_use = if has_host_tier { 0.0 } else { 1.0 - left.unwrap_or(0) as f64 / f64::from(total.max(1)) };
-        let lost = in_use.powi(4).max(EVICTION.0);
+        let lost = in_use.powi(4).max(MIN_EVICTION_LOSS);
         let fetched_ns = self.prices.own_speed.prefill_ns(fetched);
         // A prefix is fetched only at admission. While the request waits for that, its holder probably evicts it.
         let missed_ns = if left.is_some() || has_host_tier { 0.0 } else { fetched_ns };
-        lost * (1.0 + EVICTION.1 * batch) * fetched_ns + missed_ns + Prices::contention(batch, missed_ns)
+        lost * (1.0 + EVICTION_BATCH_SHARE * batch) * fetched_ns + missed_ns + Prices::contention(batch, missed_ns)
     }
 
     /// An instance that computes the whole prompt for another request, up to `shared` blocks, is late with the very work
@@ -273,7 +279,8 @@ impl<'a> Forecast<'a> {
     pub fn estimate(
         &self,
         candidate: &Candidate,
-        (instance, mut load): (InstanceId, Load),
+        instance: InstanceId,
+        mut load: Load,
         placed: &[&Placement],
         own: Option<Ticket>,
     ) -> Estimate {
@@ -359,12 +366,12 @@ impl<'a> Forecast<'a> {
         // because it advertises a backlog.
         let interruption = if requests == 0.0 && load.lent > 0 { alone_ns(speed) } else { 0.0 };
         let left = has_capacity.then(|| u64::from(load.free) - promised - blocks);
-        let eviction = self.eviction((instance, load.total), prefix.fetched, left, batch);
+        let eviction = self.eviction(instance, load.total, prefix.fetched, left, batch);
         let uncached_ns = alone_ns(prices.own_speed) + prices.own_speed.prefill_ns(Work::prefill(0..demand.context()));
         let forwarding = FORWARDING.min(uncached_ns);
         let own = if is_local { latency } else { latency * tie_breaker(self.seed, instance) + forwarding };
-        let early = EARLY_IMBALANCE.0 * (requests - self.mean_batch) * there_ns.max(here_ns);
-        let early = early / (1.0 + early.abs() / EARLY_IMBALANCE.1);
+        let early = EARLY_IMBALANCE * (requests - self.mean_batch) * there_ns.max(here_ns);
+        let early = early / (1.0 + early.abs() / MAX_EARLY_IMBALANCE);
         let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + early + interruption + eviction;
         let (present, load_ns) = (shared as f64 + prefix.stored, prefix.load_ns);
         Estimate { holds, present, joined, has_place, wait_ns, load_ns, nominal_wait_ns, ttft_ns, delay, work, blocks }

@@ -187,7 +187,7 @@ impl Router {
         chosen: Option<usize>,
     ) -> Route {
         let hints = Hints { holders: &|of| directory.holders(of), prefills: &|at, of| directory.prefill(at, of) };
-        self.route_in((&directory.ledger, hints), now, demand, candidates, chosen)
+        self.route_in(&directory.ledger, hints, now, demand, candidates, chosen)
     }
 
     /// For a request with a single candidate, which is not priced.
@@ -205,7 +205,7 @@ impl Router {
         stay: Stay,
     ) -> Option<usize> {
         let hints = Hints { holders: &|of| directory.holders(of), prefills: &|at, of| directory.prefill(at, of) };
-        self.better_than_staying_in((&directory.ledger, hints), now, demand, candidates, stay)
+        self.better_than_staying_in(&directory.ledger, hints, now, demand, candidates, stay)
     }
 
     pub fn accepted(&mut self, ticket: Ticket) {
@@ -242,19 +242,21 @@ impl Router {
     /// The price at each candidate. With `stay`, the request is at the last one.
     fn estimates(
         &self,
-        known: (&Ledger, Hints<'_>),
-        (now, seed): (Duration, u64),
+        ledger: &Ledger,
+        hints: Hints<'_>,
+        now: Duration,
+        seed: u64,
         demand: &RouteRequest<'_>,
         candidates: &[Candidate],
         stay: Option<Ticket>,
     ) -> Vec<Estimate> {
         let mut placed: BTreeMap<InstanceId, Vec<&Placement>> = BTreeMap::new();
         self.placements.iter().for_each(|placement| placed.entry(placement.instance).or_default().push(placement));
-        let forecast = Forecast::new(known, (self.own, now), demand, candidates, seed);
+        let forecast = Forecast::new(ledger, hints, self.own, now, demand, candidates, seed);
         let serving = |(index, candidate): (usize, &Candidate)| {
-            let instance = candidate.instance.filter(|_| candidate.turn.is_none())?;
-            let placed = placed.get(&instance.0).map_or(&[][..], Vec::as_slice);
-            Some(forecast.estimate(candidate, instance, placed, stay.filter(|_| index + 1 == candidates.len())))
+            let (instance, load) = candidate.instance.filter(|_| candidate.turn.is_none())?;
+            let placed = placed.get(&instance).map_or(&[][..], Vec::as_slice);
+            Some(forecast.estimate(candidate, instance, load, placed, stay.filter(|_| index + 1 == candidates.len())))
         };
         let estimates = Vec::from_iter(candidates.iter().enumerate().map(serving));
         let best = estimates.iter().flatten().min_by(|a, b| b.holds.cmp(&a.holds).then(a.delay.total_cmp(&b.delay)));
@@ -278,7 +280,8 @@ impl Router {
 
     pub(super) fn route_in(
         &mut self,
-        known: (&Ledger, Hints<'_>),
+        ledger: &Ledger,
+        hints: Hints<'_>,
         now: Duration,
         demand: &RouteRequest<'_>,
         candidates: &[Candidate],
@@ -287,13 +290,13 @@ impl Router {
         self.placements.retain(|placement| now < placement.advertised_at || placement.live);
         let (names, ticket) = (demand.prompt.names, self.new_ticket());
         let seed = self.seed(names, ticket);
-        let estimates = self.estimates(known, (now, seed), demand, candidates, None);
+        let estimates = self.estimates(ledger, hints, now, seed, demand, candidates, None);
         let any_holds = estimates.iter().any(|estimate| estimate.holds);
         let (mut serving, loading): (Vec<_>, Vec<_>) = (0..candidates.len())
             .filter(|index| estimates[*index].holds == any_holds)
             .partition(|index| candidates[*index].turn.is_none());
         if serving.len() > SMALL_CLUSTER {
-            self.sample(&mut serving, (candidates, &estimates), seed);
+            self.sample(&mut serving, candidates, &estimates, seed);
         }
         let cheapest =
             serving.into_iter().chain(loading).min_by(|a, b| estimates[*a].delay.total_cmp(&estimates[*b].delay));
@@ -309,7 +312,7 @@ impl Router {
             self.placements.push_back(Placement {
                 ticket,
                 instance,
-                stamp: known.0.get(instance).map(|row| row.stamp),
+                stamp: ledger.get(instance).map(|row| row.stamp),
                 marks: ends.map(|end| (end, names[end - 1].hash)).collect(),
                 work: best.work,
                 blocks: best.blocks,
@@ -326,14 +329,15 @@ impl Router {
 
     pub(super) fn better_than_staying_in(
         &self,
-        known: (&Ledger, Hints<'_>),
+        ledger: &Ledger,
+        hints: Hints<'_>,
         now: Duration,
         demand: &RouteRequest<'_>,
         candidates: &[Candidate],
         Stay { ticket, credit, moves }: Stay,
     ) -> Option<usize> {
         let seed = self.seed(demand.prompt.names, ticket);
-        let mut others = self.estimates(known, (now, seed), demand, candidates, Some(ticket));
+        let mut others = self.estimates(ledger, hints, now, seed, demand, candidates, Some(ticket));
         let (here, candidate) = others.pop().zip(candidates.last())?;
         if candidate.turn.is_none() && here.holds && here.nominal_wait_ns < LEAST_WAIT * here.delay {
             return None;
@@ -346,7 +350,7 @@ impl Router {
         let pays = |there: &Estimate| {
             // A move discards what has been loaded of the prefix so far.
             let wait_there = there.nominal_wait_ns + there.load_ns;
-            is_worth_a_move((here.nominal_wait_ns, here.delay + credit), (wait_there, there.delay), moves)
+            is_worth_a_move(here.nominal_wait_ns, here.delay + credit, wait_there, there.delay, moves)
                 && (!is_cached || is_worth_a_copy(candidate.overdue, there))
         };
         able.filter(|(_, there)| pays(there)).min_by(|a, b| a.1.delay.total_cmp(&b.1.delay)).map(|(index, _)| index)
@@ -356,7 +360,7 @@ impl Router {
     ///
     /// All ingresses see the same rows, which are older the larger the cluster is. If each chose the best of all
     /// instances, they would all send their requests to the same one until its next row arrives.
-    fn sample(&self, options: &mut Vec<usize>, (candidates, estimates): (&[Candidate], &[Estimate]), seed: u64) {
+    fn sample(&self, options: &mut Vec<usize>, candidates: &[Candidate], estimates: &[Estimate], seed: u64) {
         let order = |index: &usize| tie_breaker(seed, candidates[*index].node.first_instance());
         options.sort_by(|a, b| order(a).total_cmp(&order(b)));
         let others = options.split_off(SAMPLE_SIZE);
@@ -367,7 +371,7 @@ impl Router {
 }
 
 /// True if a request that has made this many `moves` should make another. Each place has a wait in ns and a price.
-pub fn is_worth_a_move((wait_here, here): (f64, Delay), (wait_there, there): (f64, Delay), moves: u32) -> bool {
+pub fn is_worth_a_move(wait_here: f64, here: Delay, wait_there: f64, there: Delay, moves: u32) -> bool {
     here - there > least_gain(moves) && wait_here - wait_there > least_gain(moves) + MOVE_MARGIN * wait_there
 }
 

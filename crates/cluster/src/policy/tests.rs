@@ -152,9 +152,9 @@ impl Cluster {
     fn moves(&mut self, names: &[BlockName], overdue: Duration) -> bool {
         let (mut candidates, ticket) = (self.candidates(), self.router.route_without_choice().ticket);
         candidates.last_mut().unwrap().overdue = overdue;
-        let known = (&self.ledger, Hints { holders: &holders(&self.hints), prefills: &|_, _| None });
+        let hints = Hints { holders: &holders(&self.hints), prefills: &|_, _| None };
         let stay = Stay { ticket, credit: 0.0, moves: 0 };
-        self.router.better_than_staying_in(known, self.now, &demand(names), &candidates, stay).is_some()
+        self.router.better_than_staying_in(&self.ledger, hints, self.now, &demand(names), &candidates, stay).is_some()
     }
 
     fn route(&mut self, names: &[BlockName]) -> Route {
@@ -164,7 +164,7 @@ impl Cluster {
             Some(names.iter().filter(|name| name.segment == segment).count() as u32).filter(|blocks| *blocks > 0)
         };
         let hints = Hints { holders: &holders(&self.hints), prefills: &prefills };
-        self.router.route_in((&self.ledger, hints), self.now, &demand, &candidates, None)
+        self.router.route_in(&self.ledger, hints, self.now, &demand, &candidates, None)
     }
 
     /// Routes a request, which stays in the router's memory.

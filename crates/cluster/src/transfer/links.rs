@@ -117,7 +117,7 @@ impl Links {
         let class = |adapter: usize| (failed(adapter), self.adapters[adapter].scheme);
         let best = routes.first().map(|&(adapter, _)| class(adapter));
         routes.retain(|&(adapter, _)| Some(class(adapter)) == best);
-        routes.into_iter().map(|(adapter, address)| self.connect(now, peer, (adapter, address), out)).collect()
+        routes.into_iter().map(|(adapter, address)| self.connect(now, peer, adapter, address, out)).collect()
     }
 
     /// The peer's addresses that this node can reach, in the peer's order of preference, each with the adapter to use.
@@ -139,7 +139,8 @@ impl Links {
         &mut self,
         now: Duration,
         peer: InstanceId,
-        (adapter, address): (usize, Address),
+        adapter: usize,
+        address: Address,
         out: &mut Outbox,
     ) -> (LinkId, bool) {
         let mut outgoing = self.links.iter().filter(|(_, link)| link.state != State::Incoming);

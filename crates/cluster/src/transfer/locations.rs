@@ -97,7 +97,7 @@ impl Locations {
                 let Some((ring, main)) = self.ring.as_ref().filter(|it| it.id == ring).zip(main) else {
                     return Some(Vec::new());
                 };
-                let blocks = ring.find(end as usize, (slice as usize, get.layer), first as usize, count as usize)?;
+                let blocks = ring.find(end as usize, slice as usize, get.layer, first as usize, count as usize)?;
                 vec![(Place::Pool(main.clone(), blocks.to_vec()), (0..blocks.len() as u32).collect())]
             }
         };

@@ -193,7 +193,7 @@ impl<T> Transfers<T> {
             Source::Disk => Origin::Local(Place::Disk(names)),
             Source::Peer(peer) => Origin::Peer(peer, self.locations.cached(names)),
         };
-        let (_, copy) = self.start(now, origin, (self.locations.main(), to), Purpose::Load(token));
+        let (_, copy) = self.start(now, origin, self.locations.main(), to, Purpose::Load(token));
         let is_returned = load.source == Source::Host;
         let (returned, ordered) = if is_returned { (copy, None) } else { (None, copy) };
         self.out.actions.extend(ordered.map(TransferAction::Copy));
@@ -206,11 +206,11 @@ impl<T> Transfers<T> {
         match to {
             Destination::Home(to) => {
                 let origin = self.locations.lent(from);
-                let (_, copy) = self.start(now, origin, (self.locations.main(), to), Purpose::Migration(token));
+                let (_, copy) = self.start(now, origin, self.locations.main(), to, Purpose::Migration(token));
                 self.out.actions.extend(copy.map(TransferAction::Copy));
             }
             Destination::Creditor(creditor, names) => {
-                self.offers.relay(now, (from, creditor, names), token, &self.locations, &mut self.links);
+                self.offers.relay(now, from, creditor, names, token, &self.locations, &mut self.links);
             }
         }
         self.advance(now);
@@ -249,7 +249,8 @@ impl<T> Transfers<T> {
         &mut self,
         now: Duration,
         origin: Origin,
-        to: (Option<Arc<KvPool>>, Vec<BlockRef>),
+        pool: Option<Arc<KvPool>>,
+        to: Vec<BlockRef>,
         purpose: Purpose<T>,
     ) -> (u64, Option<BlockCopy>) {
         let priority = match purpose {
@@ -257,7 +258,7 @@ impl<T> Transfers<T> {
             Purpose::Load(_) | Purpose::Migration(_) => Priority::Request,
             Purpose::Task(_) => Priority::Background,
         };
-        self.receiver.start(now, origin, to, (priority, purpose), &mut self.out)
+        self.receiver.start(now, origin, pool, to, priority, purpose, &mut self.out)
     }
 
     // ---- cooperative prefill ----------------------------------------------------------
@@ -283,7 +284,7 @@ impl<T> Transfers<T> {
             ring.begin_turn(turn, slices);
         }
         let (legs, to) = ring::pull(turn, slices);
-        let (id, _) = self.start(now, Origin::Legs(turn.predecessor, legs), (self.locations.main(), to), Purpose::Turn);
+        let (id, _) = self.start(now, Origin::Legs(turn.predecessor, legs), self.locations.main(), to, Purpose::Turn);
         self.pull = Pull::Active(id, slices.clone());
         self.advance(now);
     }
@@ -345,17 +346,17 @@ impl<T> Transfers<T> {
     /// `bytes` are untrusted. A message that violates the protocol closes its connection.
     pub fn handle_message(&mut self, now: Duration, link: LinkId, bytes: &[u8]) {
         let Some(peer) = self.links.touch(now, link) else { return };
-        if let Err(error) = self.dispatch(now, (link, peer), bytes) {
+        if let Err(error) = self.dispatch(now, link, peer, bytes) {
             self.close(now, link, Some(error));
         }
         self.advance(now);
     }
 
-    fn dispatch(&mut self, now: Duration, (link, peer): (LinkId, InstanceId), bytes: &[u8]) -> Result<(), LinkError> {
+    fn dispatch(&mut self, now: Duration, link: LinkId, peer: InstanceId, bytes: &[u8]) -> Result<(), LinkError> {
         match Message::decode(bytes)? {
             Message::Get(get) => self.sender.handle_get(link, get)?,
-            Message::Found { id, found } => self.receiver.handle_found(now, (link, id), &found, &mut self.out)?,
-            Message::Offer(offer) => self.offers.handle_offer((link, peer), offer)?,
+            Message::Found { id, found } => self.receiver.handle_found(now, link, id, &found, &mut self.out)?,
+            Message::Offer(offer) => self.offers.handle_offer(link, peer, offer)?,
             Message::Stored { id, stored } => {
                 if self.links.handle_reply(link, id)? {
                     self.finished.extend(self.offers.handle_stored(now, id, stored));
@@ -420,7 +421,7 @@ impl<T> Transfers<T> {
     fn advance(&mut self, now: Duration) {
         loop {
             while let Some(pull) = self.offers.next(now, &self.locations, &mut self.links, &mut self.out) {
-                let (_, copy) = self.start(now, pull.origin, (Some(pull.pool), pull.to), Purpose::Task(pull.task));
+                let (_, copy) = self.start(now, pull.origin, Some(pull.pool), pull.to, Purpose::Task(pull.task));
                 self.out.actions.extend(copy.map(TransferAction::Copy));
             }
             let unanswered = self.links.advance(now, &mut self.out);

@@ -82,7 +82,7 @@ impl<T> Offers<T> {
             && let Some((link, peer, offer)) = self.waiting.pop_front()
         {
             let id = offer.id;
-            match self.accept((link, peer), offer, locations) {
+            match self.accept(link, peer, offer, locations) {
                 Some(pull) => return Some(pull),
                 None => out.send(link, &Message::Stored { id, stored: Vec::new() }),
             }
@@ -96,7 +96,7 @@ impl<T> Offers<T> {
                 }
                 Job::Offer(ref offer) => {
                     let reason = if offer.draining { Reason::Drain } else { Reason::WriteBack };
-                    self.send(now, (offer.peer, offer.names.clone(), reason), Sent::WriteBack(job), locations, links);
+                    self.send(now, offer.peer, offer.names.clone(), reason, Sent::WriteBack(job), locations, links);
                 }
             }
         }
@@ -192,19 +192,23 @@ impl<T> Offers<T> {
     pub fn relay(
         &mut self,
         now: Duration,
-        (from, to, names): (Lent, InstanceId, Vec<BlockName>),
+        from: Lent,
+        to: InstanceId,
+        names: Vec<BlockName>,
         token: T,
         locations: &Locations,
         links: &mut Links,
     ) {
         let sent = Sent::Migration { token, blocks: names.len() };
-        self.send(now, (to.owner(), names, Reason::Migration { from, to }), sent, locations, links);
+        self.send(now, to.owner(), names, Reason::Migration { from, to }, sent, locations, links);
     }
 
     fn send(
         &mut self,
         now: Duration,
-        (peer, names, reason): (InstanceId, Vec<BlockName>, Reason),
+        peer: InstanceId,
+        names: Vec<BlockName>,
+        reason: Reason,
         sent: Sent<T>,
         locations: &Locations,
         links: &mut Links,
@@ -229,7 +233,7 @@ impl<T> Offers<T> {
 
     // ---- peers' offers ----------------------------------------------------------------
 
-    pub fn handle_offer(&mut self, (link, peer): (LinkId, InstanceId), offer: Offer) -> Result<(), LinkError> {
+    pub fn handle_offer(&mut self, link: LinkId, peer: InstanceId, offer: Offer) -> Result<(), LinkError> {
         let is_write_back = |offer: &Offer| !matches!(offer.reason, Reason::Migration { .. });
         // A node writes back one job at a time, so it has given up on any earlier one.
         self.waiting.retain(|(other, _, earlier)| *other != link || !(is_write_back(earlier) && is_write_back(&offer)));
@@ -245,7 +249,7 @@ impl<T> Offers<T> {
     }
 
     /// Allocates the blocks that this node takes of an offer. Returns `None` to refuse it.
-    fn accept(&mut self, (link, peer): (LinkId, InstanceId), offer: Offer, locations: &Locations) -> Option<Pull> {
+    fn accept(&mut self, link: LinkId, peer: InstanceId, offer: Offer, locations: &Locations) -> Option<Pull> {
         let (pools, own) = (locations.pools_of(&offer.shape), locations.own_row()?);
         // An engine's guest pool grows only for loans, so it has no room for other models' caches.
         let is_cache = !matches!(offer.reason, Reason::Migration { .. });

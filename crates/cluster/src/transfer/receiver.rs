@@ -207,8 +207,10 @@ impl<P> Receiver<P> {
         &mut self,
         now: Duration,
         origin: Origin,
-        (pool, to): (Option<Arc<KvPool>>, Vec<BlockRef>),
-        (priority, purpose): (Priority, P),
+        pool: Option<Arc<KvPool>>,
+        to: Vec<BlockRef>,
+        priority: Priority,
+        purpose: P,
         out: &mut Outbox,
     ) -> (u64, Option<BlockCopy>) {
         let pool = pool.filter(|pool| retain_all(pool, &to));
@@ -265,7 +267,7 @@ impl<P> Receiver<P> {
             // A node without adapters has no slot to wait for, and finds every peer unreachable.
             let waits_for_slot = self.free.is_empty() && self.slots > 0;
             if transfer.error.is_none() && transfer.requested < transfer.stored.len() && !waits_for_slot {
-                self.request_chunks(now, (id, &mut transfer), links, out);
+                self.request_chunks(now, id, &mut transfer, links, out);
             }
             let has_ended = transfer.error.is_some() || transfer.leading == transfer.stored.len();
             if !has_ended || self.copies.values().any(|copy| copy.transfer == id) {
@@ -285,7 +287,8 @@ impl<P> Receiver<P> {
     fn request_chunks(
         &mut self,
         now: Duration,
-        (id, transfer): (u64, &mut Transfer<P>),
+        id: u64,
+        transfer: &mut Transfer<P>,
         links: &mut Links,
         out: &mut Outbox,
     ) {
@@ -322,7 +325,8 @@ impl<P> Receiver<P> {
     pub fn handle_found(
         &mut self,
         now: Duration,
-        (link, id): (LinkId, u64),
+        link: LinkId,
+        id: u64,
         found: &[bool],
         out: &mut Outbox,
     ) -> Result<(), LinkError> {

@@ -36,7 +36,8 @@ impl Ring {
     pub fn find(
         &self,
         end: usize,
-        (slice, layer): (usize, Option<u32>),
+        slice: usize,
+        layer: Option<u32>,
         first: usize,
         count: usize,
     ) -> Option<&[BlockRef]> {

@@ -93,12 +93,12 @@ impl Sender {
                     && may_start()
                     && let Some(parts) = locations.find(&request.get)
                 {
-                    self.gather((id, &mut request), link, parts, out);
+                    self.gather(id, &mut request, link, parts, out);
                 }
                 let writing = || self.count(link, |stage| matches!(stage, Stage::Writing { .. }));
                 if request.stage == Stage::Gathering(0) && writing() < MAX_WRITING {
                     request.stage = Stage::Writing { deadline: now + self.timeout };
-                    has_ended = !request.write((id, link), locations, out);
+                    has_ended = !request.write(id, link, locations, out);
                 }
             }
             match has_ended {
@@ -109,7 +109,7 @@ impl Sender {
     }
 
     /// Starts copying into a slot the `parts` that the link's transport cannot read directly.
-    fn gather(&mut self, (id, request): (u64, &mut Request), link: LinkId, parts: Vec<Part>, out: &mut Outbox) {
+    fn gather(&mut self, id: u64, request: &mut Request, link: LinkId, parts: Vec<Part>, out: &mut Outbox) {
         let Get { shape, layer, ref selection, .. } = request.get;
         if let Selection::Cached { names, .. } = selection {
             out.stats.requested_blocks += names.len() as u64;
@@ -181,7 +181,7 @@ impl Sender {
 
 impl Request {
     /// Orders the write of the gathered and the direct blocks. Returns false if there are none.
-    fn write(&mut self, (id, link): (u64, LinkId), locations: &Locations, out: &mut Outbox) -> bool {
+    fn write(&mut self, id: u64, link: LinkId, locations: &Locations, out: &mut Outbox) -> bool {
         let staged: Vec<u32> = (0..).zip(&self.found).filter_map(|(at, found)| found.then_some(at)).collect();
         let slot = self.slot.filter(|_| !staged.is_empty());
         let mut sources = self.direct.clone();

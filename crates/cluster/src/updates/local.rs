@@ -12,8 +12,10 @@ use super::{Replica, UpdateAction};
 
 /// A check's result, and an adapter that no entry names yet, are kept for this long after they were last asked for.
 const RETENTION: Duration = Duration::from_secs(60);
-/// The shortest and the longest wait before a failed load is repeated. A failed fetch waits for the shortest.
-const RETRY_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+/// The shortest wait before a failed load is repeated, and the wait after a failed fetch.
+const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait after a failed load doubles up to this one.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The most adapters that are fetched at once.
 const MAX_FETCHES: usize = 4;
 
@@ -113,7 +115,7 @@ impl Local {
     pub fn loaded(&mut self, now: Duration, result: Result<Hash>) {
         let wait = result
             .as_ref()
-            .map_or((2 * self.retry.1).clamp(RETRY_INTERVALS[0], RETRY_INTERVALS[1]), |_| Duration::ZERO);
+            .map_or((2 * self.retry.1).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL), |_| Duration::ZERO);
         (self.load.1, self.retry) = (Some(result), (now + wait, wait));
     }
 
@@ -237,7 +239,7 @@ impl Replica {
         let can_ask = self.has_joined || !self.peers.is_empty();
         let fetches = &mut self.local.fetches;
         let is_due =
-            fetches.get(&id).is_none_or(|it| it.as_ref().is_some_and(|(at, _)| now >= *at + RETRY_INTERVALS[0]));
+            fetches.get(&id).is_none_or(|it| it.as_ref().is_some_and(|(at, _)| now >= *at + MIN_RETRY_INTERVAL));
         if can_ask && is_due && fetches.values().filter(|it| it.is_none()).count() < MAX_FETCHES {
             let mut holders: Vec<_> = self.peers.keys().copied().collect();
             holders.sort_by_key(|it| {
@@ -251,7 +253,7 @@ impl Replica {
     /// Starts the checks that are new.
     pub(super) fn report(&mut self, now: Duration, caller: InstanceId, checks: &[(u64, Check)]) -> Report {
         let checks =
-            checks.iter().filter_map(|(id, check)| Some((*id, self.check(now, (caller, *id), check)?))).collect();
+            checks.iter().filter_map(|(id, check)| Some((*id, self.check(now, caller, *id, check)?))).collect();
         Report {
             digest: self.digest,
             state: None,
@@ -264,26 +266,32 @@ impl Replica {
         }
     }
 
-    fn check(&mut self, now: Duration, proposal: (InstanceId, u64), check: &Check) -> Option<Result<Vec<Reader>>> {
+    fn check(
+        &mut self,
+        now: Duration,
+        proposer: InstanceId,
+        serial: u64,
+        check: &Check,
+    ) -> Option<Result<Vec<Reader>>> {
         match check {
             Check::Adapter { id, holder } => {
                 self.local.staged.insert(*id, now);
                 if self.local.adapters.contains(id) {
                     return Some(Ok(Vec::new()));
                 }
-                self.fetch(now, *id, vec![*holder, proposal.0]);
+                self.fetch(now, *id, vec![*holder, proposer]);
                 self.local.fetches.get(id)?.clone().map(|(_, error)| Err(error))
             }
             Check::Checkpoint(path) => {
                 let checks = &mut self.local.checks;
                 let is_running = |it: &Checking| it.path == *path && it.result.is_none();
-                let known = checks.iter().position(|it| it.proposals.contains(&proposal));
+                let known = checks.iter().position(|it| it.proposals.contains(&(proposer, serial)));
                 let index = known.or_else(|| checks.iter().position(is_running)).unwrap_or_else(|| {
                     checks.push(Checking { path: path.clone(), proposals: BTreeSet::new(), result: None, asked: now });
                     self.outputs.push_back(UpdateAction::Check(path.clone()));
                     checks.len() - 1
                 });
-                checks[index].proposals.insert(proposal);
+                checks[index].proposals.insert((proposer, serial));
                 checks[index].asked = now;
                 checks[index].result.clone()
             }

@@ -42,8 +42,10 @@ impl<S: Into<String>> From<S> for CallFailed {
 
 /// For how long calls to a member may fail until changes go on without it. The ledger drops a dead one well before that.
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// The shortest and the longest interval between calls to a member. The longest also paces the comparison of digests.
-const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
+/// The shortest interval between calls to a member.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest such interval, which also paces the comparison of digests.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub enum Input {
@@ -224,7 +226,7 @@ impl Replica {
         match reply {
             Ok(mut report) => {
                 let state = report.state.take();
-                peer.interval = (peer.interval * 5 / 4).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]);
+                peer.interval = (peer.interval * 5 / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
                 (peer.report, peer.failure, peer.next_call) = (Some((serial, report)), None, now + peer.interval);
                 if let Some(state) = state {
                     self.merge(now, state);
@@ -232,7 +234,7 @@ impl Replica {
             }
             Err(error) => {
                 peer.failure = Some((peer.failure.take().map_or(now, |(since, ..)| since), serial, error.to_string()));
-                peer.next_call = now + POLL_INTERVALS[1];
+                peer.next_call = now + MAX_POLL_INTERVAL;
             }
         }
     }
@@ -265,7 +267,7 @@ impl Replica {
             self.drive_trials(now);
             self.drive_proposals(now);
         }
-        if now >= self.compared.0 + POLL_INTERVALS[1] && !planted(Bug::NoComparison) {
+        if now >= self.compared.0 + MAX_POLL_INTERVAL && !planted(Bug::NoComparison) {
             let differing = || self.peers.iter().filter(|(_, peer)| peer.digest != self.digest).map(|(it, _)| *it);
             self.compared = (now, differing().find(|it| Some(*it) > self.compared.1).or_else(|| differing().next()));
             if let Some(member) = self.compared.1 {
@@ -295,7 +297,8 @@ impl Replica {
     fn survey<T>(
         &mut self,
         now: Duration,
-        (serial, own): (u64, &Report),
+        serial: u64,
+        own: &Report,
         judge: impl Fn(&Report) -> Standing<T>,
     ) -> BTreeMap<InstanceId, Standing<T>> {
         let standing = |peer: &Peer| {
@@ -321,8 +324,7 @@ impl Replica {
             return;
         }
         let own = self.report(now, self.own, &[]);
-        let all =
-            self.survey(now, (0, &own), |it| if it.knows_caller { Standing::Done(()) } else { Standing::Waiting });
+        let all = self.survey(now, 0, &own, |it| if it.knows_caller { Standing::Done(()) } else { Standing::Waiting });
         let count = |matches: fn(&Standing<()>) -> bool| all.values().filter(|it| matches(it)).count();
         if count(|it| matches!(it, Standing::Done(()))) < all.len().min(2) {
             return self.awaited.extend(self.peers.keys());

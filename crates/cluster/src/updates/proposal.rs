@@ -207,7 +207,7 @@ impl Replica {
         }
         let own = self.report(now, self.own, proposal.check_at(self.own).as_slice());
         let mut all =
-            self.survey(now, (proposal.serial, &own), |report| match (report.checks.get(&id), &report.stalled) {
+            self.survey(now, proposal.serial, &own, |report| match (report.checks.get(&id), &report.stalled) {
                 (Some(result), _) => Standing::Done(result.clone()),
                 (None, Some(cause)) if is_weights => Standing::LeftOut(cause.clone()),
                 (None, _) => Standing::Waiting,
@@ -258,7 +258,7 @@ impl Replica {
                 continue;
             }
             let own = self.report(now, self.own, &[]);
-            let all = self.survey(now, (serial, &own), |report| has_applied(&key, report));
+            let all = self.survey(now, serial, &own, |report| has_applied(&key, report));
             let Some(left_out) = conclude(&all) else { continue };
             let applied: Vec<_> = all
                 .into_values()
@@ -279,7 +279,7 @@ impl Replica {
 
     fn announce(&mut self, now: Duration, proposal: &Proposal, result: &Result<String>) -> Result<Option<String>> {
         let (own, pauses) = (self.report(now, self.own, &[]), matches!(proposal.value, Value::Pause(_)));
-        let all = self.survey(now, (proposal.serial, &own), |report| match &report.stalled {
+        let all = self.survey(now, proposal.serial, &own, |report| match &report.stalled {
             _ if report.is_quiet || !pauses => has_applied(&proposal.key, report),
             Some(cause) => Standing::LeftOut(cause.clone()),
             None => Standing::Waiting,

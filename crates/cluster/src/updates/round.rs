@@ -12,8 +12,10 @@ use distkv_schedule::planted::{Bug, planted};
 
 use super::keeper::Keeper;
 
-/// The pause after a round that has got everything, and after one that has not.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+/// The pause after a round that has got everything.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The pause after a round that has not.
+const PAUSE_AFTER_MISS: Duration = Duration::from_secs(1);
 /// The most nodes that a round asks for one state.
 const MAX_SOURCES: usize = 3;
 
@@ -91,7 +93,7 @@ impl Round {
 
     /// The time from the end of this round to the next.
     pub fn pause(&self) -> Duration {
-        PAUSES[usize::from(self.has_missed)]
+        if self.has_missed { PAUSE_AFTER_MISS } else { PAUSE }
     }
 
     fn skip_holder(&mut self) {

@@ -227,7 +227,7 @@ impl Creditor {
 
         let header = SlotHeader { replied_ns: monotonic_ns(), ..header };
         let CreditorEnd { writer, outbox, partial_key, .. } = &lane.link;
-        let sent = writer.write(&mut *self.transport, (outbox, partial_key), (SlotNotify::Partial(slot), &header, len));
+        let sent = writer.write(&mut *self.transport, outbox, partial_key, SlotNotify::Partial(slot), &header, len);
         self.stats.record_query(&header, lane.plan(), lane.layers().len(), lane.kv_ratio());
         Ok(sent)
     }

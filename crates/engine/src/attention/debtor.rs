@@ -129,7 +129,7 @@ impl<D: Device> LayerHook<D> for Debtor {
     }
 
     fn keys_selected(&mut self, device: &mut D, selection: &D::Buffer, rows: usize) {
-        if self.sparse.distribute_selection((&mut self.lanes, &self.config), device, selection, rows).is_err() {
+        if self.sparse.distribute_selection(&mut self.lanes, &self.config, device, selection, rows).is_err() {
             // The device's next call reports the cause.
             self.abort_step();
         }
@@ -161,7 +161,7 @@ impl<D: Device> LayerHook<D> for Debtor {
         if is_running {
             self.mark_layer(layer);
             has_waited = self.await_partials();
-            self.sparse.attend_gathered((&mut self.lanes, &mut self.config), layer, self.pool.shape(), &self.stats);
+            self.sparse.attend_gathered(&mut self.lanes, &mut self.config, layer, self.pool.shape(), &self.stats);
             self.execute_actions();
         }
         let (arrived, mut has_merged) = (Instant::now(), false);
@@ -237,7 +237,7 @@ impl Debtor {
             let len = if header.gathers { HEADER } else { query_bytes };
             let defer = |event| self.deferred.push((link.transport, event));
             let written = post_with_patience(transport, self.config.deadline, defer, |transport| {
-                link.writer.write(transport, (outbox, key), (SlotNotify::Query(slot), &header, len))
+                link.writer.write(transport, outbox, key, SlotNotify::Query(slot), &header, len)
             });
             failed.extend(written.err().map(|error| (creditor, LaneError::io(error))));
             self.stats.record(Stage::Post, monotonic_ns() - posted_ns);

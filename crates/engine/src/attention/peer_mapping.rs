@@ -50,7 +50,8 @@ pub fn map(
     transport: &mut dyn Transport,
     peer: PeerId,
     [slots, words]: [&RemoteKey; 2],
-    (inboxes, imported): (Option<&Arc<dyn InboxAllocator>>, &mut Imported),
+    inboxes: Option<&Arc<dyn InboxAllocator>>,
+    imported: &mut Imported,
     size: InboxSize,
     report: impl FnOnce(Fallback),
 ) -> Mapping {

@@ -58,8 +58,11 @@ impl SlotWriter {
     pub fn write(
         &self,
         transport: &mut dyn Transport,
-        (outbox, inbox_key): (&Mailbox, &RemoteKey),
-        (notify, header, mut len): (SlotNotify, &SlotHeader, usize),
+        outbox: &Mailbox,
+        inbox_key: &RemoteKey,
+        notify: SlotNotify,
+        header: &SlotHeader,
+        mut len: usize,
     ) -> distkv_fabric::Result<()> {
         let (SlotNotify::Query(slot) | SlotNotify::Partial(slot)) = notify;
         let mut write = |(local, from): (RegionId, usize), (remote, to): (&RemoteKey, usize), len: usize, notify| {

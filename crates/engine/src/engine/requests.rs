@@ -113,7 +113,7 @@ impl Clients {
     }
 
     /// Takes the experts of the first `count` rows of `item`, from the `rows` of all. `tokens` are given if a token follows.
-    fn add_routing(&mut self, item: &BatchItem, (rows, count): (&[u16], usize), tokens: Option<&[u32]>) {
+    fn add_routing(&mut self, item: &BatchItem, rows: &[u16], count: usize, tokens: Option<&[u32]>) {
         let Some((client, cache)) = self.by_seq.get_mut(&item.seq).zip(self.routing.as_mut()) else { return };
         let Some(recording) = &mut client.routing else { return };
         recording.add(item.position as usize, &rows[..rows.len() / item.rows.len() * count], cache);
@@ -297,19 +297,20 @@ impl Clients {
         &mut self,
         item: &BatchItem,
         sequence: &Sequence,
-        (mut computed, vocab): (Computed<'_>, usize),
+        mut computed: Computed<'_>,
+        vocab: usize,
         routing: &[u16],
         tokens: &mut Vec<u32>,
     ) -> Verdict {
         let certain = item.rows.len() - item.proposal.len();
-        self.add_routing(item, (routing, certain), None);
+        self.add_routing(item, routing, certain, None);
         let Some(client) = self.by_seq.get_mut(&item.seq) else { return Verdict::Over };
         if item.logits.is_empty() {
             return Verdict::Continues;
         }
         let end = item.end();
         if let (Some(collected), Computed::Logits(logits)) = (&mut client.prompt_logprobs, &computed) {
-            match scores::of_step(item, sequence, (logits, vocab)) {
+            match scores::of_step(item, sequence, logits, vocab) {
                 Ok((first, rows)) => collected.insert(first, rows.into_iter()),
                 Err(error) => {
                     self.fail(item.seq, RequestError::Internal(error.to_string()));
@@ -324,9 +325,9 @@ impl Clients {
         }
         for row in (0..=item.proposal.len()).filter(|_| item.ends) {
             let first = item.logits.len() - 1 - item.proposal.len();
-            self.add_routing(item, (routing, certain + row), Some(&sequence.tokens));
+            self.add_routing(item, routing, certain + row, Some(&sequence.tokens));
             let is_last = end + row + 1 >= sequence.params.limit;
-            match self.emit(item.seq, (&mut computed, (first + row) * vocab..(first + row + 1) * vocab), is_last) {
+            match self.emit(item.seq, &mut computed, (first + row) * vocab..(first + row + 1) * vocab, is_last) {
                 ControlFlow::Break(verdict) => return verdict,
                 ControlFlow::Continue(token) => tokens.push(token),
             }
@@ -342,7 +343,8 @@ impl Clients {
     fn emit(
         &mut self,
         seq: SeqId,
-        (computed, row): (&mut Computed<'_>, Range<usize>),
+        computed: &mut Computed<'_>,
+        row: Range<usize>,
         is_last: bool,
     ) -> ControlFlow<Verdict, u32> {
         let Some(client) = self.by_seq.get_mut(&seq) else { return ControlFlow::Break(Verdict::Over) };

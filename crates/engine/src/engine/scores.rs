@@ -11,7 +11,8 @@ const _: () = assert!(MAX_LOGPROBS as usize == MAX_ALTERNATIVES);
 pub(super) fn of_step(
     item: &BatchItem,
     sequence: &Sequence,
-    (logits, vocab): (&[f32], usize),
+    logits: &[f32],
+    vocab: usize,
 ) -> Result<(usize, Vec<TokenLogprobs>), SampleError> {
     let (first, alternatives) = (item.end() - item.logits.len(), sequence.params.prompt_logprobs.unwrap_or(0));
     let next = sequence.tokens[..sequence.params.prompt_len].iter().skip(first + 1);

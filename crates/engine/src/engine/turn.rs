@@ -46,8 +46,10 @@ impl<'a> TurnHook<'a> {
     /// Starts the turn of `batch`, and returns when the step may begin.
     pub fn start(
         batch: &Batch,
-        (debtor, transfers): (&'a mut Debtor, &'a TransferService),
-        (pool, slices): (&'a KvPool, Arc<[Slice]>),
+        debtor: &'a mut Debtor,
+        transfers: &'a TransferService,
+        pool: &'a KvPool,
+        slices: Arc<[Slice]>,
         is_cancelled: &'a dyn Fn() -> bool,
     ) -> Self {
         if let Some(turn) = &batch.turn {

@@ -240,7 +240,7 @@ impl<B: Backend> Executor for Worker<B> {
         let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
         if item.seq == HELPED {
             // After an error, the runner computes these rows itself, and tells its client.
-            let scored = scores::of_step(item, sequence, (logits, vocab)).ok();
+            let scored = scores::of_step(item, sequence, logits, vocab).ok();
             ticket.scores = scored.map(|(first, rows)| (first as u32, rows.into_iter().map(scores::encode).collect()));
             return Verdict::Continues;
         }
@@ -264,7 +264,7 @@ impl<B: Backend> Executor for Worker<B> {
         } else {
             let width = ticket.routing.len() / ticket.routed_rows.iter().sum::<usize>().max(1);
             let routing = &ticket.routing[item.rows.start as usize * width..item.rows.end as usize * width];
-            self.clients.advance(item, sequence, (computed, vocab), routing, tokens)
+            self.clients.advance(item, sequence, computed, vocab, routing, tokens)
         };
         if !item.proposal.is_empty() {
             let accepted = item.proposal.iter().zip(&*tokens).take_while(|(a, b)| a == b).count();

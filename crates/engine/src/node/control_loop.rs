@@ -223,7 +223,7 @@ impl ControlLoop {
 
     fn replace(&mut self, now: Duration, state: &mut State, occupant: Occupant) -> Result<(), ConfigError> {
         let Occupant { config, rmanager, host_tier, hooks } = occupant;
-        self.controller.replace_instance(now, config, (rmanager, host_tier))?;
+        self.controller.replace_instance(now, config, rmanager, host_tier)?;
         self.hooks = hooks;
         (state.creditors, state.slack, state.lent) = Default::default();
         self.feed(now, state, Input::Tick);

@@ -28,12 +28,7 @@ impl ModelParts {
         self.require_features(config);
         self.qualify(group.layout)?;
         self.gpu.qualified.on = Features::from_bits(group.common_bits(self.gpu.qualified.on.bits())?);
-        qualify::check_nccl(
-            ordinal,
-            (&self.subject(group.layout)?, &self.gpu.request),
-            group,
-            &mut self.gpu.qualified,
-        )?;
+        qualify::check_nccl(ordinal, &self.subject(group.layout)?, &self.gpu.request, group, &mut self.gpu.qualified)?;
         self.apply_features(config)
     }
 

@@ -19,7 +19,8 @@ use super::{ModelParts, NodeConfig, NodeError, Tuning};
 pub(super) fn create<D: EngineDevice>(
     config: &NodeConfig,
     model: &ModelParts,
-    (main, shape): (&KvPool, KvShape),
+    main: &KvPool,
+    shape: KvShape,
     engine: Option<InstanceId>,
     listeners: Option<Transports>,
 ) -> Result<Option<HostTierParts>, NodeError> {

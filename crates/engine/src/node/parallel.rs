@@ -134,7 +134,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     let mut prepare = || {
         agree_on_settings(&mut config, &mut model, &group)?;
         let sockets = Sockets::open(&config, model.lends_host_tier(&config))?;
-        let loaded = load::<D>(&config, &mut model, &mut group, (kv_tokens, step_timeout))?;
+        let loaded = load::<D>(&config, &mut model, &mut group, kv_tokens, step_timeout)?;
         let (_, others) = exchange_addresses(&group, Vec::new(), Some(sockets.instance))?;
         Ok((sockets, loaded, others))
     };
@@ -231,7 +231,7 @@ pub fn follower(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> 
 fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Infallible, Ending> {
     let (RankParts { mut group, kv_tokens, step_timeout }, mut threads) = (rank, Threads::default());
     let mut prepare = || {
-        let loaded = load::<D>(config, &mut model, &mut group, (kv_tokens, step_timeout))?;
+        let loaded = load::<D>(config, &mut model, &mut group, kv_tokens, step_timeout)?;
         let LoadedShare { device, transformer, pool, share, layers, .. } = &loaded;
         let (mut addresses, mut transports, mut part) = (Vec::new(), Vec::new(), None);
         if let Some((pools, own)) = layers.as_ref().map(|layers| own_pool(pool, share, layers, group.index)) {
@@ -244,7 +244,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             group.serve_blocks(pool.clone())?;
         }
         let (leases, (instance, _)) = (group.follow_leases()?, exchange_addresses(&group, addresses, None)?);
-        let debtor = debtor_config(config, (device, transformer, &model), instance, leases.leases.clone())?;
+        let debtor = debtor_config(config, device, transformer, &model, instance, leases.leases.clone())?;
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, Arc::default())?;
         Ok((loaded, debtor, leases))
     };

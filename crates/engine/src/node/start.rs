@@ -236,12 +236,12 @@ impl Instance {
         }
         let identity = Some(ModelIdentity { weights, source, fingerprint, blocks: block_fingerprint, has_head, sizes });
         let exchange = Arc::new(ExchangeStats::default());
-        let debtor = debtor_config(config, (&device, &transformer, &model), instance, assembly.link.leases.clone())?;
+        let debtor = debtor_config(config, &device, &transformer, &model, instance, assembly.link.leases.clone())?;
         let transports = config.open_transports(config.fabric, None)?;
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, exchange.clone())?;
         // The cache pins its memory last, because it can do without.
         let engine = leader.is_none().then_some(instance);
-        assembly.host_tier = super::host_tier::create::<D>(config, &model, (&pool, shape), engine, host_listeners)?;
+        assembly.host_tier = super::host_tier::create::<D>(config, &model, &pool, shape, engine, host_listeners)?;
         let host_pool = assembly.host_tier.as_ref().map(|host| host.pool.clone());
         let cache = Cache::start(config, &mut assembly, Some(whole.clone()), cache_listeners)?;
 
@@ -307,7 +307,9 @@ pub(super) fn spin<D: EngineDevice>(config: &NodeConfig) -> Duration {
 
 pub(super) fn debtor_config<D: EngineDevice>(
     config: &NodeConfig,
-    (device, model, parts): (&D, &Transformer<D>, &ModelParts),
+    device: &D,
+    model: &Transformer<D>,
+    parts: &ModelParts,
     instance: InstanceId,
     leases: Leases,
 ) -> Result<DebtorConfig, NodeError> {

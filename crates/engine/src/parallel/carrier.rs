@@ -35,7 +35,8 @@ impl Carrier {
     /// Connects to `peers`. A connection that is silent for `silence` is replaced.
     pub fn start(
         transport: Box<dyn Transport>,
-        (greeting, watch): (Greeting, &Watch),
+        greeting: Greeting,
+        watch: &Watch,
         peers: Vec<(Peer, Inbox)>,
         silence: Duration,
     ) -> Result<Self, Ending> {

@@ -59,7 +59,7 @@ impl<D: Device> Follower<'_, D> {
             if let Some(message) = message {
                 let order = Order::decode(&message, &self.limits).map_err(|e| self.rank.group.malformed(LEADER, e))?;
                 let _watched = crate::watchdog::watching("a step");
-                self.execute(order, (&mut placements, &mut page_tables), &mut logit_rows)?;
+                self.execute(order, &mut placements, &mut page_tables, &mut logit_rows)?;
             }
         }
     }
@@ -68,7 +68,8 @@ impl<D: Device> Follower<'_, D> {
     fn execute(
         &mut self,
         order: Order,
-        (placements, page_tables): (&mut Placements, &mut PageTables),
+        placements: &mut Placements,
+        page_tables: &mut PageTables,
         logit_rows: &mut usize,
     ) -> Result<(), Ending> {
         let Self { rank, device, model, pool, debtor, leases, .. } = self;
@@ -101,7 +102,7 @@ impl<D: Device> Follower<'_, D> {
                 }
                 let is_remote = !parts.is_empty();
                 debtor.begin_step(parts.into_iter(), &streaming);
-                rank.forward((device, model, pool), &step.input(), (debtor, is_remote))?;
+                rank.forward(device, model, pool, &step.input(), debtor, is_remote)?;
                 debtor.end_step(&streaming);
                 self.report();
                 *logit_rows = step.input().logit_rows.len();
@@ -115,7 +116,7 @@ impl<D: Device> Follower<'_, D> {
                 let reloader =
                     self.reloader.as_mut().ok_or_else(|| rank.group.malformed(LEADER, "weights are fixed"))?;
                 // The leader has the same outcome, and reports it.
-                drop(reloader.execute(task, (device, model), Some(&rank.group))?);
+                drop(reloader.execute(task, device, model, Some(&rank.group))?);
             }
             Order::Logits(_) | Order::Sample(_) | Order::DraftLogits if !self.share.is_last_stage() => {
                 return Err(rank.group.malformed(LEADER, "only the last stage has logits"));

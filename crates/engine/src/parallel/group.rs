@@ -54,7 +54,7 @@ impl Group {
             linked.iter().map(peer).collect()
         };
         let (links, inboxes) =
-            Links::start(common.links, (&members[index].name(), greeting), peers_on(transport), patience)
+            Links::start(common.links, &members[index].name(), greeting, peers_on(transport), patience)
                 .map_err(|error| Ending::Failed(error.0))?;
         let candidates: Vec<_> = common.rdma.into_iter().map(|rdma| (peers_on(rdma.name()), rdma)).collect();
         let stage = others().filter(|(other, _)| in_stage(*other));
@@ -67,7 +67,7 @@ impl Group {
         let mut failures = Vec::new();
         for (peers, rdma) in candidates {
             let (name, peers) = (rdma.name(), peers.into_iter().zip(inboxes.iter().cloned()).collect());
-            let carrier = Carrier::start(rdma, (greeting, group.watch()), peers, patience.silence)?;
+            let carrier = Carrier::start(rdma, greeting, group.watch(), peers, patience.silence)?;
             let first_failure = |proofs: Vec<Result<(), String>>| Ok(proofs.into_iter().find_map(Result::err));
             match group.agree_in(Queue::Choice, carrier.await_proof(), first_failure)? {
                 Some(failure) => failures.push((name, failure.replace(char::is_control, " "))),

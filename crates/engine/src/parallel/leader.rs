@@ -122,7 +122,9 @@ impl<D: Device> Leader<D> {
     /// Returns when the first stage has computed `step`, which must have begun on the [`lanes`](Self::lanes).
     pub fn start(
         &mut self,
-        (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
+        device: &mut D,
+        model: &mut Transformer<D>,
+        pool: &KvPool,
         hook: &mut (impl LayerHook<D> + AsMut<Debtor>),
         step: &StepInput<'_>,
     ) -> Result<(), Ending> {
@@ -134,7 +136,7 @@ impl<D: Device> Leader<D> {
         self.await_report();
         // The reports on a step of the head are read with those on the model's next step.
         self.steps.extend((step.head.kind == StepKind::Model).then_some(self.reports.end));
-        self.rank.forward((device, model, pool), step, (hook, is_remote))
+        self.rank.forward(device, model, pool, step, hook, is_remote)
     }
 
     /// Call this after each [`start`](Self::start) of the model's step.
@@ -185,12 +187,13 @@ impl<D: Device> Leader<D> {
     /// Waits for the `rows` rows of logits of the latest step, which has drafted.
     pub fn read_draft_logits(
         &mut self,
-        own: (&mut D, &mut Transformer<D>),
+        device: &mut D,
+        model: &mut Transformer<D>,
         rows: usize,
         logits: &mut [f32],
     ) -> Result<(), Ending> {
         self.tell_last_stage(&Order::DraftLogits);
-        self.gather_logits(own, Queue::Drafts, rows, logits)
+        self.gather_logits(device, model, Queue::Drafts, rows, logits)
     }
 
     /// Waits for all ranks' exchanges in the oldest step in flight, whose results must be read next. Afterwards `debtor`
@@ -212,7 +215,8 @@ impl<D: Device> Leader<D> {
 
     fn gather_logits(
         &mut self,
-        (device, model): (&mut D, &mut Transformer<D>),
+        device: &mut D,
+        model: &mut Transformer<D>,
         queue: Queue,
         rows: usize,
         logits: &mut [f32],
@@ -235,12 +239,13 @@ impl<D: Device> Leader<D> {
     /// `hidden` must be given if it was wanted.
     pub fn read_logits(
         &mut self,
-        (device, model): (&mut D, &mut Transformer<D>),
+        device: &mut D,
+        model: &mut Transformer<D>,
         rows: usize,
         logits: &mut [f32],
         hidden: Option<&mut Vec<f32>>,
     ) -> Result<(), Ending> {
-        self.gather_logits((device, model), Queue::Data, rows, logits)?;
+        self.gather_logits(device, model, Queue::Data, rows, logits)?;
         let (group, width) = (&self.rank.group, model.config().hidden);
         match (hidden, self.columns[0].0) {
             (None, _) => Ok(()),

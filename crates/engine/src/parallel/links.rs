@@ -153,7 +153,8 @@ impl Links {
     /// the threads that wait for replies until those are dropped.
     pub fn start(
         transport: Box<dyn Transport>,
-        (name, greeting): (&str, Greeting),
+        name: &str,
+        greeting: Greeting,
         peers: Vec<Peer>,
         Patience { silence, pause }: Patience,
     ) -> Result<(Self, Vec<Inbox>), FormationError> {

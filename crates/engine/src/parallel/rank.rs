@@ -21,9 +21,12 @@ impl<D: Device> Rank<D> {
     /// `is_remote` says that the step's order has remote parts, even if this rank has lost their lanes.
     pub(super) fn forward(
         &mut self,
-        (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
+        device: &mut D,
+        model: &mut Transformer<D>,
+        pool: &KvPool,
         step: &StepInput<'_>,
-        (hook, is_remote): (&mut (impl LayerHook<D> + AsMut<Debtor>), bool),
+        hook: &mut (impl LayerHook<D> + AsMut<Debtor>),
+        is_remote: bool,
     ) -> Result<(), Ending> {
         if step.head.kind != StepKind::Model && !model.config().has_head() {
             return Ok(());

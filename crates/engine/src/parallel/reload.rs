@@ -66,7 +66,8 @@ impl Reloader {
     pub fn execute<D: Device>(
         &mut self,
         task: Task,
-        target: (&mut D, &mut Transformer<D>),
+        device: &mut D,
+        model: &mut Transformer<D>,
         group: Option<&Group>,
     ) -> std::result::Result<Result<Outcome>, Ending> {
         let mut outcome = Outcome::default();
@@ -76,7 +77,7 @@ impl Reloader {
                 let reader = listening.map(|it| self.listening.insert(it).0.clone());
                 combine(group, reader, Ok)?.map(|readers| outcome.readers = readers)
             }
-            Task::Load(load) => self.load(load, target, group)?.map(|hash| outcome.hash = hash),
+            Task::Load(load) => self.load(load, device, model, group)?.map(|hash| outcome.hash = hash),
             Task::Keep => {
                 self.kept = self.loaded.clone().unwrap_or_else(|| self.kept.clone());
                 Ok(())
@@ -88,14 +89,15 @@ impl Reloader {
     fn load<D: Device>(
         &mut self,
         Load { path, readers, hash: expected }: Load,
-        (device, model): (&mut D, &mut Transformer<D>),
+        device: &mut D,
+        model: &mut Transformer<D>,
         group: Option<&Group>,
     ) -> std::result::Result<Result<Hash>, Ending> {
         let _watched = watching("loading the weights");
         let is_expected = |weights: &Weights| Some(weights.1) == expected;
         if is_expected(&self.kept) && !self.loaded.as_ref().is_some_and(is_expected) {
             self.loaded =
-                load_into((device, model), &*self.kept.0, None, group)?.ok().map(|it| (self.kept.0.clone(), it));
+                load_into(device, model, &*self.kept.0, None, group)?.ok().map(|it| (self.kept.0.clone(), it));
         }
         if let Some((_, hash)) = self.loaded.as_ref().filter(|it| is_expected(it)) {
             return Ok(Ok(*hash));
@@ -106,7 +108,7 @@ impl Reloader {
             Err(error) => return Ok(Err(error)),
         };
         let chunks = self.listening.take_if(|_| !readers.is_empty()).and_then(|(_, share)| share(&readers, &files));
-        let hash = load_into((device, model), &*files.weights, chunks, group)?;
+        let hash = load_into(device, model, &*files.weights, chunks, group)?;
         self.loaded = hash.clone().ok().map(|hash| (files.weights, hash));
         let changed = || UpdateError::Failed("the files have changed since".into());
         Ok(hash.and_then(|hash| if expected.is_none_or(|it| it == hash) { Ok(hash) } else { Err(changed()) }))
@@ -115,7 +117,8 @@ impl Reloader {
 
 /// Returns the hash of the weights.
 fn load_into<D: Device>(
-    (device, model): (&mut D, &mut Transformer<D>),
+    device: &mut D,
+    model: &mut Transformer<D>,
     source: &dyn WeightSource,
     chunks: Option<Arc<dyn ChunkSource>>,
     group: Option<&Group>,

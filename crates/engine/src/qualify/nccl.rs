@@ -17,7 +17,8 @@ const MAY_CHECK: u32 = 2;
 /// Adds [`Feature::Nccl`] to `qualified`, or fails. All ranks of `group` call this together.
 pub fn check_nccl(
     ordinal: usize,
-    (subject, request): (&Subject, &Request),
+    subject: &Subject,
+    request: &Request,
     group: &Group,
     qualified: &mut Qualified,
 ) -> Result<(), Error> {

@@ -131,7 +131,7 @@ impl Shared {
     }
 
     /// The timer thread. `wake_ups` arrive when a pool has changed or the deadline has moved forward.
-    fn run_timer(&self, pools: &Pools, (sender, wake_ups): (Sender<()>, Receiver<()>)) {
+    fn run_timer(&self, pools: &Pools, sender: Sender<()>, wake_ups: Receiver<()>) {
         let waker = Waker::new(move || sender.send(()).unwrap_or(()));
         loop {
             pools().iter().for_each(|pool| pool.cache().notify_on_change(&waker));
@@ -174,10 +174,9 @@ impl TransferService {
             chunk_bytes: wire::CHUNK_BYTES,
         };
         let (senders, receivers): (Vec<_>, Vec<_>) = transports.iter().map(|_| mpsc::channel()).unzip();
-        let (pool_copies, other_copies, timer) = (mpsc::channel(), mpsc::channel(), mpsc::channel());
+        let (pool_copies, other_copies, (timer, wake_ups)) = (mpsc::channel(), mpsc::channel(), mpsc::channel());
         let workers = senders.into_iter().zip(transports.iter().map(|transport| transport.waker())).collect();
-        let queues =
-            Queues { workers, pool_copies: pool_copies.0, other_copies: other_copies.0, timer: timer.0.clone() };
+        let queues = Queues { workers, pool_copies: pool_copies.0, other_copies: other_copies.0, timer: timer.clone() };
         let staging = Staging::new(pools().first().map(Arc::as_ref), config.slots());
         let state =
             Mutex::new(State { transfers: Transfers::new(config), queues: Some(queues), wakes_at: Duration::ZERO });
@@ -186,7 +185,7 @@ impl TransferService {
 
         let addresses = transports.iter().map(|transport| transport.address()).collect();
         let running = Running { shared, addresses, threads: Mutex::default() };
-        running.spawn("transfer-timer".into(), move |shared| shared.run_timer(&pools, timer))?;
+        running.spawn("transfer-timer".into(), move |shared| shared.run_timer(&pools, timer, wake_ups))?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         for (queue, threads) in [(pool_copies.1, 1), (other_copies.1, (cores / 4).clamp(1, MAX_COPY_THREADS))] {
             for queue in std::iter::repeat_n(Arc::new(Mutex::new(queue)), threads) {

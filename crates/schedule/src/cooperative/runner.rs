@@ -203,7 +203,7 @@ impl RingCoordinator {
                     self.start(now, step_rows.min(scorable), &mut ring, s, memory);
                     self.ring = match s.progress.lacks_scores() {
                         true => self.await_scores(now, ring, s, memory),
-                        false => self.proceed(now, ring, s, (spare, scorable), memory),
+                        false => self.proceed(now, ring, s, spare, scorable, memory),
                     };
                 }
                 None => ring.end(false, memory),
@@ -285,7 +285,8 @@ impl RingCoordinator {
         now: Duration,
         mut ring: Ring,
         s: &mut Sequence,
-        (spare, max_rows): (usize, usize),
+        spare: usize,
+        max_rows: usize,
         memory: &mut Memory,
     ) -> Option<Ring> {
         let size = s.block_tokens();

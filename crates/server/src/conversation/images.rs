@@ -152,7 +152,8 @@ impl Attachments {
     pub(crate) async fn load(
         self,
         state: &Arc<ServerState>,
-        (caller, model): (Caller, &Model),
+        caller: Caller,
+        model: &Model,
         reservation: &Arc<Reservation>,
         salt: Salt,
     ) -> Result<Vec<Option<ImageFile>>, ApiError> {

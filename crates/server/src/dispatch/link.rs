@@ -32,22 +32,22 @@ const BATCH: usize = 256;
 
 type Outbox = mpsc::UnboundedReceiver<Message<Arc<Work>>>;
 
-/// The ingress's end of the `link` with this node and ID.
-pub(super) async fn open(state: Arc<ServerState>, link: (NodeId, u64), outbox: Outbox) {
-    let ended = match link.0 == state.member.id() {
+/// The ingress's end of the link `id` to `node`.
+pub(super) async fn open(state: Arc<ServerState>, node: NodeId, id: u64, outbox: Outbox) {
+    let ended = match node == state.member.id() {
         // This link has no heartbeat that would reveal a panic.
-        true => AssertUnwindSafe(serve(&state, UnboundedReceiverStream::new(outbox).map(Ok), Ingress::Here(link)))
+        true => AssertUnwindSafe(serve(&state, UnboundedReceiverStream::new(outbox).map(Ok), Ingress::Here(node, id)))
             .catch_unwind()
             .await
             .unwrap_or(Ok(())),
-        false => carry(&state, link, outbox).await,
+        false => carry(&state, node, id, outbox).await,
     };
     let loss = ended.err().unwrap_or(Loss::Closed("the link has ended".into()));
-    feed_from(&state, link, Event::Closed(link.0, loss));
+    feed_from(&state, node, id, Event::Closed(node, loss));
 }
 
-async fn carry(state: &Arc<ServerState>, link: (NodeId, u64), mut outbox: Outbox) -> Result<(), Loss> {
-    let (mut sender, mut receiver) = state.member.connect(link.0, Purpose::Link).await?;
+async fn carry(state: &Arc<ServerState>, node: NodeId, id: u64, mut outbox: Outbox) -> Result<(), Loss> {
+    let (mut sender, mut receiver) = state.member.connect(node, Purpose::Link).await?;
     let send = async {
         while let Some(message) = outbox.recv().await {
             let mut work = None;
@@ -59,7 +59,7 @@ async fn carry(state: &Arc<ServerState>, link: (NodeId, u64), mut outbox: Outbox
     let receive = async {
         loop {
             let frame = peer::decode(receiver.receive(MAX_MESSAGE_BYTES, UNLIMITED).await?, decode_frame).await?;
-            feed_from(state, link, Event::Frame(link.0, frame));
+            feed_from(state, node, id, Event::Frame(node, frame));
         }
     };
     tokio::select! {
@@ -73,7 +73,8 @@ async fn carry(state: &Arc<ServerState>, link: (NodeId, u64), mut outbox: Outbox
 pub(crate) async fn serve_link(
     state: &Arc<ServerState>,
     from: NodeId,
-    (sender, receiver): (Sender, Receiver),
+    sender: Sender,
+    receiver: Receiver,
 ) -> Result<(), Loss> {
     let messages = stream::unfold(receiver, async |mut receiver| {
         let message = match receiver.receive(MAX_MESSAGE_BYTES, UNLIMITED).await {
@@ -88,14 +89,14 @@ pub(crate) async fn serve_link(
 /// Where a runner's frames go.
 enum Ingress {
     /// With the ID of the link.
-    Here((NodeId, u64)),
+    Here(NodeId, u64),
     At(NodeId, Sender),
 }
 
 impl Ingress {
     async fn send(&mut self, state: &Arc<ServerState>, frame: Frame<Detail>) -> Result<(), Loss> {
         match self {
-            Self::Here(link) => feed_from(state, *link, Event::Frame(link.0, frame)),
+            Self::Here(node, id) => feed_from(state, *node, *id, Event::Frame(*node, frame)),
             Self::At(_, sender) => sender.send(&distkv_codec::to_vec(&frame), SEND_TIMEOUT).await?,
         }
         Ok(())
@@ -108,8 +109,8 @@ async fn serve(
     messages: impl Stream<Item = Result<Message<Arc<Work>>, Loss>>,
     mut ingress: Ingress,
 ) -> Result<(), Loss> {
-    let (Ingress::Here((node, _)) | Ingress::At(node, _)) = ingress;
-    let (is_local, clock) = (matches!(ingress, Ingress::Here(_)), &state.ingress);
+    let (Ingress::Here(node, _) | Ingress::At(node, _)) = ingress;
+    let (is_local, clock) = (matches!(ingress, Ingress::Here(..)), &state.ingress);
     let mut runner = Runner::<Arc<Work>, Detail>::new(clock.now(), is_local);
     let (mut runs, mut handles, mut batch) = (FuturesUnordered::new(), HashMap::new(), Vec::new());
     let (progress, mut reports) = mpsc::unbounded_channel();

@@ -119,7 +119,7 @@ fn feed(state: &Arc<ServerState>, event: Event<Task>) {
 }
 
 /// For an event of the link `id` to `node`. It is dropped if the dispatcher has closed that link meanwhile.
-fn feed_from(state: &Arc<ServerState>, (node, id): (NodeId, u64), event: Event<Task>) {
+fn feed_from(state: &Arc<ServerState>, node: NodeId, id: u64, event: Event<Task>) {
     let mut inner = state.ingress.lock();
     if inner.links.get(&node).is_some_and(|link| link.id == id) {
         inner.handle(state, event);
@@ -175,7 +175,7 @@ impl Inner {
             self.last_id += 1;
             let ((messages, outbox), id) = (mpsc::unbounded_channel(), self.last_id);
             let runtime = state.ingress.runtime.get().expect("the server has started");
-            Link { id, messages, task: runtime.spawn(link::open(state.clone(), (node, id), outbox)).abort_handle() }
+            Link { id, messages, task: runtime.spawn(link::open(state.clone(), node, id, outbox)).abort_handle() }
         });
         // A link that has ended is about to report that.
         _ = link.messages.send(message);

@@ -158,10 +158,7 @@ pub(crate) async fn decode<T: Send + 'static>(
     decoded.ok_or(Loss::Garbage("a message is malformed"))
 }
 
-pub(super) async fn serve(
-    state: &Arc<ServerState>,
-    (mut sender, mut receiver): (Sender, Receiver),
-) -> Result<(), Loss> {
+pub(super) async fn serve(state: &Arc<ServerState>, mut sender: Sender, mut receiver: Receiver) -> Result<(), Loss> {
     let mut reply = pin!(async {
         let bytes = receiver.receive(MAX_MESSAGE_BYTES, HEARTBEAT_TIMEOUT).await?;
         let size = bytes.len();

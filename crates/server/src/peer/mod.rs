@@ -89,10 +89,10 @@ pub(crate) async fn upgrade(State(state): State<Arc<ServerState>>, mut request: 
     let (upgraded, nonce) = (hyper::upgrade::on(&mut request), rand::random());
     tokio::spawn(async move {
         let Ok(socket) = upgraded.await else { return };
-        let channel = channel::accept(TokioIo::new(socket), &state.member.key, &hello, nonce);
+        let (sender, receiver) = channel::accept(TokioIo::new(socket), &state.member.key, &hello, nonce);
         let ended = match hello.purpose {
-            Purpose::Link => dispatch::serve_link(&state, hello.from, channel).await,
-            Purpose::Call => calls::serve(&state, channel).await,
+            Purpose::Link => dispatch::serve_link(&state, hello.from, sender, receiver).await,
+            Purpose::Call => calls::serve(&state, sender, receiver).await,
         };
         if let Err(Loss::Garbage(problem)) = ended {
             state.requests.refused.inc();

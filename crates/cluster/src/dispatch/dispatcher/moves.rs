@@ -50,14 +50,14 @@ impl<R: Payload> Dispatcher<R> {
             for id in self.select_for_review(node) {
                 if let Some((next, cause)) = self.better_node(now, id, cluster) {
                     self.reviews.next_node = node.0;
-                    return self.move_or_probe(now, (id, node), next, cause);
+                    return self.move_or_probe(now, id, node, next, cause);
                 }
                 self.peers.entry(node).and_modify(|peer| peer.cursor = peer.cursor.max(id + 1));
             }
         }
     }
 
-    fn move_or_probe(&mut self, now: Duration, (id, node): (RequestId, NodeId), next: NodeId, cause: Move) {
+    fn move_or_probe(&mut self, now: Duration, id: RequestId, node: NodeId, next: NodeId, cause: Move) {
         let peer = self.peers.entry(next).or_default();
         if next != self.own && peer.status.as_ref().is_none_or(|(at, _)| now > *at + FRESH) {
             self.send(now, next, Message::Probe, 0);

@@ -114,7 +114,7 @@ fn a_hello_that_cannot_be_served_is_refused() {
 
     let rebuilt = |hello: &LaneHello| {
         let layers = decode(hello).unwrap().attention();
-        let new = LaneHello::new(hello.debtor, (hello.shape, &layers), (320, hello.queries), hello.partial_key.clone());
+        let new = LaneHello::new(hello.debtor, hello.shape, &layers, 320, hello.queries, hello.partial_key.clone());
         LaneHello { device_key: hello.device_key.clone(), ..new }
     };
     let (shape_576, layers) = (KvShape { kv_heads: 1, head_dim: 288, ..shape }, vec![keys(1, 288, 0), keys(1, 288, 1)]);

@@ -222,7 +222,8 @@ impl Creditor {
             &mut *self.transport,
             peer,
             keys,
-            (allocator.as_ref(), &mut direct.imported),
+            allocator.as_ref(),
+            &mut direct.imported,
             size,
             |f| f.log(),
         ) {

@@ -49,7 +49,7 @@ fn creditor(kernel: Box<dyn HolderKernel>) -> (Creditor, RManager) {
 fn hello(debtor: InstanceId) -> Vec<u8> {
     let heads = AttentionShape { heads: 2, kv_heads: 1, head_dim: 16, scale: 0.25, latent: None };
     let layers = [0, 1].map(|kv| LayerAttention { heads, window: None, kv });
-    LaneHello::new(debtor, (SHAPE, &layers), (4, QueryDtype::F32), Key(vec![1])).encode()
+    LaneHello::new(debtor, SHAPE, &layers, 4, QueryDtype::F32, Key(vec![1])).encode()
 }
 
 #[test]

@@ -214,13 +214,13 @@ impl Debtor {
             (PeerMapping::Unavailable, gpudirect, region)
         };
 
-        let (rows, partial_key) =
+        let ((max_rows, queries), partial_key) =
             ((geometry.max_rows as u32, geometry.dtype), transport.remote_key(inbox_region)?.into());
         let hello = LaneHello {
             device_key: device_region.map(|region| transport.remote_key(region)).transpose()?.map(Into::into),
             part: self.config.part,
             top_k: self.config.sparse.as_ref().map(|sparse| sparse.top_k as u32),
-            ..LaneHello::new(self.config.instance, (*self.pool.shape(), layers), rows, partial_key)
+            ..LaneHello::new(self.config.instance, *self.pool.shape(), layers, max_rows, queries, partial_key)
         };
         let regions: Vec<_> = [inbox_region, outbox_region].into_iter().chain(device_region).collect();
         let peer = transport.connect(address, &hello.encode());
@@ -264,7 +264,8 @@ impl Debtor {
                 transport,
                 peer,
                 [&exports.queries, flags_key],
-                (inboxes, &mut imported),
+                inboxes,
+                &mut imported,
                 size,
                 report,
             ) {

@@ -51,7 +51,8 @@ impl Sparse {
     /// See [`LayerHook::keys_selected`](distkv_model::hook::LayerHook::keys_selected).
     pub(super) fn distribute_selection<D: Device>(
         &mut self,
-        (lanes, config): (&mut Lanes, &DebtorConfig),
+        lanes: &mut Lanes,
+        config: &DebtorConfig,
         device: &mut D,
         selection: &D::Buffer,
         rows: usize,
@@ -86,7 +87,8 @@ impl Sparse {
     /// Turns the keys that creditors have returned into their partials, and records how long each lane's way took.
     pub(super) fn attend_gathered(
         &mut self,
-        (lanes, config): (&mut Lanes, &mut DebtorConfig),
+        lanes: &mut Lanes,
+        config: &mut DebtorConfig,
         layer: usize,
         shape: &KvShape,
         stats: &ExchangeStats,
@@ -100,7 +102,7 @@ impl Sparse {
             if gathers {
                 let (buffers, port) = (&mut self.buffers, &lane.link.port);
                 let attended = GatherBuffers::get(buffers, kernel, shape, port)
-                    .and_then(|buffers| buffers.attend(kernel, &layer, (port, lane.slot()), lane.selection()));
+                    .and_then(|buffers| buffers.attend(kernel, &layer, port, lane.slot(), lane.selection()));
                 failed.extend(attended.err().map(|error| (creditor, LaneError::io(error))));
                 stats.record_gather();
             }
@@ -138,7 +140,8 @@ impl GatherBuffers {
         &mut self,
         kernel: &mut dyn HolderKernel,
         layer: &LayerAttention,
-        (port, slot): (&LanePort, u8),
+        port: &LanePort,
+        slot: u8,
         selection: &HeldSelection,
     ) -> anyhow::Result<()> {
         self.pool.write(0, port.inbox.body(slot, selection.keys() * self.pool.shape().layer_bytes()))?;

@@ -121,8 +121,8 @@ impl Debtor {
             let Some(lane) = self.lanes.lane(moved.creditor) else { continue };
             let offset = self.pool.offset(layer, moved.local);
             match (lane.link.mapped_ring, self.gpudirect_region(lane)) {
-                (Some(ring), _) => self.copy_block(moved, layer, (offset, ring)),
-                (None, Some(pool)) => self.write_block(moved, layer, (pool, offset as u64)),
+                (Some(ring), _) => self.copy_block(moved, layer, offset, ring),
+                (None, Some(pool)) => self.write_block(moved, layer, pool, offset as u64),
                 (None, None) => through_host.push(*moved),
             }
         }
@@ -139,7 +139,7 @@ impl Debtor {
     }
 
     /// Queues the copy of one layer of a block, at `offset` of the pool, into the mapped staging `ring`.
-    fn copy_block(&mut self, moved: &BlockMove, layer: usize, (offset, ring): (usize, u64)) {
+    fn copy_block(&mut self, moved: &BlockMove, layer: usize, offset: usize, ring: u64) {
         self.await_ring_slot(moved.creditor);
         if let Some(target) = self.lanes.target(self.now(), moved, layer) {
             self.writes.copies.push((offset, ring + target.offset));
@@ -160,7 +160,7 @@ impl Debtor {
             }
             for (moved, &offset) in rest.iter().zip(&offsets) {
                 if let Some(Lane { link, .. }) = self.lanes.lane(moved.creditor) {
-                    self.write_block(moved, layer, (self.writes.regions[link.transport].0, offset));
+                    self.write_block(moved, layer, self.writes.regions[link.transport].0, offset);
                 }
             }
             rest = &rest[offsets.len()..];
@@ -168,7 +168,7 @@ impl Debtor {
     }
 
     /// Posts the write of one layer of a block, which is at `local_offset` of the region `local`.
-    fn write_block(&mut self, moved: &BlockMove, layer: usize, (local, local_offset): (RegionId, u64)) {
+    fn write_block(&mut self, moved: &BlockMove, layer: usize, local: RegionId, local_offset: u64) {
         self.await_ring_slot(moved.creditor);
         let Some(target) = self.lanes.target(self.now(), moved, layer) else { return };
         assert!(target.link.mapped_ring.is_none(), "a creditor whose GPU is mapped reads only the ring there");

@@ -63,7 +63,7 @@ impl<D: Device + 'static> Backend for OneDevice<D> {
 
     fn reload(&mut self, reloader: &mut Reloader, task: Task) -> Result<updates::Result<Outcome>, Ended> {
         let Own { device, model, .. } = &mut self.0;
-        reloader.execute(task, (device, model), None).map_err(|ending| Ended(ending.to_string()))
+        reloader.execute(task, device, model, None).map_err(|ending| Ended(ending.to_string()))
     }
 
     fn forward(&mut self, batch: &Batch) -> Result<(), StepError> {
@@ -83,7 +83,7 @@ impl<D: Device + 'static> Backend for OneDevice<D> {
     ) -> (Result<(), StepError>, Result<Duration, TurnError>) {
         let (Own { device, model, pool, debtor }, _pass) = (&mut self.0, range(c"prefill"));
         let slices = model.config().slices(pool.shape());
-        let mut hook = TurnHook::start(batch, (debtor, transfers), (pool, slices.into()), is_cancelled);
+        let mut hook = TurnHook::start(batch, debtor, transfers, pool, slices.into(), is_cancelled);
         let computed = model.forward(device, pool, &batch.input(), &mut hook).map_err(of_device);
         let waited = hook.finish(device, computed.is_err());
         (computed, waited)

@@ -89,12 +89,12 @@ impl<D: Device + 'static> Backend for Ranks<D> {
     fn reload(&mut self, reloader: &mut Reloader, task: Task) -> Result<updates::Result<Outcome>, Ended> {
         let Self { own: Own { device, model, .. }, leader } = self;
         leader.reload(&task);
-        reloader.execute(task, (device, model), Some(&leader.rank.group)).map_err(ended)
+        reloader.execute(task, device, model, Some(&leader.rank.group)).map_err(ended)
     }
 
     fn forward(&mut self, batch: &Batch) -> Result<(), StepError> {
         let (Own { device, model, pool, debtor }, _pass) = (&mut self.own, range(pass_name(batch)));
-        Ok(self.leader.start((device, model, pool), debtor, &batch.input()).map_err(ended)?)
+        Ok(self.leader.start(device, model, pool, debtor, &batch.input()).map_err(ended)?)
     }
 
     fn take_turn(
@@ -106,8 +106,8 @@ impl<D: Device + 'static> Backend for Ranks<D> {
         let (Self { own: Own { device, model, pool, debtor }, leader }, _pass) = (self, range(c"prefill"));
         let slices = model.config().slices(pool.shape());
         let slices = of_tensor_ranks(&slices, leader.layout().tensor as u32, pool.shape().layers);
-        let mut hook = TurnHook::start(batch, (debtor, transfers), (pool, slices.into()), is_cancelled);
-        let computed = leader.start((device, model, pool), &mut hook, &batch.input());
+        let mut hook = TurnHook::start(batch, debtor, transfers, pool, slices.into(), is_cancelled);
+        let computed = leader.start(device, model, pool, &mut hook, &batch.input());
         let waited = hook.finish(device, computed.is_err());
         (computed.map_err(|ending| ended(ending).into()), waited)
     }
@@ -126,7 +126,7 @@ impl<D: Device + 'static> Backend for Ranks<D> {
 
     fn read_draft_logits(&mut self, rows: usize, logits: &mut [f32]) -> Result<(), StepError> {
         let Self { own: Own { device, model, .. }, leader } = self;
-        Ok(leader.read_draft_logits((device, model), rows, logits).map_err(ended)?)
+        Ok(leader.read_draft_logits(device, model, rows, logits).map_err(ended)?)
     }
 
     fn request_logits(&mut self, with_hidden: bool) -> Result<(), StepError> {
@@ -142,7 +142,7 @@ impl<D: Device + 'static> Backend for Ranks<D> {
     fn read_logits(&mut self, rows: usize, logits: &mut [f32], hidden: Option<&mut Vec<f32>>) -> Result<(), StepError> {
         let Self { own: Own { device, model, debtor, .. }, leader } = self;
         leader.finish(debtor).map_err(ended)?;
-        Ok(leader.read_logits((device, model), rows, logits, hidden).map_err(ended)?)
+        Ok(leader.read_logits(device, model, rows, logits, hidden).map_err(ended)?)
     }
 }
 

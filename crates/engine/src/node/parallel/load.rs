@@ -61,7 +61,8 @@ pub(super) fn load<D: RankDevice>(
     config: &NodeConfig,
     model: &mut ModelParts,
     group: &mut Group,
-    (kv_tokens, step_timeout): (Option<usize>, Option<Duration>),
+    kv_tokens: Option<usize>,
+    step_timeout: Option<Duration>,
 ) -> Result<LoadedShare<D>, NodeError> {
     let partition = Partition::new(&model.config, &*model.weights, group.layout, &stage_memory(group))?;
     let partition = partition.divide(&*model.weights, model.division())?;

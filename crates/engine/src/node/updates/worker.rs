@@ -72,8 +72,10 @@ pub(in crate::node) struct Start {
     config: UpdateConfig,
     transport: Box<dyn Transport>,
     codec: Codec,
-    /// Set if the node takes weights, and the hash of those that it has started with.
-    weights: (Option<Arc<Fit>>, Hash),
+    /// Set if the node takes weights.
+    fit: Option<Arc<Fit>>,
+    /// The hash of the weights that the node has started with.
+    hash: Hash,
     store: AdapterStore,
     trusts_peers: bool,
 }
@@ -81,17 +83,20 @@ pub(in crate::node) struct Start {
 impl Start {
     pub(super) fn new(
         config: UpdateConfig,
-        (group, transport, codec): (UpdateGroup, Box<dyn Transport>, Codec),
-        weights: (Option<Arc<Fit>>, Hash),
+        group: UpdateGroup,
+        transport: Box<dyn Transport>,
+        codec: Codec,
+        fit: Option<Arc<Fit>>,
+        hash: Hash,
         store: AdapterStore,
         trusts_peers: bool,
     ) -> Self {
-        Self { group, snapshots: watch::Sender::default(), config, transport, codec, weights, store, trusts_peers }
+        Self { group, snapshots: watch::Sender::default(), config, transport, codec, fit, hash, store, trusts_peers }
     }
 
     /// Starts the thread.
     pub fn finish(self, node: &mut Instance, engine: SyncSender<engine::Command>) -> std::io::Result<Updates> {
-        let Self { group, snapshots, mut config, transport, codec, weights: (fit, hash), store, trusts_peers } = self;
+        let Self { group, snapshots, mut config, transport, codec, fit, hash, store, trusts_peers } = self;
         let (messenger, (sender, commands)) = (Messenger::new(transport, MAX_CALL_BYTES), channel());
         let (inbox, initial) = (Inbox(sender, messenger.waker()), std::mem::take(&mut config.initial_adapters));
         let path = config.checkpoint.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
