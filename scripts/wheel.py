@@ -5,14 +5,18 @@ import base64
 import gzip
 import hashlib
 import io
+import json
 import re
+import subprocess
 import tarfile
 import zipfile
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 # The same files give the same archives.
 MOMENT = (2020, 1, 1, 0, 0, 0)
+NOTICES = "THIRD-PARTY-LICENSES"
 
 
 def version() -> str:
@@ -20,6 +24,26 @@ def version() -> str:
     if found is None:
         raise SystemExit("error: Cargo.toml names no version")
     return found[1]
+
+
+@cache
+def notices() -> bytes:
+    """The licenses of the crates that the program is built from, and where their source is."""
+
+    def cargo(*words: str) -> str:
+        return subprocess.check_output(["cargo", *words, "--locked"], cwd=ROOT, text=True)
+
+    tree = cargo("tree", "--package", "distkv", "--edges", "normal", "--prefix", "none")
+    used = {tuple(line.split()[:2]) for line in tree.splitlines()}
+    parts = ["DistKV's program contains these crates. Each has the license and the source that are named with it.\n"]
+    for crate in json.loads(cargo("metadata", "--format-version", "1"))["packages"]:
+        name, number = crate["name"], crate["version"]
+        if crate["source"] and (name, f"v{number}") in used:
+            parts.append(f"{'=' * 80}\n{name} {number}: {crate['license']}\nhttps://crates.io/crates/{name}/{number}\n")
+            files = sorted(file for file in Path(crate["manifest_path"]).parent.iterdir() if file.is_file())
+            is_license = re.compile("licen[cs]e|copying|notice", re.IGNORECASE).match
+            parts += [file.read_text(errors="replace") for file in files if is_license(file.name)]
+    return "\n".join(parts).encode()
 
 
 def add(archive: zipfile.ZipFile, name: str, content: bytes, mode: int) -> str:
@@ -49,6 +73,7 @@ def wheel(program: bytes, tag: str, out: Path, level: int = 9) -> Path:
         files += add(archive, f"{name}.dist-info/METADATA", about.encode(), 0o644)
         files += add(archive, f"{name}.dist-info/WHEEL", kind.encode(), 0o644)
         files += add(archive, f"{name}.dist-info/licenses/LICENSE", (ROOT / "LICENSE").read_bytes(), 0o644)
+        files += add(archive, f"{name}.dist-info/licenses/{NOTICES}", notices(), 0o644)
         add(archive, f"{name}.dist-info/RECORD", f"{files}{name}.dist-info/RECORD,,\n".encode(), 0o644)
     return path
 
@@ -58,7 +83,7 @@ def tar(program: bytes, tag: str, out: Path) -> Path:
     name = f"distkv-{version()}-linux-{tag.split('_', 3)[3]}"
     path = out / f"{name}.tar.gz"
     with gzip.GzipFile(path, "wb", mtime=0) as packed, tarfile.open(fileobj=packed, mode="w") as archive:
-        files = {"distkv": program} | {file: (ROOT / file).read_bytes() for file in ("README.md", "LICENSE")}
+        files = {"distkv": program, NOTICES: notices()} | {file: (ROOT / file).read_bytes() for file in ("README.md", "LICENSE")}
         for file, content in files.items():
             entry = tarfile.TarInfo(f"{name}/{file}")
             entry.size, entry.mode = len(content), 0o755 if file == "distkv" else 0o644
