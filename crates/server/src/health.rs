@@ -236,7 +236,7 @@ pub(super) async fn detokenize(
     let tokens = token_ids("tokens", tokens, model.input_vocab)?;
     let prompt = model
         .text
-        .decode(&tokens, fields.flag("skip_special_tokens")?)
+        .decode(&tokens, fields.bool("skip_special_tokens")?.unwrap_or(false))
         .map_err(|error| ApiError::field("tokens", format!("cannot detokenize `tokens`: {error:#}")))?;
     Ok(Json(json!({"prompt": prompt})).into_response())
 }
