@@ -165,7 +165,7 @@ fn parse_entry(line: Line) -> anyhow::Result<serve::Args> {
 }
 
 fn check_gpu() -> Result<(), String> {
-    distkv_engine::node::device::check_gpu().map_err(|error| error.0)
+    distkv_engine::node::device::check_gpu().map_err(|error| error.to_string())
 }
 
 /// Exits like clap if a line is wrong. Unless all lines of several have the same error, it first names the model's entry.

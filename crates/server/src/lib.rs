@@ -75,7 +75,7 @@ use keys::Caller;
 
 pub use accept::Listener;
 pub use catalog::Listing;
-pub use conversation::images::{FetchError, FetchImage, ImageReader};
+pub use conversation::images::{FetchImage, ImageReader};
 pub use description::{Description, DescriptionError, DescriptionParts, Outline, Packed, Settings};
 pub use error::ApiError;
 pub use host::OwnModel;
@@ -91,7 +91,7 @@ pub use responses::StoreReply;
 pub use state::ServerState;
 pub use text::{ModelText, TextModel, TextStream};
 pub use tls::acceptor as tls_acceptor;
-pub use updates::{LocateAdapter, LocateError, UpdateApi, UpdateRoutes};
+pub use updates::{LocateAdapter, UpdateApi, UpdateRoutes};
 
 /// The routes that need the API key.
 fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {

@@ -91,7 +91,7 @@ impl Model {
             if let Some(name) = target.adapter.as_ref().map(|adapter| &adapter.name) {
                 let found = OptionFuture::from(instance.updates.as_ref().map(|api| api.updates.adapter(name))).await;
                 let found = found.flatten().ok_or_else(|| unknown_model(&table, name))?;
-                adapter = Some(found.map_err(|problem| ApiError::broken_adapter(name, &problem.0))?);
+                adapter = Some(found.map_err(|problem| ApiError::broken_adapter(name, &problem.to_string()))?);
             }
             pin = Some(instance.source(adapter.as_ref().map(|adapter| adapter.id())));
         }

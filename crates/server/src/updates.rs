@@ -29,13 +29,8 @@ use super::state::ServerState;
 use super::upload::Upload;
 use subject::Subject;
 
-/// Why an adapter's name on the Hub does not lead to its files.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct LocateError(pub String);
-
 /// Finds the files of an adapter that is given by a name on a model hub. Returns `None` for a path.
-pub type LocateAdapter = Arc<dyn Fn(&Path) -> Result<Option<PathBuf>, LocateError> + Send + Sync>;
+pub type LocateAdapter = Arc<dyn Fn(&Path) -> anyhow::Result<Option<PathBuf>> + Send + Sync>;
 
 /// What the options of a model allow. It is known before the model is loaded.
 #[derive(Clone, Default)]
@@ -201,7 +196,7 @@ async fn load(subject: &Subject, fields: &Fields, replaces: bool) -> Result<Stri
     let locate = subject.routes().locate_adapter.clone().filter(|_| subject.routes().root.is_none());
     let locate = move || {
         let downloaded = locate.as_ref().map_or(Ok(None), |locate| locate(&given));
-        Ok(downloaded.map_err(|error| UpdateError::NotFound(error.0))?.unwrap_or_else(|| given.clone()))
+        Ok(downloaded.map_err(|error| UpdateError::NotFound(format!("{error:#}")))?.unwrap_or_else(|| given.clone()))
     };
     subject.check_path(locate.clone()).await?;
     let load = move |api: &UpdateApi| {

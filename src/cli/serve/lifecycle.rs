@@ -95,9 +95,7 @@ impl Options for Args {
 
     fn configure(&self, state: ServerState) -> Result<ServerState> {
         let (media, memory) = (self.media.clone(), host::allocatable_memory());
-        let fetch = Arc::new(move |url: &str, deadline| {
-            media.fetch(url, deadline).map_err(|error| format!("{error:#}").into())
-        });
+        let fetch = Arc::new(move |url: &str, deadline| media.fetch(url, deadline));
         let state = state
             .with_api_key(self.api_key.as_deref())
             .with_response_store(self.clients.response_store.0)

@@ -16,7 +16,7 @@ use distkv_model::hub::{self, HubModel};
 use distkv_model::load::ModelFiles;
 use distkv_model::routing::RoutingShape;
 use distkv_model::sampler::MAX_LOGPROBS;
-use distkv_server::{DEFAULT_MAX_LOGPROBS, LocateAdapter, LocateError, MIN_CHOICES, Policy, UpdateApi, UpdateRoutes};
+use distkv_server::{DEFAULT_MAX_LOGPROBS, LocateAdapter, MIN_CHOICES, Policy, UpdateApi, UpdateRoutes};
 use serde::Deserialize;
 
 use super::Args;
@@ -192,7 +192,7 @@ pub fn routes(args: &Args) -> Result<UpdateRoutes> {
     let is_off = |value: String| ["0", "false"].contains(&value.to_ascii_lowercase().as_str());
     let is_fixed = std::env::var("VLLM_ALLOW_RUNTIME_LORA_UPDATING").is_ok_and(is_off);
     let locate: LocateAdapter =
-        Arc::new(|given| locate(given).map_err(|error| LocateError(format!("{}: {error:#}", given.display()))));
+        Arc::new(|given| locate(given).map_err(|error| error.context(given.display().to_string())));
     Ok(UpdateRoutes {
         takes_adapters: args.updates.enable_lora,
         locate_adapter: (args.updates.enable_lora && !is_fixed).then_some(locate),

@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use anyhow::{anyhow, bail};
 use distkv_compute::device::cpu::{CpuDevice, CpuHolder, CpuOptions};
 use distkv_compute::device::cuda::{
     CudaDevice, CudaOptions, Element, Feature, TierHolder, driver, images, matrix_library,
@@ -17,17 +18,6 @@ use super::ModelParts;
 use super::config::NodeConfig;
 use super::rank::{self, Rank};
 use super::start::NodeError;
-
-/// Why this process has no GPU to use.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct NoGpu(pub String);
-
-impl<S: Into<String>> From<S> for NoGpu {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 /// A device: `cpu`, `cuda:N`, `cuda` for this rank's GPU, or `auto` for that GPU if one is usable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,30 +36,32 @@ impl FromStr for DeviceName {
         match text.split_once(':') {
             None if text == "cpu" => Ok(Self::Cpu),
             None if text == "auto" && check_gpu().is_err() => Ok(Self::Cpu),
-            None if text == "cuda" || text == "auto" => own_gpu(None).map(Self::Cuda).map_err(|error| error.0),
-            Some(("cuda", ordinal)) => {
-                own_gpu(Some(ordinal.parse().map_err(|_| unknown())?)).map(Self::Cuda).map_err(|error| error.0)
+            None if text == "cuda" || text == "auto" => {
+                own_gpu(None).map(Self::Cuda).map_err(|error| error.to_string())
             }
+            Some(("cuda", ordinal)) => own_gpu(Some(ordinal.parse().map_err(|_| unknown())?))
+                .map(Self::Cuda)
+                .map_err(|error| error.to_string()),
             _ => Err(unknown()),
         }
     }
 }
 
 /// Says why no GPU is usable. Creates no CUDA context, so it takes no GPU memory.
-pub fn check_gpu() -> Result<(), NoGpu> {
-    if driver::count().map_err(|error| error.to_string())? == 0 {
-        return Err("CUDA: the driver reports no GPUs".into());
+pub fn check_gpu() -> anyhow::Result<()> {
+    if driver::count()? == 0 {
+        bail!("CUDA: the driver reports no GPUs");
     }
     if images::IMAGES.is_empty() {
-        return Err(images::WITHOUT_KERNELS.into());
+        bail!(images::WITHOUT_KERNELS);
     }
-    matrix_library().map(drop).map_err(|error| NoGpu(error.to_string()))
+    matrix_library().map(drop).map_err(|error| anyhow!("{error}"))
 }
 
 /// GPU ordinal for this process, taking the launcher's local rank into account.
-fn own_gpu(requested: Option<usize>) -> Result<usize, NoGpu> {
+fn own_gpu(requested: Option<usize>) -> anyhow::Result<usize> {
     let env = |name: &str| std::env::var(name).ok();
-    let rank = rank::discover(env).map_err(|error| format!("the launcher's rank variables are invalid: {error}"))?;
+    let rank = rank::discover(env).map_err(|error| anyhow!("the launcher's rank variables are invalid: {error}"))?;
     gpu_of(rank.as_ref(), env("CUDA_VISIBLE_DEVICES").as_deref(), requested)
 }
 
@@ -84,23 +76,23 @@ pub fn own_mig(env: impl Fn(&str) -> Option<String>) -> Option<String> {
 }
 
 /// Gives each rank of a host its own GPU: the only visible one, or the one at its local rank.
-fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, requested: Option<usize>) -> Result<usize, NoGpu> {
+fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, requested: Option<usize>) -> anyhow::Result<usize> {
     let Some(Rank { local_rank, local_size: 2.., .. }) = rank else { return Ok(requested.unwrap_or(0)) };
     let visible: Option<Vec<&str>> = visible.map(|list| list.split(',').filter(|name| !name.is_empty()).collect());
     let local_rank = *local_rank as usize;
     match (requested, visible) {
         (_, Some(visible)) if visible.len() == 1 => Ok(requested.unwrap_or(0)),
-        (Some(requested), _) => Err(NoGpu(format!(
-            "all ranks on this host would share cuda:{requested}; use `--device cuda` to give each its own GPU"
-        ))),
-        (None, Some(visible)) if local_rank >= visible.len() => Err(NoGpu(format!(
+        (Some(requested), _) => {
+            bail!("all ranks on this host would share cuda:{requested}; use `--device cuda` to give each its own GPU")
+        }
+        (None, Some(visible)) if local_rank >= visible.len() => bail!(
             "no GPU for local rank {local_rank}: CUDA_VISIBLE_DEVICES lists only {}; start one rank per GPU",
             visible.len()
-        ))),
-        (None, Some(visible)) if visible.iter().any(|name| name.starts_with("MIG")) => Err(NoGpu(format!(
+        ),
+        (None, Some(visible)) if visible.iter().any(|name| name.starts_with("MIG")) => bail!(
             "CUDA exposes only the first of {} MIG devices; give each rank its own in CUDA_VISIBLE_DEVICES",
             visible.len()
-        ))),
+        ),
         (None, _) => Ok(local_rank),
     }
 }
@@ -307,14 +299,14 @@ mod tests {
             master: None,
             job: None,
         };
-        assert_eq!(gpu_of(None, None, None), Ok(0));
-        assert_eq!(gpu_of(None, None, Some(3)), Ok(3));
+        assert_eq!(gpu_of(None, None, None).unwrap(), 0);
+        assert_eq!(gpu_of(None, None, Some(3)).unwrap(), 3);
         let own = |local, visible| gpu_of(Some(&rank(local, 8)), visible, None);
         assert_eq!((0..8).map(|local| own(local, None).unwrap()).collect::<Vec<_>>(), (0..8).collect::<Vec<_>>());
-        assert_eq!(own(1, Some("4,5,6,7,0,1,2,3")), Ok(1));
+        assert_eq!(own(1, Some("4,5,6,7,0,1,2,3")).unwrap(), 1);
         // Slurm and other launchers may make only one GPU visible to each rank.
-        assert_eq!((own(5, Some("5")), own(5, Some("MIG-1a"))), (Ok(0), Ok(0)));
-        assert_eq!(gpu_of(Some(&rank(5, 8)), Some("5"), Some(0)), Ok(0));
+        assert_eq!((own(5, Some("5")).unwrap(), own(5, Some("MIG-1a")).unwrap()), (0, 0));
+        assert_eq!(gpu_of(Some(&rank(5, 8)), Some("5"), Some(0)).unwrap(), 0);
         assert!(own(4, Some("0,1")).is_err_and(|e| e.to_string().contains("local rank 4")));
         assert!(own(1, Some("MIG-1a,MIG-1b")).is_err_and(|e| e.to_string().contains("MIG")));
         let of = |local: &str, visible: &str| {
@@ -324,6 +316,6 @@ mod tests {
         assert_eq!(of("1", "MIG-1a,MIG-1b").as_deref(), Some("MIG-1b"));
         assert_eq!((of("1", "MIG-1a"), of("1", "0,1")), (None, None));
         assert!(gpu_of(Some(&rank(1, 8)), None, Some(0)).is_err_and(|e| e.to_string().contains("--device cuda`")));
-        assert_eq!(gpu_of(Some(&rank(0, 1)), None, Some(3)), Ok(3), "a single rank may use any GPU");
+        assert_eq!(gpu_of(Some(&rank(0, 1)), None, Some(3)).unwrap(), 3, "a single rank may use any GPU");
     }
 }

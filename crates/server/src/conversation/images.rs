@@ -29,17 +29,6 @@ use crate::model::{Model, describe};
 use crate::peer::{self, Call};
 use crate::state::ServerState;
 
-/// Why an image could not be fetched from its URL.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct FetchError(pub String);
-
-impl<S: Into<String>> From<S> for FetchError {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
-
 /// The most images that a request may have, whether it comes from a client or from a peer.
 pub const MAX_IMAGES: usize = 1000;
 /// The most bytes that all image files of a request may have together.
@@ -58,8 +47,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Opens a URL that is not a `data:` URL, for reading before a deadline. Also returns the file's size, if that is known.
 /// The error is for the client.
-pub type FetchImage =
-    Arc<dyn Fn(&str, Instant) -> Result<(Box<dyn Read + Send>, Option<u64>), FetchError> + Send + Sync>;
+pub type FetchImage = Arc<dyn Fn(&str, Instant) -> anyhow::Result<(Box<dyn Read + Send>, Option<u64>)> + Send + Sync>;
 
 /// Reads the images of the requests for a node's own models.
 pub struct ImageReader {
@@ -70,7 +58,7 @@ pub struct ImageReader {
 
 impl Default for ImageReader {
     fn default() -> Self {
-        Self::new(Arc::new(|_, _| Err("this server fetches no URLs".into())), usize::MAX)
+        Self::new(Arc::new(|_, _| Err(anyhow::anyhow!("this server fetches no URLs"))), usize::MAX)
     }
 }
 
@@ -252,11 +240,14 @@ impl ImageSource {
             }
         };
         let (fetch, until, before) = (input.fetch.clone(), *deadline, reservation.bytes());
-        let (source, size) =
-            match read_before(until, move || fetch(&url, until).map_err(|error| ModelError::Image(error.0))).await? {
-                Ok(opened) => opened,
-                Err(error) => return Ok(Err(error)),
-            };
+        let (source, size) = match read_before(until, move || {
+            fetch(&url, until).map_err(|error| ModelError::Image(format!("{error:#}")))
+        })
+        .await?
+        {
+            Ok(opened) => opened,
+            Err(error) => return Ok(Err(error)),
+        };
         // One more byte shows that a file is too large. For a moment, it is in memory twice.
         let (most, asked) = (size.unwrap_or(u64::MAX).min(MAX_FILE_BYTES as u64) as usize + 1, Instant::now());
         reservation.grow(before + 2 * most).await?;

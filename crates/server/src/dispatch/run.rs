@@ -139,7 +139,7 @@ impl Run<'_> {
                 .await
                 .ok_or(Refusal::NoAdapter)?
                 .map(Some)
-                .map_err(|it| Refusal::BrokenAdapter(it.0)),
+                .map_err(|it| Refusal::BrokenAdapter(it.to_string())),
         }
     }
 

@@ -2,15 +2,11 @@
 
 use std::str::FromStr;
 
+use anyhow::bail;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::format::{GEMMA, INNER, MISTRAL, Markers, THINK};
 use super::{ReasoningMode, ToolCallFormat};
-
-/// A named parser does not fit the chat template.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct WrongParser(pub String);
 
 /// `None` stands for gpt-oss channels.
 const TOOL_PARSERS: &[(&str, Option<ToolCallFormat>)] = &[
@@ -107,19 +103,15 @@ impl<'de> Deserialize<'de> for Parsers {
 
 impl Parsers {
     /// Channels frame the whole output, so a parser must agree with the template on whether they are used.
-    pub fn check(self, template: &str) -> Result<(), WrongParser> {
+    pub fn check(self, template: &str) -> anyhow::Result<()> {
         let named = [
             ("--tool-call-parser", "openai", self.tools.map(|parser| parser.0.is_none())),
             ("--reasoning-parser", "openai_gptoss", self.reasoning.map(|parser| parser.0.is_none())),
         ];
         for (option, name, wants_channels) in named {
             match (wants_channels, has_channels(template)) {
-                (Some(true), false) => {
-                    return Err(WrongParser(format!("{option} {name}: the chat template is not gpt-oss's")));
-                }
-                (Some(false), true) => {
-                    return Err(WrongParser(format!("{option}: the chat template of gpt-oss needs `{name}`")));
-                }
+                (Some(true), false) => bail!("{option} {name}: the chat template is not gpt-oss's"),
+                (Some(false), true) => bail!("{option}: the chat template of gpt-oss needs `{name}`"),
                 _ => {}
             }
         }

@@ -1,12 +1,8 @@
 //! The lines of the output file: OpenAI's batch request output objects.
 
+use anyhow::bail;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-/// Why a line of an output file is not a result.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidRecord(pub String);
 
 const ID_PREFIX: &str = "batch_req_";
 
@@ -92,13 +88,13 @@ struct Status {
 }
 
 impl Stored {
-    pub fn parse(line: &[u8]) -> Result<Self, InvalidRecord> {
+    pub fn parse(line: &[u8]) -> anyhow::Result<Self> {
         let Fields { id, custom_id, response, error } = match serde_json::from_slice(line) {
             Ok(fields) => fields,
-            Err(error) => return Err(InvalidRecord(error.to_string().replace("at line 1 column", "at column"))),
+            Err(error) => bail!(error.to_string().replace("at line 1 column", "at column")),
         };
         if response.is_none() && error.is_none() {
-            return Err(InvalidRecord("it has neither a `response` nor an `error`".into()));
+            bail!("it has neither a `response` nor an `error`");
         }
         let encoded = id.as_deref().and_then(|id| {
             let (key, digest) = id.strip_prefix(ID_PREFIX).filter(|hex| hex.len() == 48)?.split_at_checked(32)?;
@@ -108,7 +104,7 @@ impl Stored {
         let custom_id = match custom_id {
             _ if encoded.is_some_and(|(key, _)| Some(key) == line_key) => None,
             Some(Value::String(id)) => Some(id),
-            Some(_) => return Err(InvalidRecord("its `custom_id` is not a string".into())),
+            Some(_) => bail!("its `custom_id` is not a string"),
             None => None,
         };
         let key = custom_id.as_deref().map(key_of_custom_id).or(encoded.map(|(key, _)| key));

@@ -17,11 +17,6 @@ use tokio::sync::{oneshot, watch};
 use super::worker::{Command, Inbox};
 use crate::updates::{AdapterStore, PauseMode, Result, UpdateConfig, UpdateError, read_confined};
 
-/// Why this node lacks an adapter that the cluster has.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct AdapterUnavailable(pub String);
-
 /// The maximum length in bytes of an adapter's name, and of a version.
 const MAX_NAME: usize = 256;
 
@@ -73,13 +68,13 @@ impl Updates {
     }
 
     /// Waits while the adapter is being fetched. The error says why this instance cannot serve it.
-    pub async fn adapter(&self, name: &str) -> Option<std::result::Result<Arc<Adapter>, AdapterUnavailable>> {
+    pub async fn adapter(&self, name: &str) -> Option<anyhow::Result<Arc<Adapter>>> {
         let (key, mut snapshots) = (Key::Adapter(name.into()), self.snapshots.clone());
         let snapshot = snapshots.wait_for(|it| it.pending.get(&key) != Some(&None)).await.ok()?;
         let adapter = snapshot.adapters.get(&snapshot.state.get(&key).target().value.adapter()?).cloned();
         Some(
             adapter
-                .ok_or_else(|| AdapterUnavailable(snapshot.pending.get(&key).cloned().flatten().unwrap_or_default())),
+                .ok_or_else(|| anyhow::Error::msg(snapshot.pending.get(&key).cloned().flatten().unwrap_or_default())),
         )
     }
 
