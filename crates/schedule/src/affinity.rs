@@ -22,21 +22,12 @@ use super::locate::Locator;
 use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::Sequence;
+use super::tuning::admission::{MAX_PATIENCE, PATIENCE, PAUSES, SHORT_PAUSE, SMOOTHING};
 
-/// A request is held back for up to this multiple of the time to compute what the pool lacks of it. It evicts about as
-/// much as it lacks, so recomputation then takes a small part of the time.
-const PATIENCE: u32 = 8;
-const MAX_PATIENCE: Duration = Duration::from_secs(60);
 /// Most waiting requests that are compared.
 const WINDOW: usize = 32;
 /// Most contexts that are watched for a next turn.
 const MAX_ENDED: usize = 256;
-/// Weight of each ended context in the moving averages.
-const SMOOTHING: f64 = 0.125;
-/// A context is retained for this multiple of the mean pause between turns.
-const PAUSES: u32 = 4;
-/// The mean pause that is assumed at first, and the shortest retention.
-const SHORT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The context of a request that has ended.
 struct Ended {

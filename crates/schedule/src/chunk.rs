@@ -5,18 +5,7 @@
 
 use std::time::Duration;
 
-/// Minimum chunk, so that prefill progresses under any latency target.
-const MIN_ROWS: f64 = 16.0;
-/// Maximum growth per step. Small chunks hide behind reading the weights, so their cost does not extrapolate.
-const MAX_GROWTH: f64 = 1.25;
-
-/// The backlog is counted in prompts of this many tokens. For each, a step computes `1 / free` of the backlog, so a
-/// few prompts barely delay decoding and a burst is cleared quickly.
-const PROMPT_TOKENS: usize = 1000;
-/// The backlog counts as at most this many prompts, or as many as are waiting, so that long prompts are not a burst.
-const MAX_COUNTED_PROMPTS: usize = 8;
-/// Light steps are used only if this many of them clear the backlog; they would slow a long prompt too much.
-const LIGHT_STEPS: usize = 16;
+use crate::tuning::chunks::{LIGHT_STEPS, MAX_COUNTED_PROMPTS, MAX_GROWTH, MIN_ROWS, PROMPT_TOKENS};
 
 #[derive(Debug)]
 pub struct Chunk {

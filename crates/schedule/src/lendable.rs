@@ -6,9 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::market::Market;
 
-/// Every query goes to each holder of a request's KV, so a share must have enough keys to outweigh that.
-pub const MIN_SHARE_TOKENS: usize = 8192;
-
 /// What other instances can lend, in rBlocks.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Lendable {

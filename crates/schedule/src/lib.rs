@@ -23,6 +23,8 @@
 //! `borrowing`, [`claims`], `oversized` and `recovery` are policies over that state, [`locate`] and [`pricing`] ask the
 //! cost model, and [`waits`] watches the scheduler from outside. No two files import each other, directly or indirectly.
 //!
+//! [`tuning`] has the constants of policy, each with the experiment that chose it.
+//!
 //! An encoder has no KV, so it needs none of this: [`encoding`] fills its steps.
 
 // The markets of the tests are also used by the tests of the planner, in another crate.
@@ -79,6 +81,7 @@ pub mod speculation;
 #[cfg(test)]
 mod speculation_tests;
 mod state;
+pub mod tuning;
 pub mod turn_blocks;
 mod variants;
 mod waiting;

@@ -13,36 +13,10 @@ use std::collections::BTreeMap;
 use distkv_kv::migration::Held;
 use distkv_kv::rblock::InstanceId;
 
+use crate::tuning::POLICY;
+
 /// Waiting time in ns, summed over all requests affected.
 pub type Delay = f64;
-
-/// The constants of the lending policy. `docs/internals/loans.md` has the experiments that chose them.
-pub struct Policy {
-    /// Work on a device also delays requests that have yet to arrive. They count as this many.
-    pub future_requests: f64,
-    /// Output tokens assumed for a request that allows more; `max_tokens` is usually far above the actual length.
-    pub expected_tokens: usize,
-    /// Memory is freed this many tokens before running requests grow into it, because migrations take time.
-    pub lookahead_tokens: usize,
-    /// The part of a creditor's time that local attention does not hide, however long that takes.
-    pub exposed: f64,
-    /// A new loan must pay even if creditors are this many times slower than predicted.
-    pub caution: f64,
-    /// A first loan at a creditor, or a move between two creditors, must save this part of the delay.
-    pub least_gain: f64,
-    /// An engine with less than this part of its pool free is short of memory.
-    pub low_water: f64,
-}
-
-pub const POLICY: Policy = Policy {
-    future_requests: 0.5,
-    expected_tokens: 384,
-    lookahead_tokens: 64,
-    exposed: 0.05,
-    caution: 1.25,
-    least_gain: 0.05,
-    low_water: 0.05,
-};
 
 /// The number of creditors that are priced in full for one decision.
 const SHORTLIST: usize = 4;

@@ -21,12 +21,10 @@ use super::pace::Pace;
 use super::relay::{self, Relay};
 use super::replication::Replication;
 use super::sequence::{Pending, SeqId, Sequence};
+use super::tuning::migration::INSTALLMENT_STEPS;
 
 /// By way of home, how many blocks may leave before others have arrived. They free blocks for the arrivals.
 const MAX_LEAD: usize = 4;
-
-/// A move borrows what it can fill in this many steps.
-const INSTALLMENT_STEPS: usize = 32;
 
 /// An rBlock on its way home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,12 +13,8 @@ use std::time::Duration;
 use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::Sequence;
-use crate::lendable::MIN_SHARE_TOKENS;
-
-/// An oversized prompt and the existing loans may together take this fraction of the main pools.
-const MAX_MEMORY_SHARE: f64 = 0.6;
-/// After this time a prompt claims its memory however little is left, and blocks its instance's queue until it starts.
-const MAX_DEFERRAL: Duration = Duration::from_secs(300);
+use super::tuning::admission::{MAX_DEFERRAL, MAX_MEMORY_SHARE};
+use super::tuning::creditors::MIN_SHARE_TOKENS;
 
 /// The part of an oversized prompt that its own instance should hold, in rBlocks. Idle engines take equal parts, and
 /// attend to them in parallel. In a loaded cluster the engines of a host do, so that each has memory left for requests

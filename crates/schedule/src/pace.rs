@@ -6,14 +6,7 @@
 //! How much slowdown is too much follows from the price. Doubling the rate halves the steps for which the waiting requests
 //! lack the memory, and slows the running ones. While no request waits, nothing is gained by a rate above [`CALM_TOKENS`].
 
-/// The slowdown of a step from which migrations are blamed for it.
-const MIN_SLOWDOWN: f64 = 0.1;
-/// The most slowdown that is accepted, however many requests wait.
-const MAX_SLOWDOWN: f64 = 0.5;
-/// The most tokens per step while no request waits.
-const CALM_TOKENS: usize = 256;
-/// Minimum rate, so that every plan eventually finishes.
-const MIN_RATE: f64 = 0.5;
+use crate::tuning::migration::{CALM_TOKENS, MAX_SLOWDOWN, MIN_RATE, MIN_SLOWDOWN};
 
 #[derive(Debug, Default)]
 pub struct Pace {

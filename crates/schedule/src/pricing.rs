@@ -14,7 +14,8 @@ use super::memory::Memory;
 use super::pace::Pace;
 use super::queue::Queue;
 use super::sequence::Sequence;
-use crate::market::{Demand, Forecast, POLICY, Quote, Share};
+use super::tuning::POLICY;
+use crate::market::{Demand, Forecast, Quote, Share};
 
 /// What became of the idea to borrow for a request that waits for local memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,10 +5,8 @@ use std::collections::VecDeque;
 
 use super::fairness::{Flow, Shares};
 use super::sequence::{SeqId, Sequence};
+use super::tuning::admission::MIN_SAVING;
 use super::waiting::Waiting;
-
-/// A sequence follows only if that saves at least one in this many of its uncached blocks.
-const MIN_SAVING: usize = 4;
 
 #[derive(Debug)]
 struct Follower {

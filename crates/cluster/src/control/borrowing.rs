@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, LoanId};
+use distkv_schedule::tuning::creditors::MIN_SHARE_TOKENS;
 
 use super::creditors::{Creditors, CreditorsView};
 use super::debts::{BorrowError, Debts, Lender, Lenders, Loan, LoanRequest, Progress};
@@ -15,7 +16,6 @@ use super::peers::Peers;
 use super::pinning::{Pinning, Pins};
 use super::rmanager::Pinned;
 use super::row::{PoolRow, TierRow};
-use distkv_schedule::lendable::MIN_SHARE_TOKENS;
 
 /// What this instance has borrowed, or has asked for.
 #[derive(Default)]

@@ -24,12 +24,11 @@ use super::ledger::Ledger;
 use super::message::Role;
 use super::perf::PerfModel;
 use super::row::{Backlog, LinkRow, PoolRow, Row, Tier};
-use distkv_schedule::market::{POLICY, Rates};
+use distkv_schedule::market::Rates;
+use distkv_schedule::tuning::POLICY;
+use distkv_schedule::tuning::chunks::{CREDITOR_STEP_NS, MIN_CREDITOR_ROWS};
 
 pub use distkv_schedule::market::Delay;
-
-/// Predictions are rough, so a smaller difference between two delays means nothing.
-pub const RESOLUTION: Delay = 20e6;
 
 /// A device's nominal memory bandwidth and compute.
 struct Roofline {
@@ -50,10 +49,6 @@ const SAME_HOST_RTT_US: u32 = 5;
 const NETWORK_RTT_US: u32 = 50;
 /// The prefill chunk that other instances are assumed to use.
 const NOMINAL_CHUNK_ROWS: f64 = 2048.0;
-/// A GPU that lends computes prompts in steps of about this many ns.
-const CREDITOR_STEP_NS: f64 = 20e6;
-/// The fewest rows of such a step.
-const MIN_CREDITOR_ROWS: usize = 32;
 /// Kernel launches per layer of a prefill step: attention and four GEMMs.
 const PREFILL_LAUNCHES: f64 = 5.0;
 

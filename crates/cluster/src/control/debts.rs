@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use distkv_kv::rblock::{BlockIndex, InstanceId, LoanId};
+use distkv_schedule::tuning::creditors::SPEED_CLASS_RATIO;
 
 use super::message::{BlockRange, Renewal};
 
@@ -352,10 +353,6 @@ impl Debts {
         loan_requests
     }
 }
-
-/// Ratio of estimated step times that separates speed classes of creditors, such as CPUs from GPUs, or a network from
-/// shared memory.
-const SPEED_CLASS_RATIO: f64 = 4.0;
 
 /// A debtor's estimate of a potential creditor.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use distkv_schedule::market::{Market, Offer, POLICY, Rates};
+use distkv_schedule::market::{Market, Offer, Rates};
+use distkv_schedule::tuning::POLICY;
 
 use super::cost::Prices;
 use super::message::Role;

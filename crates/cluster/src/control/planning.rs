@@ -12,10 +12,8 @@ use super::lending::Lending;
 use super::peers::Peers;
 use super::plan::{Move, Reason, plan};
 use distkv_schedule::market::Demand;
+use distkv_schedule::tuning::creditors::JITTER_NS;
 
-/// Replies that are late by up to this many ns per step may be so because the debtor's own host is busy. The planner
-/// expects the same of every creditor, or it would try one after the other.
-const JITTER_NS: f64 = 10e6;
 /// How long the migration planner avoids a creditor that has refused a loan.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
 /// Number of recently planned migrations kept for `distkv status`.

@@ -14,9 +14,8 @@ use super::peers::Peers;
 use super::row::Row;
 use distkv_schedule::lendable::{Avoided, Contention, Lendable, Rival};
 use distkv_schedule::planted::{Bug, planted};
+use distkv_schedule::tuning::creditors::LOADED_REQUESTS;
 
-/// A cluster is loaded if it has this many requests per engine.
-const LOADED_REQUESTS: u32 = 4;
 /// The memory of a node that has left in order counts as away for this long, because the node may be restarting. That is
 /// longer than a request waits for it.
 const RESTART: Duration = Duration::from_secs(150);

@@ -8,21 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use distkv_kv::rblock::InstanceId;
+use distkv_schedule::tuning::POLICY;
+use distkv_schedule::tuning::creditors::{FAILURE_NS, FIRST_AVOIDANCE, HALF_LIFE, MAX_AVOIDANCE, MAX_STRIKES};
 
-use distkv_schedule::market::POLICY;
-
-/// Failures without progress after which a creditor is avoided.
-const MAX_STRIKES: u32 = 3;
 /// Failures that are closer together than this have one cause, and count once.
 const SAME_FAILURE: Duration = Duration::from_millis(500);
-/// The first time for which a creditor is avoided.
-const FIRST_AVOIDANCE: Duration = Duration::from_secs(10);
-/// That time doubles up to this one.
-const MAX_AVOIDANCE: Duration = Duration::from_secs(320);
-/// What a failure is taken to cost: the default deadline of an exchange.
-const FAILURE_NS: f64 = 5e9;
-/// A surcharge halves in this time. Trying a slow creditor again costs a few seconds, which must stay rare.
-const HALF_LIFE: Duration = Duration::from_secs(60);
 /// The number of recent reports from which a creditor's slowness is estimated.
 const SAMPLES: usize = 8;
 

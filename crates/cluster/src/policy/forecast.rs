@@ -9,36 +9,16 @@ use std::time::Duration;
 use distkv_kv::name::{BlockHash, BlockName, Segment};
 use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::CacheTier;
+use distkv_schedule::tuning::routing::{
+    DRAIN, EARLY_IMBALANCE, EVICTION_BATCH_SHARE, FORWARDING, HEADROOM_TOKENS, IMBALANCE_LEFT, MAX_EARLY_IMBALANCE,
+    MIN_EVICTION_LOSS, RESOLUTION, SHARED_PATIENCE,
+};
 
 use super::routing::{Candidate, Hints, Load, Prompt, RouteRequest, Ticket};
 use super::survey::{Span, tie_breaker};
-use crate::control::cost::{Delay, Prices, RESOLUTION, Speed, Work, expected_steps};
+use crate::control::cost::{Delay, Prices, Speed, Work, expected_steps};
 use crate::control::ledger::Ledger;
 use crate::control::row::Stamp;
-
-/// Most output tokens that are added to a request's length to estimate the KV memory that it needs.
-const HEADROOM_TOKENS: usize = 128;
-/// The price of forwarding a request: a further hop, a further node that can fail, and a stale view of its load. A
-/// quicker request pays about its own time instead, or a flood of them would never leave its node.
-pub(super) const FORWARDING: Delay = 100e6;
-/// A fetched prefix evicts other cached blocks. This is the least fraction of them that is recomputed later; without a
-/// host tier, it rises to 1 as the pool fills.
-const MIN_EVICTION_LOSS: f64 = 0.12;
-/// The fraction of a batch that the recomputation of evicted blocks delays.
-const EVICTION_BATCH_SHARE: f64 = 0.4;
-/// The part of the difference between an instance's batch and the cluster's mean that outlasts a long wait.
-const IMBALANCE_LEFT: f64 = 0.01;
-/// A further weight for the difference between an instance's batch and the cluster's mean. Prompts thus prefer small
-/// batches, where their long steps delay few requests.
-const EARLY_IMBALANCE: f64 = 0.2;
-/// A limit on the delay that [`EARLY_IMBALANCE`] adds or saves. Without it, the longest prompts would queue on a few
-/// instances while the others leave their compute unused.
-const MAX_EARLY_IMBALANCE: Delay = 5e9;
-/// The time until all running requests have ended, in mean requests. Output lengths have a heavy tail.
-const DRAIN: f64 = 4.0;
-
-/// How late an instance may be with a prompt before further requests for the same one compute it elsewhere.
-const SHARED_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A request that this router has placed, which rows and hints may not show yet.
 pub(super) struct Placement {

@@ -13,11 +13,12 @@ use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::{CacheTier, DiskIndex, Source};
 
 use super::survey::{Span, seed_of, tie_breaker};
-use crate::control::cost::{Delay, Prices, RESOLUTION, Sizes, Work, expected_steps};
+use crate::control::cost::{Delay, Prices, Sizes, Work, expected_steps};
 use crate::control::directory::{Directory, Hint, Prefills};
 use crate::control::ledger::Ledger;
 use crate::control::row::Row;
 use distkv_schedule::locate::{HalfWork, Locations, Locator, Query, Team, TeamQuery, ranges};
+use distkv_schedule::tuning::routing::RESOLUTION;
 
 /// Most peers to load from, and most creditors to pin at, for one request.
 const MAX_HOLDERS: usize = 8;

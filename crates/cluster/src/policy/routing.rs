@@ -13,31 +13,24 @@ use std::time::Duration;
 
 use distkv_kv::name::{BlockName, Segment};
 use distkv_kv::rblock::{InstanceId, NodeId};
+use distkv_schedule::tuning::moves::{LEAST_WAIT, MOVE_MARGIN};
+use distkv_schedule::tuning::routing::{FORWARDING, RESOLUTION, SAMPLE_SIZE, SMALL_CLUSTER};
 use serde::{Deserialize, Serialize};
 
-use super::forecast::{Estimate, FORWARDING, Forecast, Placement};
+use super::forecast::{Estimate, Forecast, Placement};
 use super::survey::{seed_of, tie_breaker};
-use crate::control::cost::{Delay, RESOLUTION, Sizes};
+use crate::control::cost::{Delay, Sizes};
 use crate::control::directory::{Contents, Hint};
 use crate::control::ledger::Ledger;
 use crate::control::residency_row::ModelId;
 use crate::control::row::{Backlog, Row};
 
-/// Among more instances than this, a request chooses from a [`sample`].
-const SMALL_CLUSTER: usize = 8;
-const SAMPLE_SIZE: usize = 4;
 /// A placement is remembered this long beyond its predicted first token, until hints advertise its blocks.
 const HINT_DELAY: Duration = Duration::from_secs(2);
 /// Bound on that prediction.
 const MAX_TTFT_NS: f64 = 600e9;
 /// Most placements remembered.
 const MAX_PLACEMENTS: usize = 1024;
-/// Waits are predicted only roughly, so a request moves only if its wait exceeds the one elsewhere by this fraction.
-/// `benches/bursts` has chosen it.
-const MOVE_MARGIN: f64 = 0.5;
-/// A request leaves an instance only if its wait is at least this part of its price. Otherwise errors in the rest of the
-/// price would decide, and long prompts would spread into every batch.
-const LEAST_WAIT: f64 = 0.15;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Prompt<'a> {

@@ -7,11 +7,7 @@ use distkv_kv::rblock::InstanceId;
 
 use crate::control::cost::{Prices, Work};
 use distkv_schedule::locate::{Attended, HalfWork};
-
-/// Assumed time to switch between the halves: their metadata, attention plans and the creditors' block lists.
-pub const SWITCH_NS: f64 = 50e3;
-/// A split step forgoes CUDA graphs, which makes it this much longer.
-const EAGER_SLOWDOWN: f64 = 1.05;
+use distkv_schedule::tuning::split_steps::{EAGER_SLOWDOWN, SWITCH_NS};
 
 /// Splitting hides the wait for creditors, but reads the weights twice.
 pub(super) fn pays(prices: &Prices<'_>, halves: &[HalfWork; 2]) -> bool {

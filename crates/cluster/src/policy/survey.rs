@@ -5,12 +5,10 @@ use std::ops::Range;
 use distkv_kv::name::{BlockName, Segment};
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::CacheTier;
+use distkv_schedule::tuning::routing::TIE;
 
 use crate::control::directory::Hint;
 use crate::control::ledger::Ledger;
-
-/// Predictions within this fraction of each other count as equal, and a hash decides.
-const TIE: f64 = 0.02;
 
 /// The blocks of a prompt that belong to one segment, and the instances that advertise that segment.
 pub(super) struct Span {

@@ -7,18 +7,13 @@
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::CacheTier;
 
-use crate::control::cost::{Prices, RESOLUTION, Work, expected_steps};
+use crate::control::cost::{Prices, Work, expected_steps};
 use crate::control::message::{Role, Service};
 use crate::control::row::{Row, Tier};
 use distkv_schedule::cooperative::wire::MAX_MEMBERS;
 use distkv_schedule::locate::{Team, TeamQuery};
-
-/// The cost of forming a ring: invitations, a lost round and evicted blocks. A new ring must save this much time, and
-/// have this much work for each member.
-const SETUP_NS: f64 = 500e6;
-/// A new ring must also be this much faster. Instances that have only just become idle are likely to get further
-/// requests, each of which would break it.
-const MIN_SPEEDUP: f64 = 4.0 / 3.0;
+use distkv_schedule::tuning::helpers::{MIN_SPEEDUP, SETUP_NS};
+use distkv_schedule::tuning::routing::RESOLUTION;
 
 /// The helpers with which the rest of a prompt is computed soonest, if they are worth it.
 pub(super) fn choose(prices: &Prices<'_>, query: &TeamQuery<'_>) -> Option<Team> {

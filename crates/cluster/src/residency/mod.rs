@@ -30,6 +30,7 @@ use std::time::Duration;
 use distkv_kv::rblock::NodeId;
 use distkv_schedule::fairness::has_share;
 use distkv_schedule::planted::{Bug, planted};
+use distkv_schedule::tuning::swaps::{MEMORY, STAY};
 
 use self::group::{Group, Pinned};
 use crate::control::residency_row::LendableRow;
@@ -40,11 +41,6 @@ pub use self::interface::{
 pub use self::loans::{LoanWait, lends_to_neighbor};
 pub use crate::control::residency_row::{Footprint, Kind, Room};
 
-/// A model stays for this many times the duration of the swap that has brought it, so swaps take at most a fifth of a
-/// device's time.
-pub const STAY: u32 = 4;
-/// The time constant of the mean request rate and occupancy.
-pub const MEMORY: Duration = Duration::from_secs(60);
 /// After a failure, the requests for a model get its cause for this long, and start no further load.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 /// Within this time after a load, an [`Outlook`] has said whether the node keeps the model.

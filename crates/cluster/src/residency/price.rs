@@ -12,9 +12,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, NodeId};
+use distkv_schedule::tuning::swaps::{DRAIN, MEMORY, RELOAD, STAY, STEEPNESS};
 
 use super::group::{Change, Group, Member};
-use super::{LOAN_PATIENCE, Listed, MEMORY, Outlook, Residency, STAY, SeatOutlook};
+use super::{LOAN_PATIENCE, Listed, Outlook, Residency, SeatOutlook};
 use crate::control::cost::expected_steps;
 use crate::control::ledger::Ledger;
 use crate::control::message::Role;
@@ -22,15 +23,6 @@ use crate::control::perf::PerfModel;
 use crate::control::residency_row::{LendableRow, ModelId, ResidencyRow, ResidentRow, Room, Stage};
 use crate::control::row::Row;
 use crate::policy::routing::{Load, LoadPrice};
-
-/// The mean wait at a model's replicas, as a fraction of a load, is their occupancy to this power. Batching keeps waits
-/// short until an instance is nearly full.
-const STEEPNESS: i32 = 16;
-/// The time until all running requests have ended, in mean requests.
-const DRAIN: f64 = 2.0;
-/// What it costs to load a resident again, as a fraction of displacing it. A request that arrives during a load waits for
-/// half of it on average, and one that has to start the load waits for all of it.
-const RELOAD: f64 = 0.5;
 
 /// How busy an instance is.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

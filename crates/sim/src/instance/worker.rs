@@ -7,7 +7,6 @@ use std::time::Duration;
 use distkv_cluster::control::controller::Input;
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::lane::iteration::{Iteration, with_control_input};
-use distkv_cluster::policy::split::SWITCH_NS;
 use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_kv::step::AttnSeq;
 use distkv_kv::tiers::Tiers;
@@ -17,6 +16,7 @@ use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::{Action, Event};
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::{SeqId, Sequence};
+use distkv_schedule::tuning::split_steps::SWITCH_NS;
 use distkv_schedule::waits::Watchdog;
 
 use super::actions::{SimAction, Wake};

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
+use distkv_schedule::tuning::moves::SETTLED;
 
 use super::placement::Class;
 use super::{Cluster, Dispatcher, Move, Payload, Request, RequestId, Stage};
@@ -21,8 +22,6 @@ use crate::policy::routing::{Candidate, Stay, least_gain};
 const REVIEW_INTERVAL: Duration = Duration::from_millis(5);
 /// A request moves only to a node whose status is at most this old.
 const FRESH: Duration = Duration::from_millis(10);
-/// A request's earlier moves are forgotten once it has stayed for this many times the gain that they made it ask for.
-const SETTLED: f64 = 50.0;
 /// The nodes whose requests one review looks at.
 const NODES_PER_REVIEW: usize = 3;
 
