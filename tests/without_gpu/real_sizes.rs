@@ -181,11 +181,11 @@ fn three_gpus_have_room_for_their_lanes() {
 #[test]
 fn inspect_plans_the_memory_of_a_gpu_that_is_not_there() {
     let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("config.json");
-    std::fs::write(&config, distkv_model::synth::shape("llama-3-70b").unwrap().to_string()).unwrap();
+    let config = distkv_model::synth::shape("llama-3-70b").unwrap();
+    std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
     let inspect = |options: &str| {
-        let mut command = distkv(Path::new(""), &["model", "inspect", config.to_str().unwrap()]);
-        text(&run(command.args(options.split(' '))))
+        let mut command = distkv(Path::new(""), &["model", "inspect", "config.json"]);
+        text(&run(command.current_dir(folder.path()).args(options.split(' '))))
     };
     assert!(inspect("--gpu h100").0.contains("the model does not fit"));
     assert!(inspect("--gpu h1000").1.contains("name one of h200, h100"));

@@ -224,7 +224,9 @@ pub fn open_config(path: &Path, overrides: &Overrides) -> Result<Option<ModelFil
         let files = ModelFiles::new(name(path), parsed, Arc::new(NoWeights));
         return Ok(Some(ModelFiles { expected: Expected::of_config(&config), ..files }));
     }
-    let dir = if is_config { path.parent().unwrap_or(path) } else { path };
+    // The parent of a bare file name is empty.
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = if is_config { parent } else { path };
     let Ok(entries) = std::fs::read_dir(dir) else { return Ok(None) };
     let is_weights = |name: &str| name.ends_with(".gguf") || name.contains(".safetensors");
     let mut names = entries.flatten().map(|file| file.file_name().to_string_lossy().to_lowercase());
