@@ -37,6 +37,7 @@ fn main() {
             role: Role::Engine,
             model: None,
             host: i / 8,
+            location: Default::default(),
             rank: 0,
             layout: Default::default(),
             control: Vec::new(),

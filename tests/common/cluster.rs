@@ -255,6 +255,7 @@ impl Setup {
             fabric_listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
             ports: None,
             http: String::new(),
+            device: self.device,
             peers: None,
             fabric: self.fabric,
             lend: 1.0,

@@ -126,12 +126,12 @@ pub fn outputs(Request { prompt, resume, prompt_logprobs, max_tokens, .. }: &Req
 const POOL: u32 = 100_000;
 
 fn row(instance: u64, address: SocketAddr, listing: ListingRow) -> Row {
-    let (host, rank, layout, control, creditor, cache, http, updates) = Default::default();
+    let (host, location, rank, layout, control, creditor, cache, http, updates) = Default::default();
     let (role, model, peers) = (Role::Engine, Some(WEIGHTS), Some(address.to_string()));
     Row {
         instance: InstanceId(instance),
         stamp: Default::default(),
-        profile: Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates },
+        profile: Profile { role, model, host, location, rank, layout, control, creditor, cache, http, peers, updates },
         service: Service::Serving,
         shape: Some(KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 }),
         is_unloading: false,

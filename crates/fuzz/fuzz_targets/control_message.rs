@@ -18,6 +18,7 @@ fn deliver(bytes: &[u8]) {
         role: Role::Lender,
         model: None,
         host: 1,
+        location: Default::default(),
         rank: 0,
         layout: Default::default(),
         control: Vec::new(),

@@ -94,6 +94,7 @@ impl Identity {
             role: self.role,
             model: (self.role == Role::Engine).then_some(model),
             host: self.host,
+            location: Default::default(),
             rank: 0,
             layout: self.layout.clone(),
             control: vec![address(self.slot)],
@@ -153,7 +154,7 @@ impl Control {
         host_tier: Option<RManager>,
     ) -> Self {
         let replaced =
-            self.controller.replace_instance(now, identity.config(), (rmanager, identity.host_tier(host_tier)));
+            self.controller.replace_instance(now, identity.config(), rmanager, identity.host_tier(host_tier));
         replaced.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}"));
         (self.creditors, self.unmeasured, self.lent, self.events, self.clear) = Default::default();
         self.feed(now, Input::Tick);

@@ -147,6 +147,7 @@ impl World {
                 role: Role::Lender,
                 model: None,
                 host: i as u64,
+                location: Default::default(),
                 rank: i as u32,
                 layout: Default::default(),
                 control: vec![format!("tcp://{}", address(i))],

@@ -214,7 +214,7 @@ fn render(report: &Report) -> String {
     match report.paths.as_deref() {
         None => {}
         Some([]) => out += "\nPEERS\n  no paths measured: that node has no peers, or only lends memory\n",
-        Some(paths) => out += &status::paths(paths),
+        Some(paths) => out += &status::paths(paths, &[]),
     }
     out
 }

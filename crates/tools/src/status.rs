@@ -119,11 +119,12 @@ fn updates(updates: &Value) -> String {
 fn render(cluster: &Value) -> String {
     let list = |name: &str| cluster[name].as_array().map(Vec::as_slice).unwrap_or_default();
     let instances = list("instances");
+    let name = |id: &Value| instance_name(instances, id);
     let mut out = summary(cluster, instances);
     out += &table(
         &[
-            "INSTANCE", "RANK", "MODEL", "HTTP", "STATE", "BLOCKS", "FREE", "CACHED", "LENT", "BORROWED", "TOKENS",
-            "RUNNING", "WAITING", "TOK/S", "ROW AGE",
+            "INSTANCE", "HOST", "DEVICE", "RANK", "MODEL", "HTTP", "STATE", "BLOCKS", "FREE", "CACHED", "LENT",
+            "BORROWED", "TOKENS", "RUNNING", "WAITING", "TOK/S", "ROW AGE",
         ],
         by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
@@ -133,7 +134,7 @@ fn render(cluster: &Value) -> String {
     out += &memory_by_model(instances);
     out += &updates(&cluster["updates"]);
     out += &waits(list("waits"));
-    out += &creditors(list("creditors"));
+    out += &creditors(list("creditors"), instances);
     out += &layouts(instances);
     out += &ranks(list("ranks"));
     out += &gpu_features(list("gpu_features"));
@@ -143,12 +144,12 @@ fn render(cluster: &Value) -> String {
     out += &section(
         &["LOAN", "DEBTOR", "", "CREDITOR", "REQUEST", "BLOCKS", "EPOCH"],
         list("loans").iter().map(|loan| {
-            let cell = |name: &str| text(&loan[name]);
+            let cell = |key: &str| text(&loan[key]);
             vec![
                 cell("id"),
-                cell("debtor"),
+                name(&loan["debtor"]),
                 "->".into(),
-                cell("creditor"),
+                name(&loan["creditor"]),
                 cell("request"),
                 cell("blocks"),
                 cell("epoch"),
@@ -159,22 +160,22 @@ fn render(cluster: &Value) -> String {
         &["DEBTOR", "", "CREDITOR", "BLOCKS"],
         list("debts")
             .iter()
-            .map(|debt| vec![text(&debt["debtor"]), "owes".into(), text(&debt["creditor"]), text(&debt["blocks"])]),
+            .map(|debt| vec![name(&debt["debtor"]), "owes".into(), name(&debt["creditor"]), text(&debt["blocks"])]),
     );
     out += &section(
         &["FROM", "", "TO", "TRANSPORT", "RTT"],
         list("links").iter().map(|link| {
             let rtt = measurement(&link["rtt_us"], "us");
-            vec![text(&link["from"]), "->".into(), text(&link["to"]), text(&link["transport"]), rtt]
+            vec![name(&link["from"]), "->".into(), name(&link["to"]), text(&link["transport"]), rtt]
         }),
     );
-    out += &paths(list("paths"));
+    out += &paths(list("paths"), instances);
     out += &section(
         &["PLANNED", "REQUEST", "BLOCKS", "FROM", "", "TO", "WHY", "BECAUSE"],
         list("decisions").iter().take(DECISIONS).map(|decision| {
-            let cell = |name: &str| text(&decision[name]);
+            let cell = |key: &str| text(&decision[key]);
             let age = decision["age_ms"].as_u64().map_or("-".into(), |ms| format!("{} s", ms / 1000));
-            let (from, to) = (cell("from"), cell("to"));
+            let (from, to) = (name(&decision["from"]), name(&decision["to"]));
             vec![age, cell("request"), cell("blocks"), from, "->".into(), to, cell("why"), cell("because")]
         }),
     );
@@ -257,7 +258,7 @@ fn waits(waits: &[Value]) -> String {
 }
 
 /// Table of what each creditor costs the queried instance; empty if it has none.
-fn creditors(creditors: &[Value]) -> String {
+fn creditors(creditors: &[Value], instances: &[Value]) -> String {
     let row = |creditor: &Value| {
         let (failures, reason) = (text(&creditor["failures"]), text(&creditor["last_failure"]));
         let state = match creditor["avoided_ms"].as_u64() {
@@ -266,7 +267,11 @@ fn creditors(creditors: &[Value]) -> String {
             None => String::new(),
         };
         let times = ["reply_ms", "surcharge_ms", "adds_ms"].map(|name| measurement(&creditor[name], "ms"));
-        [text(&creditor["id"]), text(&creditor["blocks"])].into_iter().chain(times).chain([state]).collect()
+        [instance_name(instances, &creditor["id"]), text(&creditor["blocks"])]
+            .into_iter()
+            .chain(times)
+            .chain([state])
+            .collect()
     };
     let heads = ["CREDITOR OF THIS NODE", "BORROWED", "REPLIES IN", "OF THAT, SURCHARGE", "ADDS TO A STEP", "TROUBLE"];
     section(&heads, creditors.iter().map(row))
@@ -325,7 +330,7 @@ fn cache(cache: &Value) -> String {
 }
 
 /// Table of the measured latency and bandwidth from the queried node to each creditor; empty if there are none.
-pub(super) fn paths(paths: &[Value]) -> String {
+pub(super) fn paths(paths: &[Value], instances: &[Value]) -> String {
     let row = |path: &Value| {
         let figure = |name: &str, unit: &str| measurement(&path[name], unit);
         let is = |name: &str| path[name] == true;
@@ -335,7 +340,8 @@ pub(super) fn paths(paths: &[Value]) -> String {
             (true, false) => "lane".into(),
             (false, _) => path["error"].as_str().map_or(String::new(), clean),
         };
-        let [from, to, transport] = ["from", "to", "transport"].map(|name| text(&path[name]));
+        let [from, to] = ["from", "to"].map(|end| instance_name(instances, &path[end]));
+        let transport = text(&path["transport"]);
         vec![from, "->".into(), to, transport, figure("exchange_us", "us"), figure("mb_s", "MB/s"), used]
     };
     let heads = ["PATH", "", "TO", "TRANSPORT", "EXCHANGE", "BANDWIDTH", "USED"];
@@ -398,6 +404,14 @@ fn by_model(instances: &[Value]) -> impl Iterator<Item = &Value> {
     instances.into_iter()
 }
 
+/// An instance's id, followed by its host and device if it is still a member.
+fn instance_name(instances: &[Value], id: &Value) -> String {
+    match instances.iter().find(|instance| instance["id"] == *id && instance["host_name"].is_string()) {
+        Some(instance) => format!("{} ({} {})", text(id), text(&instance["host_name"]), text(&instance["device"])),
+        None => text(id),
+    }
+}
+
 fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
     let cell = |name: &str| text(&instance[name]);
     let own = !instance["id"].is_null() && instance["id"] == cluster["self"];
@@ -420,6 +434,8 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
     let model = if is_lender { "(lender)".into() } else { cell("model") };
     vec![
         format!("{}{}", cell("id"), if own { "*" } else { "" }),
+        cell("host_name"),
+        cell("device"),
         cell("rank"),
         model,
         cell("http"),

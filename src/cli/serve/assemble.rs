@@ -63,6 +63,7 @@ pub fn node_config(
     let mut config = args.fabric.node(bootstrap.listen, lend, args.creditor_threads.map_or(1, usize::from), pin)?;
     let limit_bytes = args.kv_disk_size.map(|size| size.0 as u64);
     config.disk = args.kv_disk.clone().map(|dir| DiskConfig { dir, limit_bytes });
+    config.device = if args.no_model { DeviceName::Cpu } else { args.engine.device };
     config.rank = rank.map_or(0, |r| r.rank);
     config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
     (config.job, config.api_keys) = (bootstrap.job, args.api_keys());

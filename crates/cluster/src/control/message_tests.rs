@@ -57,7 +57,8 @@ fn profile() -> BoxedStrategy<Profile> {
     (identity, layout, addresses(), addresses(), addresses(), address(), prop::option::of(address()))
         .prop_map(|((engine, model, host, rank), layout, control, creditor, cache, http, peers)| {
             let role = if engine { Role::Engine } else { Role::Lender };
-            Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates: None }
+            let location = Location { host_name: http.clone(), device: format!("cuda:{rank}") };
+            Profile { role, model, host, location, rank, layout, control, creditor, cache, http, peers, updates: None }
         })
         .boxed()
 }
@@ -329,7 +330,7 @@ fn the_largest_digest_fits_in_a_datagram() {
 
 proptest! {
     #[test]
-    fn rows_with_invalid_values_are_rejected(mut row in row(), field in 0..8) {
+    fn rows_with_invalid_values_are_rejected(mut row in row(), field in 0..10) {
         let (long, perf) = ("a".repeat(MAX_ADDRESS + 1), PerfModel::of_memory(100.0));
         let host = HostTier {
             usage: TierRow { tier: Tier::Host, total: 1, free: 1, cached: 0, lent: 0, lend_cap: 1 },
@@ -346,6 +347,8 @@ proptest! {
             4 => row.profile.peers = Some(long),
             5 => row.profile.control = vec![String::new(); MAX_ADDRESSES + 1],
             6 => row.tiers = vec![host.usage; MAX_TIERS + 1],
+            7 => row.profile.location.host_name = long,
+            8 => row.profile.location.device = long,
             _ => row.shape = Some(KvShape { layers: 0, kv_heads: 1, head_dim: 1, block_tokens: 1, dtype: KvDtype::F16 }),
         }
         let mut bytes = Vec::new();

@@ -130,6 +130,14 @@ impl RankLayout {
     }
 }
 
+/// Where an instance runs, as an operator calls it. No decision depends on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    pub host_name: String,
+    /// As in `--device`. For an instance with several ranks, it is the first rank's.
+    pub device: String,
+}
+
 /// The part of a ledger row that is constant for the lifetime of an instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
@@ -138,6 +146,7 @@ pub struct Profile {
     pub model: Option<[u8; 32]>,
     /// Host id; equal for instances that can share memory.
     pub host: u64,
+    pub location: Location,
     /// Rank assigned by a launcher, or 0.
     pub rank: u32,
     pub layout: RankLayout,
@@ -430,6 +439,8 @@ impl Row {
         let lists = [control, creditor, cache].into_iter().chain(self.host_tier.iter().map(|host| &host.creditor));
         let mut addresses = lists.flatten().chain([http]).chain(peers).chain(updates.iter().map(|it| &it.address));
         ensure(addresses.all(|address| address.len() <= MAX_ADDRESS), "an address in a ledger row is too long")?;
+        let Location { host_name, device } = &self.profile.location;
+        ensure(host_name.len().max(device.len()) <= MAX_ADDRESS, "a location in a ledger row is too long")?;
         let models = self.perf.iter().chain(&self.backlog.prefill);
         let times = models.flat_map(|perf| [perf.fixed_ns, perf.row_ns, perf.key_ns]);
         let mut times = times.chain(self.host_tier.as_ref().and_then(|host| host.key_ns));

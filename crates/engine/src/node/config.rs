@@ -10,6 +10,7 @@ use distkv_fabric::secure::Security;
 use distkv_fabric::select::Options;
 use distkv_fabric::verbs::device::VerbsConfig;
 
+use super::device::DeviceName;
 use super::identity::derive;
 use super::transports::{FabricChoice, Ports, Transports, security};
 use super::{Node, Retained};
@@ -114,6 +115,8 @@ pub struct NodeConfig {
     pub ofi: ofi::Selection,
     /// Fail at startup if RDMA is unavailable.
     pub require_rdma: bool,
+    /// Only shown in the status of the cluster.
+    pub device: DeviceName,
     /// Rank under a launcher.
     pub rank: u32,
     /// Control addresses (`tcp://ip:port`) to join at.
@@ -162,6 +165,7 @@ impl NodeConfig {
             rdma: VerbsConfig::default(),
             ofi: ofi::Selection::default(),
             require_rdma: false,
+            device: DeviceName::Cpu,
             rank: 0,
             join: Vec::new(),
             job: None,

@@ -10,7 +10,7 @@ use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::residency_row::{ResidencyRow, SeatRow};
 use distkv_cluster::control::rmanager::{PoolSource, RManager};
-use distkv_cluster::control::row::{ListingRow, Profile};
+use distkv_cluster::control::row::{ListingRow, Location, Profile};
 use distkv_fabric::Transport;
 use distkv_fabric::tcp::TcpTransport;
 use distkv_kv::rblock::InstanceId;
@@ -198,6 +198,7 @@ impl Node {
             role,
             model: None,
             host: *host,
+            location: Location { host_name: super::host::name(), device: config.device.to_string() },
             rank: config.rank,
             layout: Default::default(),
             control: vec![control_address.clone()],

@@ -159,8 +159,8 @@ fn model_tokens_json(ledger: &Ledger, row: &Row, shape: &KvShape) -> [Value; 2] 
     [json!({"total": total.0, "free": free.0}), json!({"total": total.1 - total.0, "free": free.1 - free.0})]
 }
 
-/// For each instance: the tokens that its model can hold, and what it offers to other KV shapes.
-fn other_models_json(ledger: &Ledger) -> HashMap<String, Value> {
+/// For each instance: where it runs, the tokens that its model can hold, and what it offers to other KV shapes.
+fn instance_details_json(ledger: &Ledger) -> HashMap<String, Value> {
     let mut models = HashMap::new();
     let entry = |row: &Row| {
         let key = (row.profile.model, row.shape, row.others.is_isolated);
@@ -172,6 +172,8 @@ fn other_models_json(ledger: &Ledger) -> HashMap<String, Value> {
             "model_tokens": own,
             "borrowable_tokens": borrowable,
             "node": row.process().to_string(),
+            "host_name": row.profile.location.host_name,
+            "device": row.profile.location.device,
             "kv_bytes": shape.map(|shape| u64::from(row.total()) * shape.block_bytes() as u64),
             "other_shapes": Value::from_iter(row.others.guests.iter().map(guest)),
             "isolated": row.others.is_isolated,
@@ -190,7 +192,7 @@ fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<
         let layouts: HashMap<_, _> =
             ledger.rows().map(|row| (row.instance.to_string(), row.profile.layout.clone())).collect();
         let hidden = Vec::from_iter(ledger.rows().filter(is_empty_seat).map(|row| row.instance.to_string()));
-        (layouts, other_models_json(ledger), hidden)
+        (layouts, instance_details_json(ledger), hidden)
     });
     let instances = ledger.instances.iter().filter(|i| !hidden.contains(&i.id)).map(|i| {
         let (row, layout) = (i.row.as_ref(), layouts.get(&i.id));

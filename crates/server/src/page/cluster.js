@@ -26,6 +26,7 @@ function read(json) {
       memory: { total: total ?? 0, known: total !== null, own, lent, cached, free: free - cached },
     };
   });
+  nameAll(instances);
   const links = readLinks(json, instances);
   // `debts` covers the whole cluster, as reported by creditors. This node's `loans` may be newer and take precedence.
   const debts = new Map();
@@ -56,6 +57,22 @@ function read(json) {
     debts: [...debts.values()].filter((debt) => debt.blocks > 0),
   };
 }
+
+/** Gives each instance its `names`: its host and device, and the start of its ID if another instance has the same. */
+function nameAll(instances) {
+  const located = (i) => [text(i.host_name).split(".")[0], text(i.device)];
+  const counts = new Map();
+  for (const place of instances.map((i) => located(i).join(" "))) counts.set(place, (counts.get(place) ?? 0) + 1);
+  for (const instance of instances) {
+    const names = located(instance);
+    if (counts.get(names.join(" ")) > 1) names.push(instance.id.slice(0, 4));
+    instance.names = names[0] ? names : [short(instance.id)];
+  }
+}
+
+/** An instance that has left has only its ID. */
+const nameOf = (id) => cluster.instances.find((i) => i.id === id)?.names.join(" ") ?? short(id);
+const fullName = (i) => [text(i.model), text(i.host_name), text(i.device), i.id].filter(Boolean).join(", ");
 
 /** Key of a link, independent of direction. */
 const pairOf = (a, b) => (a < b ? `${a} ${b}` : `${b} ${a}`);
@@ -118,7 +135,7 @@ function drawMemory({ instances }) {
 }
 
 const COLUMNS = [
-  ["Instance", (i) => i.id],
+  ["Instance", (i) => i.names.join(" ")],
   ["Memory", (i) => (i.memory.total ? (i.memory.own + i.memory.lent) / i.memory.total : -1)],
   ["Free", (i) => (i.memory.known ? i.memory.free : null)],
   ["Borrowed", (i) => num(i.blocks_borrowed)],
@@ -156,8 +173,7 @@ function inOrder(instances) {
 
 const leavingText = (i) => (i.state && i.state !== "serving" ? text(i.state) : "");
 const lendsOnly = (i) => i.role === "lender" && ["", "draining"].includes(leavingText(i));
-const modelText = (i) => (cluster.models.length > 1 ? text(i.model) : "");
-const whatText = (i) => [modelText(i), i.own ? "this node" : lendsOnly(i) ? "lends only" : ""].filter(Boolean).join(", ");
+const whatText = (i) => [text(i.model), i.own ? "this node" : lendsOnly(i) ? "lends only" : ""].filter(Boolean).join(", ");
 
 function drawInstances({ instances }) {
   drawHeads();
@@ -166,8 +182,7 @@ function drawInstances({ instances }) {
   const stop = rows.find((i) => i.id === chosen) ?? rows[0];
   const held = $("rows").contains(document.activeElement);
   follow($("rows"), rows, (i) => i.id, (instance) => {
-    const button = h("button", { textContent: short(instance.id), title: instance.id });
-    const row = h("tr", {}, h("td", {}, button, h("span", { className: "what" }), h("span", { className: "what leaving" })));
+    const row = h("tr", {}, h("td", {}, h("button"), h("span", { className: "what" }), h("span", { className: "what leaving" })));
     row.append(h("td", {}, h("span", { className: "bar" })), ...COLUMNS.slice(2).map(() => h("td")));
     row.addEventListener("click", () => choose(instance.id));
     row.addEventListener("pointerenter", () => near(instance.id));
@@ -179,6 +194,8 @@ function drawInstances({ instances }) {
     button.setAttribute("aria-pressed", instance.id === chosen);
     button.classList.toggle("self", instance.own);
     button.classList.toggle("leaving", leavingText(instance) !== "");
+    row.cells[0].title = fullName(instance);
+    say(button, instance.names.join(" "));
     say(what, whatText(instance));
     say(leaving, leavingText(instance));
     const bar = row.cells[1].firstChild;
@@ -194,10 +211,13 @@ function drawInstances({ instances }) {
 function drawPairs(body, note, pairs, sign, of, empty) {
   const shown = pairs.slice(0, LISTED);
   follow(body, shown, (pair) => `${pair.from} ${pair.to}`, (pair) => {
-    const id = (name) => h("span", { className: "id", textContent: short(name), title: name });
+    const id = (name) => h("span", { className: "id", title: name });
     const arrow = h("span", { className: "arrow", textContent: sign });
     return h("tr", {}, h("td", {}, id(pair.from), arrow, id(pair.to)), h("td"), h("td"));
-  }, (row, pair) => of(pair).forEach((value, i) => say(row.cells[i + 1], value)));
+  }, (row, pair) => {
+    for (const name of row.querySelectorAll(".id")) say(name, nameOf(name.title));
+    of(pair).forEach((value, i) => say(row.cells[i + 1], value));
+  });
   const rest = pairs.length - shown.length;
   say(note, pairs.length ? (rest ? `and ${count(rest)} more` : "") : empty);
 }
@@ -278,6 +298,8 @@ function drawChosen({ instances, ranks }) {
   const tiers = list(instance.tiers).filter((tier) => num(tier.total));
   const facts = [
     ["Model", text(instance.model)],
+    ["Host", text(instance.host_name)],
+    ["Device", text(instance.device)],
     ["Address", text(instance.http)],
     ["State", text(instance.state)],
     ["Ranks", layoutText(instance)],

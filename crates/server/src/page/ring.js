@@ -6,6 +6,13 @@ const ARCS = 16;
 /** The kinds of memory that are not free, in the order in which bars and arcs show them. */
 const OCCUPIED = ["own", "lent", "cached"];
 
+/** The characters that fit next to an arc, and next to a bar. */
+const LABEL_LENGTH = { arc: 8, bar: 5 };
+const LINE_HEIGHT = 13;
+
+/** Keeps the end, because that is where the names of a cluster's hosts differ. */
+const clip = (name, length) => (name.length > length ? `…${name.slice(1 - length)}` : name);
+
 const polar = (radius, angle) => [radius * Math.cos(angle), radius * Math.sin(angle)];
 const points = (...pairs) => pairs.map((pair) => pair.map((x) => x.toFixed(2)).join(" "));
 
@@ -59,7 +66,7 @@ function drawRing(instances, debts) {
   const makeLabel = () => s("g", { class: "label" }, s("text"), s("text"));
   follow($("ring-labels"), labelled, (d) => `${d.debtor} ${d.creditor}`, makeLabel, (group, { blocks, rtt, label }) => {
     [plural(blocks, "rBlock"), duration(rtt)].forEach((line, i) => {
-      set(group.children[i], { x: label[0], y: label[1] + 13 * i });
+      set(group.children[i], { x: label[0], y: label[1] + LINE_HEIGHT * i });
       say(group.children[i], line);
     });
   });
@@ -78,7 +85,7 @@ function makeInstance(instance) {
 function drawInstance(group, g, instance, at) {
   const [title, free, ...occupied] = group.children;
   const name = occupied.pop();
-  say(title, `${instance.id}: ${memoryText(instance)}`);
+  say(title, `${fullName(instance)}: ${memoryText(instance)}`);
   set(free, { d: sector(g.inner, g.outer, at.from, at.to) });
   free.classList.toggle("unshaped", !instance.memory.total);
   OCCUPIED.forEach((kind, i) => {
@@ -90,16 +97,22 @@ function drawInstance(group, g, instance, at) {
   if (g.arcs) {
     const [x, y] = polar(g.outer + 10, at.middle);
     const side = Math.abs(x) < 20 ? "middle" : x > 0 ? "start" : "end";
-    const top = y + (y < -100 ? -10 : y > 100 ? 12 : 0);
-    set(name, { x, y: top, "text-anchor": side, transform: "" });
-    say(name, short(instance.id));
+    // Above and below the ring, there is space for one line of any length.
+    const names = instance.names.map((line) => clip(line, side === "middle" ? 16 : LABEL_LENGTH.arc));
+    const lines = side === "middle" ? [names.join(" ")] : names;
+    const above = (lines.length - 1) * LINE_HEIGHT * (y < -60 ? 1 : y > 60 ? 0 : 0.5);
+    set(name, { x, y: y + (y < -100 ? -4 : y > 100 ? 10 : 0) - above, "text-anchor": side, transform: "" });
+    name.replaceChildren(...lines.map((line, i) => s("tspan", { x, dy: i ? LINE_HEIGHT : 0 }, line)));
   } else {
     const [x, y] = polar(g.outer + 4, at.middle);
     const left = Math.cos(at.middle) < -1e-9;
     const degrees = (at.middle * 180) / Math.PI + (left ? 180 : 0);
     set(name, { x, y, "text-anchor": left ? "end" : "start", "dominant-baseline": "central" });
     set(name, { transform: `rotate(${degrees.toFixed(2)} ${x.toFixed(2)} ${y.toFixed(2)})` });
-    say(name, text(instance.id).slice(0, 4));
+    const [host, device] = instance.names;
+    const suffix = /:\d+$/.exec(device)?.[0] ?? "";
+    const isUnique = instance.names.length === 2;
+    say(name, isUnique ? `${host}${suffix}`.slice(-LABEL_LENGTH.bar) : instance.id.slice(0, 4));
     name.classList.toggle("leaving", leavingText(instance) !== "");
   }
 }
@@ -137,7 +150,7 @@ function drawLoan(group, g, debt, all) {
   const [a, b, c] = points(start, bend, back(size, 0));
   set(path, { d: `M${a}Q${b} ${c}`, "stroke-width": width.toFixed(2) });
   set(head, { points: points(tip, back(size + 1, size * 0.55), back(size + 1, -size * 0.55)).join(" ") });
-  say(title, `${debt.debtor} borrows ${plural(debt.blocks, "rBlock")} of ${debt.creditor}`);
+  say(title, `${nameOf(debt.debtor)} borrows ${plural(debt.blocks, "rBlock")} of ${nameOf(debt.creditor)}`);
   // Put the label near the debtor, where arrows to the same creditor are still apart.
   debt.label = [0, 1].map((i) => start[i] * 0.49 + bend[i] * 0.42 + tip[i] * 0.09);
 }

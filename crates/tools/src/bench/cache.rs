@@ -187,6 +187,7 @@ fn measure_transport(subject: Subject, args: &Args, pools: &Pools, report: &mut 
             role,
             model: None,
             host: 0,
+            location: Default::default(),
             rank: 0,
             layout: Default::default(),
             control,

@@ -14,10 +14,10 @@ fn the_cluster_renders_as_tables() {
     let cluster = json!({
         "self": "a",
         "instances": [
-            {"id": "a", "rank": 0, "model": "toy", "http": "127.0.0.1:8000", "state": "ready", "blocks_total": 128,
+            {"id": "a", "host_name": "n1", "device": "cuda:3", "rank": 0, "model": "toy", "http": "127.0.0.1:8000", "state": "ready", "blocks_total": 128,
              "blocks_free": 4, "blocks_cached": 9, "blocks_lent": 0, "blocks_borrowed": 70, "block_tokens": 16,
              "running": 1, "waiting": 0, "row_age_ms": 0},
-            {"id": "b", "rank": 1, "model": null, "http": "127.0.0.1:8001", "state": "ready", "blocks_total": 1000,
+            {"id": "b", "host_name": "n2", "device": "cpu", "rank": 1, "model": null, "http": "127.0.0.1:8001", "state": "ready", "blocks_total": 1000,
              "blocks_free": 930, "blocks_lent": 70, "blocks_borrowed": 0, "block_tokens": 16, "running": 0,
              "waiting": 0, "row_age_ms": 12},
         ],
@@ -39,25 +39,25 @@ fn the_cluster_renders_as_tables() {
     let expected = "\
 2 instances as seen by a: 1128 rBlocks (18048 tokens), 934 free (14944 tokens), 70 lent; 1 running, 0 waiting
 
-INSTANCE  RANK  MODEL     HTTP            STATE  BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  RUNNING  WAITING  TOK/S  ROW AGE
-a*           0  toy       127.0.0.1:8000  ready     128     4       9     0        70    2048        1        0      -     self
-b            1  (lender)  127.0.0.1:8001  ready    1000   930       -    70         0   16000        0        0      -    12 ms
+INSTANCE  HOST  DEVICE  RANK  MODEL     HTTP            STATE  BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  RUNNING  WAITING  TOK/S  ROW AGE
+a*        n1    cuda:3     0  toy       127.0.0.1:8000  ready     128     4       9     0        70    2048        1        0      -     self
+b         n2    cpu        1  (lender)  127.0.0.1:8001  ready    1000   930       -    70         0   16000        0        0      -    12 ms
 
-LOAN  DEBTOR      CREDITOR  REQUEST  BLOCKS  EPOCH
-   7  a       ->  b               3      70      1
+LOAN  DEBTOR             CREDITOR    REQUEST  BLOCKS  EPOCH
+   7  a (n1 cuda:3)  ->  b (n2 cpu)        3      70      1
 
-DEBTOR        CREDITOR  BLOCKS
-a       owes  b             70
+DEBTOR               CREDITOR    BLOCKS
+a (n1 cuda:3)  owes  b (n2 cpu)      70
 
-FROM      TO  TRANSPORT     RTT
-a     ->  b   shm        8.2 us
+FROM               TO          TRANSPORT     RTT
+a (n1 cuda:3)  ->  b (n2 cpu)  shm        8.2 us
 
-PATH      TO  TRANSPORT  EXCHANGE    BANDWIDTH  USED
-a     ->  b   shm          7.2 us  9000.0 MB/s  lane
-a     ->  b   tcp               -            -  refused
+PATH               TO          TRANSPORT  EXCHANGE    BANDWIDTH  USED
+a (n1 cuda:3)  ->  b (n2 cpu)  shm          7.2 us  9000.0 MB/s  lane
+a (n1 cuda:3)  ->  b (n2 cpu)  tcp               -            -  refused
 
-PLANNED  REQUEST  BLOCKS  FROM      TO    WHY              BECAUSE
-    2 s        3      70  b     ->  home  creditor_leaves  it is draining
+PLANNED  REQUEST  BLOCKS  FROM            TO    WHY              BECAUSE
+    2 s        3      70  b (n2 cpu)  ->  home  creditor_leaves  it is draining
 
 moves: sent_blocks 0 fetched_blocks 12
 

@@ -39,6 +39,7 @@ fn profile(address: &str) -> Profile {
         role: Role::Engine,
         model: None,
         host: 1,
+        location: Default::default(),
         rank: 0,
         layout: Default::default(),
         control: vec![address.into()],

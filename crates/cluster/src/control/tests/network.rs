@@ -195,6 +195,7 @@ impl World {
             role: if plan.lender { Role::Lender } else { Role::Engine },
             model: (!plan.lender).then_some([5 + plan.layers as u8; 32]),
             host: 1,
+            location: Default::default(),
             rank: 0,
             layout: Default::default(),
             control: vec![plan.address.clone()],

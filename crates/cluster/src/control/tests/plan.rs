@@ -25,6 +25,7 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
         role: Role::Engine,
         model: Some([1; 32]),
         host: 1,
+        location: Default::default(),
         rank: 0,
         layout: Default::default(),
         control: Vec::new(),

@@ -104,6 +104,7 @@ impl Cluster {
                 role,
                 model: None,
                 host: 0,
+                location: Default::default(),
                 rank: 0,
                 layout: Default::default(),
                 control,

@@ -295,6 +295,7 @@ impl Cluster {
             role: Role::Engine,
             model: None,
             host: 0,
+            location: Default::default(),
             rank: 0,
             layout: Default::default(),
             control: Vec::new(),
