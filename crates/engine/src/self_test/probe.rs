@@ -32,6 +32,8 @@ use super::{blame, system};
 const FP8_ACTIVATIONS_ABOVE: usize = 32;
 /// The fraction of the reference's selected keys that rounding may replace with others.
 const MAX_MISSED_KEYS: f64 = 0.125;
+/// The norm of a narrower row is too often near zero by chance.
+const MIN_ROW_WIDTH: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
@@ -278,13 +280,15 @@ impl<D: Probed> Probe<D> {
         }
         assert_eq!(got.len(), want.exact.len(), "{stage:?} has the same shape in both runs");
         // A delta net's first output is proportional to q . k. If that nearly cancels, the rounding of q and k is a large
-        // part of it, so such a row is measured against the step's mean row.
-        let mean_norm = || want.exact.iter().map(|&x| f64::from(x).powi(2)).sum::<f64>() / (got.len() / cols) as f64;
-        let min_norm = if stage == Stage::Recurrence { mean_norm().max(1e-30) } else { 1e-30 };
+        // part of it, so such a row is measured against the step's mean row. So is a row of only a few dot products.
+        let squares = want.exact.iter().filter(|x| x.is_finite()).map(|&x| f64::from(x).powi(2));
+        let may_cancel = stage == Stage::Recurrence || cols < MIN_ROW_WIDTH;
+        let min_norm = if may_cancel { (squares.sum::<f64>() / (got.len() / cols) as f64).max(1e-30) } else { 1e-30 };
         let mut worst = 0f64;
         for first in (0..got.len()).step_by(cols) {
             let (mut error, mut norm) = (0f64, 0f64);
-            for i in first..first + compared {
+            // A rank that has none of a row's selected keys has a log-sum-exp of minus infinity.
+            for i in (first..first + compared).filter(|&i| !(got[i].is_infinite() && got[i] == want.exact[i])) {
                 let exact = want.exact[i];
                 let excess = f64::from((got[i] - exact).abs() - (want.rounded[i] - exact).abs());
                 let size = f64::from(exact - before.get(i).unwrap_or(&0.0));
