@@ -434,9 +434,21 @@ mod long {
     fn glm_5_3_flash_starts_as_planned_on_four_gpus() {
         let host = with_nccl(Host::new("h200", 4, 250));
         let model = hollow_with(&host, "glm5.3-flash", Some(Quantization::Fp8(Scaling::Block)), json!({}));
-        let server = Server::start(host.serve(&model, "-tp 4 --step-timeout-ms 0 --host-kv-memory 0"));
+        // No check can pass here, and without its check, `fp8-experts` is off.
+        let options = "-tp 4 --step-timeout-ms 0 --host-kv-memory 0 --experimental-gpu-kernels";
+        let server = Server::start(host.serve(&model, options));
         complete(&server.url, 9000).unwrap();
         assert_plan_holds(&server, 2816);
+    }
+
+    /// Without `fp8-experts`, the weights are larger than planned. The rank then closes its GPU before it reports why.
+    #[test]
+    fn a_rank_that_runs_out_of_memory_says_so() {
+        let host = with_nccl(Host::new("h100", 2, 250));
+        let model = hollow_with(&host, "deepseek-v2-lite", Some(Quantization::Fp8(Scaling::Block)), json!({}));
+        let output = host.serve(&model, "-tp 2 --host-kv-memory 0").env("FAKE_CUDA_MIB", "14000").output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains("of GPU memory for weights"), "{said}");
     }
 
     #[test]

@@ -22,6 +22,8 @@ use super::{Collectives, GatheredLogits, Layout, Parts};
 
 pub use self::check::check_nccl;
 
+const CLOSED: &str = "the GPU was closed";
+
 /// One rank's NCCL communicators.
 pub struct Nccl(Teams);
 
@@ -44,8 +46,10 @@ impl NcclHandle {
 
     /// The first failure, after which the communicators are aborted. NCCL reports network errors only when it is asked,
     /// and its kernels keep waiting until then. Does not block.
+    ///
+    /// Closing the device is no failure. If an error has caused that, the device's owner is about to report the error.
     pub fn failure(&self) -> Option<String> {
-        self.0.failure()
+        self.0.failure().filter(|failure| failure != CLOSED)
     }
 }
 
@@ -55,7 +59,7 @@ impl RankLinks for NcclHandle {
     }
 
     fn close(&self) {
-        self.abort("the GPU was closed");
+        self.abort(CLOSED);
     }
 }
 
