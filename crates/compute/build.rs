@@ -231,6 +231,11 @@ fn compile_file(mut command: Command, hash: u64, image: &Path, cache: Option<&Pa
     }
 }
 
+/// Rustdoc would take a shape such as `[rows]` for a link.
+fn escaped(comment: &str) -> String {
+    comment.replace('[', "\\[").replace(']', "\\]")
+}
+
 /// Translates the structs and constants of the header to Rust. The header documents the supported syntax.
 fn structs(header: &str) -> String {
     let mut text = String::new();
@@ -240,7 +245,7 @@ fn structs(header: &str) -> String {
         let line = line.trim();
         let fail = || -> ! { panic!("cuda/api.h: {line:?} is not understood") };
         if let Some(comment) = line.strip_prefix("//") {
-            docs.push(comment.trim().to_owned());
+            docs.push(escaped(comment.trim()));
         } else if let Some(rest) = line.strip_prefix("struct ") {
             let Some(name) = rest.strip_suffix('{').map(str::trim) else { fail() };
             for doc in docs.drain(..) {
@@ -254,7 +259,11 @@ fn structs(header: &str) -> String {
             inside = true;
         } else if let Some(rest) = line.strip_prefix("constexpr uint32_t ") {
             let Some((value, comment)) = rest.split_once(';') else { fail() };
-            let doc = comment.trim().strip_prefix("//").map(|comment| format!("///{comment}\n")).unwrap_or_default();
+            let doc = comment
+                .trim()
+                .strip_prefix("//")
+                .map(|comment| format!("///{}\n", escaped(comment)))
+                .unwrap_or_default();
             writeln!(text, "{doc}pub const {};\n", value.replacen(" =", ": u32 =", 1)).expect("a string");
             docs.clear();
         } else if line == "};" && inside {
@@ -284,7 +293,7 @@ fn structs(header: &str) -> String {
             };
             // A field without a comment is documented by its name.
             let comment = if comment.trim().is_empty() { name } else { comment.trim() };
-            for doc in docs.drain(..).chain([comment.to_owned()]) {
+            for doc in docs.drain(..).chain([escaped(comment)]) {
                 writeln!(text, "    /// {doc}").expect("a string");
             }
             writeln!(text, "    pub {name}: {kind},").expect("a string");

@@ -20,7 +20,7 @@ pub enum StalledRead {
     NoThread(#[from] std::io::Error),
 }
 
-/// Work that makes no [progress](distkv_compute::progress) for this long hangs.
+/// Work that makes no [progress] for this long hangs.
 pub const STALL_AFTER: Duration = Duration::from_secs(60);
 /// The time that [`read_files`] waits.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);

@@ -526,7 +526,7 @@ impl<D: Device> Transformer<D> {
         device.choose_drafts(all_logits.as_ref().map_or(logits, |gathered| &gathered.all), depth)
     }
 
-    /// Samples tokens from the last step's logits on the device; [`Sampling::read_sampled`] returns them. Returns false
+    /// Samples tokens from the last step's logits on the device; `Sampling::read_sampled` returns them. Returns false
     /// if the device leaves sampling to the host. Any rank of the last stage can sample. An earlier stage, which only
     /// warms up this way, waits for the step and has no tokens.
     pub fn sample(&mut self, device: &mut D, params: &[SampleRequest<'_>]) -> device::Result<bool> {

@@ -122,7 +122,7 @@ pub struct Demand {
     pub waiting: usize,
     /// Local memory that is neither in use nor set aside.
     pub free: usize,
-    /// What the running requests will grow into within [`Policy::lookahead_tokens`].
+    /// What the running requests will grow into within the [lookahead](crate::tuning::Policy::lookahead_tokens).
     pub growth: usize,
     /// The number of steps for which a running request is expected to go on.
     pub steps: f64,

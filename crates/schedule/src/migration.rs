@@ -1,5 +1,5 @@
 //! Executes the gManager's plan for running sequences: moves rBlocks to a creditor, back home, or between two
-//! creditors. The last is a [relay](super::relay). If that fails, the blocks go by way of home.
+//! creditors. The last is a [relay]. If that fails, the blocks go by way of home.
 //!
 //! A few blocks move per step, at the [`Pace`], and no sequence stops for it. Outgoing blocks are written during a
 //! step and attended to locally until it ends. Incoming blocks are requested between two steps and used from a later

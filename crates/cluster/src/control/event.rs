@@ -195,7 +195,7 @@ pub enum ControlAction {
     CreditorLeaves {
         creditor: InstanceId,
     },
-    /// Loans that were [granted](Output::Granted) are lost, together with the KV stored in their blocks.
+    /// Loans that were [granted](Self::Granted) are lost, together with the KV stored in their blocks.
     LoansLost {
         loans: Vec<Loan>,
     },

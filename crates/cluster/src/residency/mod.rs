@@ -1,7 +1,7 @@
 //! The lifecycle of a node's device: which of the models that the node knows are resident. It is the same for a node with
 //! no model, with one, and with many.
 //!
-//! There is no placement service. A load is a term of a request's [price](price) at each node,
+//! There is no placement service. A load is a term of a request's [price] at each node,
 //! and the chosen node's [`Residency`] gives the models their turns, first come first served:
 //!
 //! ```text

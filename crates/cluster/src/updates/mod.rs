@@ -1,6 +1,6 @@
 //! Changes the model of a running cluster: its weights, their version, its adapters, and whether it is paused.
 //!
-//! The instances of one model form a group, and each has a [`Replica`] of the group's desired [state](state). Every
+//! The instances of one model form a group, and each has a [`Replica`] of the group's desired [state]. Every
 //! replica moves its [own instance](local) towards that state, whatever it has missed. Ledger rows carry a digest of the
 //! state, and replicas whose digests differ [call](message) each other and merge. The replica that receives a request
 //! [proposes](proposal) the change, but any other can complete or undo it.

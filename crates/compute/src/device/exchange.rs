@@ -71,6 +71,6 @@ pub trait LayerCopier: Send {
     fn wait_for_mark(&mut self) -> Result<()>;
 
     /// Copies `len` bytes for each (destination, source), and waits for the copies but for no kernel. Both are device
-    /// addresses, or addresses of host memory that the pool [reaches](distkv_kv::pool::KvPool::reach).
+    /// addresses, or addresses of host memory that the pool can reach.
     fn copy(&mut self, parts: &mut dyn Iterator<Item = (u64, u64)>, len: usize) -> Result<()>;
 }

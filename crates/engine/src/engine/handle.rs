@@ -25,7 +25,7 @@ pub struct Request {
     pub prompt: Vec<u32>,
     /// For an encoder: divides the prompt into inputs. Without any, the prompt is one text.
     pub inputs: Vec<InputSpan>,
-    /// The prompt's images, as [located](distkv_model::vision::Vision::locate) with this node's tower.
+    /// The prompt's images, as [located](distkv_model::vision::ImageLayout::locate) with this node's tower.
     pub images: Vec<PromptImage>,
     /// Sampling parameters.
     pub sampling: SamplingParams,

@@ -54,7 +54,7 @@ pub struct Settings {
     pub concurrency: usize,
     /// The run ends if attempts fail for this long while none succeeds.
     pub wait_limit: Duration,
-    /// Replaces the [usual model](Plan::usual_model) in the requests.
+    /// Replaces the [usual model](BatchPlan::usual_model) in the requests.
     pub model: Option<String>,
 }
 
