@@ -83,7 +83,8 @@ def tar(program: bytes, tag: str, out: Path) -> Path:
     name = f"distkv-{version()}-linux-{tag.split('_', 3)[3]}"
     path = out / f"{name}.tar.gz"
     with gzip.GzipFile(path, "wb", mtime=0) as packed, tarfile.open(fileobj=packed, mode="w") as archive:
-        files = {"distkv": program, NOTICES: notices()} | {file: (ROOT / file).read_bytes() for file in ("README.md", "LICENSE")}
+        files = {"distkv": program, NOTICES: notices()}
+        files |= {file: (ROOT / file).read_bytes() for file in ("README.md", "LICENSE")}
         for file, content in files.items():
             entry = tarfile.TarInfo(f"{name}/{file}")
             entry.size, entry.mode = len(content), 0o755 if file == "distkv" else 0o644

@@ -1,4 +1,4 @@
-"""The README's plot agrees with the results pages."""
+"""The overview plot agrees with the results pages."""
 
 import subprocess
 import unittest
