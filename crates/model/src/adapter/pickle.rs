@@ -1,6 +1,8 @@
 //! The weights of an adapter that PEFT has saved with `torch.save`. The reader takes only tensors from the pickle, and runs
 //! none of its code.
 
+mod screen;
+
 use std::path::Path;
 
 use pytorch_reader::{DType, PytorchReader};
@@ -13,9 +15,17 @@ use crate::error::{ModelError, Result};
 /// `max_bytes` limits their sum.
 pub(super) fn to_safetensors(path: &Path, max_bytes: usize) -> Result<Vec<u8>> {
     let file = path.display().to_string();
-    let tensors = PytorchReader::new(path)
-        .map_err(|error| ModelError::file(&file, format!("this is truncated or not a PyTorch checkpoint: {error}")))?
-        .into_tensors();
+    let refuse = |reason: String| {
+        ModelError::file(
+            &file,
+            format!("this is truncated or not a dictionary of float tensors from torch.save: {reason}"),
+        )
+    };
+    let items = screen::screen(path).map_err(|error| refuse(error.to_string()))?;
+    let tensors = PytorchReader::new(path).map_err(|error| refuse(error.to_string()))?.into_tensors();
+    if tensors.len() != items {
+        return Err(refuse(format!("it has {items} items, but {} tensors", tensors.len())));
+    }
     let total = tensors.values().fold(0usize, |sum, tensor| sum.saturating_add(tensor.byte_len()));
     if total > max_bytes {
         let problem = format!("the tensors have {total} bytes, more than any adapter within --max-lora-rank");

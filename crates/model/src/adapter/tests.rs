@@ -1,5 +1,6 @@
 //! The results with adapters are tested against PEFT in `tests/adapters`.
 
+use std::io::{Cursor, Read, Write};
 use std::path::{Path, PathBuf};
 
 use ::safetensors::tensor::TensorView;
@@ -183,6 +184,45 @@ fn a_pickle_runs_no_code_and_takes_bounded_memory() {
     assert_refused(&reader, pickled(calls_mkdir.as_bytes()).path(), PEFT_PICKLE);
     assert!(!created.exists());
     assert_refused(&reader, pickled(&golden_pickle("expanded")).path(), "more than any adapter");
+}
+
+/// Llama's adapter `a`, whose pickle has these opcodes before its last one.
+fn with_opcodes(opcodes: &[u8], compression: zip::CompressionMethod) -> TempDir {
+    let mut original = zip::ZipArchive::new(Cursor::new(golden_pickle("a"))).unwrap();
+    let mut changed = zip::ZipWriter::new(Cursor::new(Vec::new()));
+    let names: Vec<String> = original.file_names().map(|name| name.unwrap().into()).collect();
+    for (index, name) in names.into_iter().enumerate() {
+        let mut content = Vec::new();
+        original.by_index(index).unwrap().read_to_end(&mut content).unwrap();
+        if name.ends_with("data.pkl") {
+            content.splice(content.len() - 1.., [opcodes, b"."].concat());
+        }
+        changed.start_file(name, zip::write::SimpleFileOptions::default().compression_method(compression)).unwrap();
+        changed.write_all(&content).unwrap();
+    }
+    pickled(&changed.finish().unwrap().into_inner())
+}
+
+#[test]
+fn a_pickle_with_anything_but_tensors_is_refused() {
+    let (reader, stored) = (reader(LLAMA, LIMITS), zip::CompressionMethod::Stored);
+    reader.read(with_opcodes(b"", stored).path()).unwrap();
+    assert_refused(&reader, with_opcodes(b"", zip::CompressionMethod::Deflated).path(), "is compressed");
+    let item = |value: &[u8]| [b"X\x01\0\0\0k", value, b"s"].concat();
+    let cases = [
+        (item(b"cos\ngetpid\n)R"), "refers to \"os.getpid\""),
+        (item(b"K\x01"), "43 items, but 42 tensors"),
+        (item(&[b"}", &item(b"K\x01")[..]].concat()), "a dictionary within"),
+        (item(&[&b"K\x01"[..], &[0x85; 100]].concat()), "nested too deeply"),
+        (item(&[&b"X\0\x10\0\0"[..], &[b'a'; 4096]].concat()), "a string of 4096 bytes"),
+        // The next two copy the dictionary.
+        (b"2".to_vec(), "the opcode 0x32"),
+        (b"q\x01h\x01".to_vec(), "the same object twice"),
+        (vec![0x88; 5000], "too many objects"),
+    ];
+    for (opcodes, reason) in cases {
+        assert_refused(&reader, with_opcodes(&opcodes, stored).path(), reason);
+    }
 }
 
 #[test]
