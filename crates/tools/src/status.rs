@@ -123,8 +123,8 @@ fn render(cluster: &Value) -> String {
     let mut out = summary(cluster, instances);
     out += &table(
         &[
-            "INSTANCE", "HOST", "DEVICE", "RANK", "MODEL", "HTTP", "STATE", "BLOCKS", "FREE", "CACHED", "LENT",
-            "BORROWED", "TOKENS", "RUNNING", "WAITING", "TOK/S", "ROW AGE",
+            "INSTANCE", "RANK", "MODEL", "HTTP", "STATE", "BLOCKS", "FREE", "CACHED", "LENT", "BORROWED", "TOKENS",
+            "RUNNING", "WAITING", "TOK/S", "ROW AGE", "HOST", "DEVICE",
         ],
         by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
@@ -434,8 +434,6 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
     let model = if is_lender { "(lender)".into() } else { cell("model") };
     vec![
         format!("{}{}", cell("id"), if own { "*" } else { "" }),
-        cell("host_name"),
-        cell("device"),
         cell("rank"),
         model,
         cell("http"),
@@ -450,6 +448,8 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
         cell("waiting"),
         cell("tokens_s"),
         age,
+        cell("host_name"),
+        cell("device"),
     ]
 }
 

@@ -39,9 +39,9 @@ fn the_cluster_renders_as_tables() {
     let expected = "\
 2 instances as seen by a: 1128 rBlocks (18048 tokens), 934 free (14944 tokens), 70 lent; 1 running, 0 waiting
 
-INSTANCE  HOST  DEVICE  RANK  MODEL     HTTP            STATE  BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  RUNNING  WAITING  TOK/S  ROW AGE
-a*        n1    cuda:3     0  toy       127.0.0.1:8000  ready     128     4       9     0        70    2048        1        0      -     self
-b         n2    cpu        1  (lender)  127.0.0.1:8001  ready    1000   930       -    70         0   16000        0        0      -    12 ms
+INSTANCE  RANK  MODEL     HTTP            STATE  BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  RUNNING  WAITING  TOK/S  ROW AGE  HOST  DEVICE
+a*           0  toy       127.0.0.1:8000  ready     128     4       9     0        70    2048        1        0      -     self  n1    cuda:3
+b            1  (lender)  127.0.0.1:8001  ready    1000   930       -    70         0   16000        0        0      -    12 ms  n2    cpu
 
 LOAN  DEBTOR             CREDITOR    REQUEST  BLOCKS  EPOCH
    7  a (n1 cuda:3)  ->  b (n2 cpu)        3      70      1
