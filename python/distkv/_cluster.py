@@ -32,9 +32,10 @@ class Cluster:
         self._owner = os.getpid()
         # The size of the queue, if the script has set it. It must have room for all choices of a request.
         self.most_choices: int | None = None
-        # The path and the id with which each adapter was last used, and the adapters that this object has loaded.
+        # The path and the id with which each adapter was last used.
         self._adapters: dict[str, tuple[str, int]] = {}
-        self._own_adapters: set[str] = set()
+        # Where the node has found the adapters that this object has loaded.
+        self._own_roots: dict[str, str | None] = {}
         if url is not None:
             self._connect(url, options)
             self.model = model or self.server.call("/v1/models")["data"][0]["id"]
@@ -122,20 +123,25 @@ class Cluster:
             if by_name.setdefault(adapter.lora_name, adapter).lora_path != adapter.lora_path:
                 raise ValueError(f"`lora_request` has two adapters with the name {adapter.lora_name!r}")
         # Another client, or a restart, may have changed them since the last call.
-        roots = {entry["id"]: entry["root"] for entry in self.server.call("/v1/models")["data"]} if by_name else {}
+        roots = self._roots() if by_name else {}
         for name, adapter in by_name.items():
             path = os.fspath(adapter.lora_path)
             path = os.path.abspath(path) if os.path.exists(path) else path
             if not path and not adapter.load_inplace:
                 continue
             used = (path, adapter.lora_int_id)
-            earlier = self._adapters.get(name, used)
-            if adapter.load_inplace or roots.get(name) != path or earlier != used:
+            root = roots.get(name, "")
+            is_own = root == self._own_roots.get(name)
+            # The root of an adapter from the Hub is in the node's cache.
+            is_loaded = is_own or root == path or f"/models--{path.replace('/', '--')}/snapshots/" in root
+            if adapter.load_inplace or not is_loaded or self._adapters.get(name, used) != used:
                 # The adapter of another client is replaced only on request.
-                is_own = name in self._own_adapters and roots.get(name) == earlier[0]
                 self._load({"lora_name": name, "lora_path": path, "load_inplace": adapter.load_inplace or is_own})
-                self._own_adapters.add(name)
+                self._own_roots[name] = self._roots().get(name)
             self._adapters[name] = used
+
+    def _roots(self) -> dict[str, str]:
+        return {entry["id"]: entry["root"] for entry in self.server.call("/v1/models")["data"]}
 
     def _load(self, body: dict[str, Any]) -> None:
         try:

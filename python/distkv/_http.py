@@ -126,14 +126,20 @@ class Connection:
     async def call(self, path: str, body: object = None) -> Any:
         """A POST if there is a `body`. Returns the reply's JSON, or `None` if it has none."""
         content = None if body is None else json.dumps(body, default=_plain).encode()
-        deadline = time.monotonic() + WAIT_SECONDS
+        first_failure: float | None = None
+
+        def has_waited_enough() -> bool:
+            nonlocal first_failure
+            first_failure = first_failure or time.monotonic()
+            return time.monotonic() > first_failure + WAIT_SECONDS
+
         while True:
             try:
                 status, headers, reply = await self._exchange(path, content)
             except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
                 self.close()
                 message = f"no reply from {self._server.url}: {error}"
-                if not self._server.may_restart or time.monotonic() > deadline:
+                if not self._server.may_restart or has_waited_enough():
                     raise NodeError(message) from None
                 await self._wait(message, 1)
                 continue
@@ -143,7 +149,7 @@ class Connection:
             with suppress(ValueError, KeyError, TypeError):
                 details = json.loads(reply)["error"]
                 message, code = details["message"], details["code"]
-            if status not in (429, 502, 503, 504) or code == "sleeping" or time.monotonic() > deadline:
+            if status not in (429, 502, 503, 504) or code == "sleeping" or has_waited_enough():
                 raise RequestError(message, code) if 400 <= status < 500 and status != 429 else NodeError(message)
             # The node would close an idle connection meanwhile.
             self.close()

@@ -7,6 +7,7 @@ import gc
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import tempfile
 import time
 import unittest
 from pathlib import Path
+from unittest.mock import patch
 from urllib.request import Request, urlopen
 
 import distkv
@@ -401,6 +403,17 @@ with multiprocessing.get_context('fork').Pool(1, maxtasksperchild=1) as pool:
     def adapter(self, name, seed):
         run(sys.executable, ROOT / "scripts/random_adapter.py", self.model, WORK / name, "--seed", str(seed))
         return str(WORK / name)
+
+    def test_an_adapter_from_the_hub_is_loaded_once(self):
+        repository, commit = WORK / "hub/models--lab--tuned", "1" * 40
+        (repository / "refs").mkdir(parents=True)
+        (repository / "refs/main").write_text(commit)
+        shutil.copytree(self.adapter("published", 1), repository / "snapshots" / commit)
+        environment = patch.dict(os.environ, HF_HUB_CACHE=str(WORK / "hub"), HF_HUB_OFFLINE="1")
+        with environment, LLM(self.model, enable_lora=True) as llm:
+            for client in (llm, llm, LLM(url=llm._cluster.server.url)):
+                (output,) = client.generate("a", GREEDY, lora_request=LoRARequest("a", 1, "lab/tuned"))
+                self.assertEqual(len(output.outputs[0].token_ids), 4)
 
     def test_adapters_follow_their_ids_their_owners_and_a_restart(self):
         def logprob(llm, *adapter):
