@@ -10,7 +10,8 @@ RUN scripts/setup --cuda \
     && cargo build --profile dist --locked --bin distkv \
     && scripts/image-nvidia /image \
     && install -D -t /image/usr/local/bin target/dist/distkv \
-    && install -D -m 644 -t /image/usr/share/doc/distkv LICENSE README.md
+    && install -D -m 644 -t /image/usr/share/doc/distkv LICENSE README.md \
+    && python3 scripts/notices.py >/image/usr/share/doc/distkv/THIRD-PARTY-LICENSES
 
 FROM docker.io/library/debian:bookworm-slim
 RUN apt-get update \
