@@ -69,8 +69,16 @@ pub fn complete(cluster: &Cluster, request: Request) -> Result<(Completion, Logi
     Ok((completion, logits))
 }
 
-fn request(settings: &Settings, model: &Model) -> Request {
-    greedy(prompt(model.seed, PROMPT_TOKENS), OUTPUT_TOKENS[usize::from(settings.is_short())])
+fn has_state_and_index(files: &ModelFiles) -> bool {
+    files.config.has_state() && files.config.index_shape().is_some()
+}
+
+fn request(settings: &Settings, model: &Model, files: &ModelFiles) -> Request {
+    let outputs = OUTPUT_TOKENS[usize::from(settings.is_short())];
+    // A sparse model's pool grows with its context, and only a prefill sends queries to creditors. With the room for a
+    // state too, the pool would hold the whole prompt.
+    let longer = if has_state_and_index(files) { outputs - OUTPUT_TOKENS[1] } else { 0 };
+    greedy(prompt(model.seed, PROMPT_TOKENS + longer), outputs)
 }
 
 /// A sparse model's pool has room for the index keys of its longest context, in which shorter ones need no creditor.
@@ -82,12 +90,13 @@ fn limit_context(files: &mut ModelFiles, tokens: usize) {
 
 fn run_model(settings: &Settings, model: &Model, format: Format, placement: Placement) -> Result<Margins, String> {
     let mut checkpoint = model.write_conditioned(format)?;
-    limit_context(&mut checkpoint.files, PROMPT_TOKENS + request(settings, model).max_tokens);
+    let request = request(settings, model, &checkpoint.files);
+    limit_context(&mut checkpoint.files, request.prompt.len() + request.max_tokens);
     let mut reference = Reference::new(&checkpoint.files, format.kv)?;
     let cluster = placement.setup(settings, format).start(&checkpoint.files);
     // The first prefill may finish before the lane to the host tier has GPU memory.
     for _ in 0..if placement == Placement::HostTier { 2 } else { 1 } {
-        let (completion, logits) = complete(&cluster, request(settings, model))?;
+        let (completion, logits) = complete(&cluster, request.clone())?;
         reference.compare_with_logits(&completion, &logits)?;
     }
     let (lanes, gathers) = (cluster.node.exchange().paths.lanes(), cluster.node.exchange().gathers());
@@ -147,6 +156,10 @@ pub fn host_tier(settings: &Settings) -> Result<String, String> {
 
 /// A second turn matches the reference after a prefix hit in each tier.
 pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
+    /// The output tokens of the first turn, all of which but the last have KV.
+    const FIRST_TURN: usize = 6;
+    /// Each of the models has a checkpoint at the multiples of this many tokens after its prompt.
+    const CHECKPOINT_GRID: usize = 64;
     let mut passed = Vec::new();
     for model in Model::selected(settings) {
         let mut checkpoint = model.write_conditioned(Format::BF16)?;
@@ -156,15 +169,20 @@ pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
         let state_tokens = groups.state_bytes() / shape.token_bytes();
         // A small pool has no room for a checkpoint in the first step, so the prompt's must come later.
         let longer = if state_tokens > 0 { (state_tokens / 4).max(64) } else { 0 };
-        limit_context(&mut checkpoint.files, PROMPT_TOKENS + longer + 32);
+        let mut prompt_tokens = PROMPT_TOKENS + longer;
+        if has_state_and_index(&checkpoint.files) {
+            // In a small pool, further index keys would evict the checkpoint, so the first request ends right after one.
+            prompt_tokens = (prompt_tokens + FIRST_TURN - 1).next_multiple_of(CHECKPOINT_GRID) - (FIRST_TURN - 1);
+        }
+        limit_context(&mut checkpoint.files, prompt_tokens + 32);
         let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
         for tier in Tier::ALL {
             let dir = tempfile::tempdir().map_err(text)?;
             let tokens = vec![if tier == Tier::Creditor { 64 } else { 1024 + 2 * state_tokens }];
             let setup = Setup { tokens, taps: false, move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
             let cluster = tier.add_to(setup, dir.path()).start(&checkpoint.files);
-            let mut history = prompt(model.seed, PROMPT_TOKENS + longer);
-            history.extend(Pending::submit(&cluster.node, greedy(history.clone(), 6))?.finish()?.tokens);
+            let mut history = prompt(model.seed, prompt_tokens);
+            history.extend(Pending::submit(&cluster.node, greedy(history.clone(), FIRST_TURN))?.finish()?.tokens);
             cluster.assert_all_returned();
             tier.demote(&cluster);
             reference.compare(&Pending::submit(&cluster.node, greedy(history, 4))?.finish()?)?;
@@ -210,7 +228,7 @@ pub fn repeat(settings: &Settings) -> Result<String, String> {
                 Setup { tokens: pools.to_vec(), move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
             let run = || {
                 let cluster = setup.start(&checkpoint.files);
-                let result = complete(&cluster, request(settings, model));
+                let result = complete(&cluster, request(settings, model, &checkpoint.files));
                 cluster.stop();
                 result.map(|(completion, logits)| (completion.tokens, logits))
             };
