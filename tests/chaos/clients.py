@@ -147,7 +147,8 @@ class Load:
             body = self.body(rng)
             body |= SLOW_REQUEST | {"prompt": body["prompt"][:20]}
             node, sent = rng.choice(self.engines + self.fronts), time.monotonic()
-            choices, error = complete(node, body, None, {}, functools.partial(self.await_hold, node))
+            await_hold = functools.partial(self.await_hold, node)
+            choices, error = complete(node, body, None, {}, await_hold, node.patience.note_progress)
             # The oracle gets only three of the choices. The shortest shows whether any was cut off.
             self.record(node, body, sent, [min(choices, key=len), *rng.sample(choices, 2)], {}, error)
             if error:
@@ -260,6 +261,7 @@ def complete(
     cancel_at: int | None,
     versions: dict[int, list[Json]],
     before_reading: Callable[[], object] = lambda: None,
+    on_event: Callable[[], object] = lambda: None,
 ) -> tuple[list[Scored], str | None]:
     """Returns the tokens and logprobs of each choice, and an error unless all choices were finished. Fills `versions`."""
     choices: list[Scored] = [[] for _ in range(body["n"])]
@@ -272,6 +274,7 @@ def complete(
             for line in response if body["stream"] else [b"data: " + response.read()]:
                 if not line.startswith(b"data: {"):
                     continue
+                on_event()
                 event = json.loads(line.removeprefix(b"data: "))
                 if "error" in event:
                     return choices, f"in the stream: {json.dumps(event)}"

@@ -43,8 +43,6 @@ MAX_CONTEXT = 8192
 DISK_BYTES = 16 << 20
 # Long enough that only a hang reaches it.
 HANG_S = 90
-# The slow client's request takes up to two minutes on two ranks that share their cores with other tests.
-SLOW_REQUEST_S = 180
 
 
 class Divisors(NamedTuple):
@@ -229,11 +227,6 @@ class Plan:
         plan = dataclasses.replace(plan, pool_tokens=768, max_sequences=4, draft_model=index > 0)
         # The slow client's requests go to the first guest. With a draft for each token, they would take too long.
         return dataclasses.replace(plan, head=family in HEADS and index == 0 and not self.slow_client)
-
-    @property
-    def reply_s(self) -> float:
-        """How long a request may get no reply. A swap also waits for the 16,000 tokens of the slow client's request."""
-        return self.hang_s + SLOW_REQUEST_S * (self.slow_client and self.engines_swap)
 
     @property
     def has_faults(self) -> bool:

@@ -6,6 +6,7 @@ import json
 import os
 import random
 import re
+import select
 import signal
 import subprocess
 import threading
@@ -65,6 +66,26 @@ def read_proc(pid: int, name: str) -> str:
         return ""
 
 
+class Patience:
+    """Decides when a wait is a hang.
+
+    A swap waits for the running requests of its model. The slow client's request has 16,000 tokens, which take minutes
+    on a busy machine, so a wait counts only from the latest of these tokens.
+    """
+
+    def __init__(self) -> None:
+        self.progress_at = float("-inf")
+
+    def note_progress(self) -> None:
+        self.progress_at = time.monotonic()
+
+    def wait(self, wait_once: Callable[[float], object], since: float, seconds: float) -> None:
+        """`wait_once` takes a timeout, and returns something true if the wait has ended."""
+        while not wait_once(max(0, max(since, self.progress_at) + seconds - time.monotonic())):
+            if time.monotonic() >= max(since, self.progress_at) + seconds:
+                raise TimeoutError("timed out")
+
+
 class Node:
     """One instance: a process, and the other ranks that it starts."""
 
@@ -73,7 +94,7 @@ class Node:
         kv_dtype = (plan or Plan).kv_dtype
         self.name, self.command, self.log = name, [*command, "--kv-dtype", kv_dtype], work / f"{name}.log"
         self.environment = plan.environment() if plan else {}
-        self.hang_s: float = plan.reply_s if plan else Plan.hang_s
+        self.hang_s, self.patience = (plan or Plan).hang_s, Patience()
         # With a loopback address of its own, nothing takes a node's ports while it restarts.
         self.host = "127." + ".".join(str(random.SystemRandom().randint(1, 254)) for _ in range(3))
         self.port, self.fabric_port = 0, 0
@@ -136,6 +157,9 @@ class Node:
         data = None if body is None else json.dumps(body)
         connection.request("GET" if body is None else "POST", path, data, {"Connection": "close"})
         try:
+            replies = select.poll()
+            replies.register(connection.sock, select.POLLIN)
+            self.patience.wait(lambda seconds: replies.poll(1000 * seconds), time.monotonic(), self.hang_s)
             return connection.getresponse()
         except TimeoutError:
             # Closing the connection may end the hang, so this is the last chance to see what it waits for.
