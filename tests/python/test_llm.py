@@ -339,7 +339,7 @@ class Lifetime(unittest.TestCase):
         return process
 
     def test_an_error_at_the_start_has_the_message_of_the_node(self):
-        with self.assertRaisesRegex(NodeError, "--cpu-offload-gb: only experts"):
+        with self.assertRaisesRegex(NodeError, "--cpu-offload-gb 4: only experts"):
             LLM(self.model, cpu_offload_gb=4)
         with self.assertRaisesRegex(NodeError, "no-such-option"):
             LLM(self.model, no_such_option=1)
@@ -410,8 +410,8 @@ with multiprocessing.get_context('fork').Pool(1, maxtasksperchild=1) as pool:
         (repository / "refs/main").write_text(commit)
         shutil.copytree(self.adapter("published", 1), repository / "snapshots" / commit)
         environment = patch.dict(os.environ, HF_HUB_CACHE=str(WORK / "hub"), HF_HUB_OFFLINE="1")
-        with environment, LLM(self.model, enable_lora=True) as llm:
-            for client in (llm, llm, LLM(url=llm._cluster.server.url)):
+        with environment, LLM(self.model, enable_lora=True, api_key="k") as llm:
+            for client in (llm, llm, LLM(url=llm._cluster.server.url, api_key="k")):
                 (output,) = client.generate("a", GREEDY, lora_request=LoRARequest("a", 1, "lab/tuned"))
                 self.assertEqual(len(output.outputs[0].token_ids), 4)
 
