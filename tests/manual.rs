@@ -18,6 +18,7 @@ const README_WORDS: usize = 600;
 
 /// Options of scripts and other programs that the pages mention without their command.
 const FOREIGN_OPTIONS: &[&str] = &[
+    "enable-recovery",
     "gpus-per-node",
     "gpus-per-task",
     "gres-flags",

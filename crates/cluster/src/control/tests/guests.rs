@@ -211,14 +211,14 @@ fn a_refusal_while_the_owner_briefly_uses_its_pool_does_not_hide_that_memory_aft
 
 #[test]
 fn an_offer_is_corrected_when_the_owner_uses_other_blocks_but_equally_many() {
-    let ((mut manager, owner), guest) = (hosting(60, 1.0), shapes()[1]);
+    let ((mut manager, owner), guest) = (hosting(240, 1.0), shapes()[1]);
     let hold = |is_held: fn(u32) -> bool| {
-        let all = owner.cache().reserve(60, LoanId(999)).unwrap();
+        let all = owner.cache().reserve(240, LoanId(999)).unwrap();
         let (held, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|block| is_held(block.index));
         others.into_iter().for_each(|block| owner.cache().release(block));
         held
     };
-    let adjacent = hold(|index| index < 30);
+    let adjacent = hold(|index| index < 120);
     manager.refresh_survey();
     let offered = manager.lendable(&guest);
     adjacent.into_iter().for_each(|block| owner.cache().release(block));
