@@ -88,7 +88,9 @@ fn wait_until_pinned(server: &mut Server) {
 fn pool_tokens(url: &str) -> usize {
     let cluster = cluster(url);
     let own = cluster["instances"].as_array().unwrap().iter().find(|it| it["id"] == cluster["self"]);
-    own.unwrap_or_else(|| panic!("{cluster}"))["blocks_total"].as_u64().unwrap() as usize * 16
+    let number = |name: &str| own.and_then(|own| own[name].as_u64()).unwrap_or_else(|| panic!("{cluster}")) as usize;
+    // A block has more tokens if ranks divide them.
+    number("blocks_total") * number("block_tokens")
 }
 
 /// The pool takes what the driver has left, so it shows by how much the plan has missed everything else.
