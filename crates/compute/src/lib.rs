@@ -5,5 +5,6 @@
 #![cfg_attr(target_feature = "avx512bw", allow(dead_code))]
 
 pub mod device;
+pub mod e2m1;
 pub mod e4m3;
 pub mod progress;

@@ -12,10 +12,10 @@
 use std::ops::Range;
 
 use distkv_compute::device::tensor::DType;
-use distkv_compute::e4m3;
+use distkv_compute::{e2m1, e4m3};
 use safetensors::Dtype;
 
-use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
+use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::error::{ModelError, Result};
 use crate::params::Location;
 use crate::weights::par_fill_rows;
@@ -92,22 +92,23 @@ impl Fp4Weight {
     pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
         let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
         let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
-        // Writes the f32 scales of a block's two 16-element halves.
-        let halves = |block: usize, header: &mut [u8], value: &dyn Fn(f32) -> f32| {
-            for (i, scale) in header.chunks_exact_mut(4).enumerate() {
-                let stored = e4m3::to_f32(scales.bytes[2 * block + i]);
-                scale.copy_from_slice(&value(stored).to_le_bytes());
+        // An NVFP4 block begins with the f32 scales of its two 16-element halves.
+        let fill_nvfp4 = |first: usize, out: &mut [u8], value: &dyn Fn(f32) -> f32| {
+            for (block, out) in (first..).zip(out.chunks_exact_mut(size)) {
+                let (header, nibbles) = out.split_at_mut(size - e2m1::BLOCK_BYTES);
+                for (half, scale) in header.chunks_exact_mut(4).enumerate() {
+                    scale.copy_from_slice(&value(e4m3::to_f32(scales.bytes[2 * block + half])).to_le_bytes());
+                }
+                nibbles.copy_from_slice(&e2m1::deinterleave(&codes.at(block)));
             }
         };
-        let bytes = par_fill_rows(rows.len(), blocks * size, &|row, bytes| {
-            for (block, bytes) in bytes.chunks_exact_mut(size).enumerate() {
-                let at = (self.first + rows.start + row) * blocks + block;
-                let (header, nibbles) = bytes.split_at_mut(size - BLOCK / 2);
-                deinterleave_nibbles(&codes.at(at), nibbles);
-                match self.scale_kind {
-                    ScaleKind::Multiplied(global) => halves(at, header, &|scale| scale * global),
-                    ScaleKind::Divided(global) => halves(at, header, &|scale| scale / global),
-                    ScaleKind::Exponents => header[0] = scales.bytes[at],
+        let bytes = par_fill_rows(rows.len(), blocks * size, &|row, out| {
+            let first = (self.first + rows.start + row) * blocks;
+            match self.scale_kind {
+                ScaleKind::Multiplied(global) => fill_nvfp4(first, out, &|scale| scale * global),
+                ScaleKind::Divided(global) => fill_nvfp4(first, out, &|scale| scale / global),
+                ScaleKind::Exponents => {
+                    e2m1::fill_mxfp4(&codes.bytes[first * e2m1::BLOCK_BYTES..], &scales.bytes[first..], out);
                 }
             }
         });

@@ -5,11 +5,12 @@
 use std::ops::Range;
 
 use distkv_compute::device::tensor::DType;
+use distkv_compute::e2m1;
 use rayon::prelude::*;
 use safetensors::Dtype;
 
 use super::names::{ExpertTensors, Naming};
-use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
+use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::config::ModelConfig;
 use crate::error::Result;
 use crate::weights::{LayerParam, Param, par_fill_rows};
@@ -146,11 +147,8 @@ impl ExpertSlice {
         };
         let blocks = self.ins / BLOCK;
         let bytes = par_fill_rows(rows.len(), blocks * dtype.block_bytes(), &|row, bytes| {
-            for (block, bytes) in bytes.chunks_exact_mut(dtype.block_bytes()).enumerate() {
-                let at = (self.expert * self.outs + self.feature(rows.start + row)) * blocks + block;
-                bytes[0] = exponents.bytes[at];
-                deinterleave_nibbles(&values.at(at), &mut bytes[1..]);
-            }
+            let first = (self.expert * self.outs + self.feature(rows.start + row)) * blocks;
+            e2m1::fill_mxfp4(&values.bytes[first * e2m1::BLOCK_BYTES..], &exponents.bytes[first..], bytes);
         });
         (dtype, bytes)
     }

@@ -177,33 +177,3 @@ pub(super) fn find(
     }
     int4::find(tensors, params.packing, location, shape)
 }
-
-/// Reorders 32 4-bit values from adjacent pairs per byte to the device layout: values 0 to 15 in the low nibbles,
-/// values 16 to 31 in the high nibbles.
-pub(super) fn deinterleave_nibbles(codes: &[u8; 16], out: &mut [u8]) {
-    // Moves each of 16 nibbles into a byte of its own. A checkpoint may have tens of billions of blocks.
-    let spread = |nibbles: u64| {
-        let bits = u128::from(nibbles);
-        let bits = (bits | bits << 32) & 0x0000_0000_ffff_ffff_0000_0000_ffff_ffff;
-        let bits = (bits | bits << 16) & 0x0000_ffff_0000_ffff_0000_ffff_0000_ffff;
-        let bits = (bits | bits << 8) & 0x00ff_00ff_00ff_00ff_00ff_00ff_00ff_00ff;
-        (bits | bits << 4) & 0x0f0f_0f0f_0f0f_0f0f_0f0f_0f0f_0f0f_0f0f
-    };
-    let codes = u128::from_le_bytes(*codes);
-    let out: &mut [u8; 16] = out.try_into().expect("a block has 16 bytes of codes");
-    *out = (spread(codes as u64) | spread((codes >> 64) as u64) << 4).to_le_bytes();
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    proptest! {
-        #[test]
-        fn byte_i_gets_the_values_i_and_i_plus_16(codes: [u8; 16]) {
-            let (code, mut out) = (|i: usize| codes[i / 2] >> (4 * (i % 2)) & 15, [0; 16]);
-            super::deinterleave_nibbles(&codes, &mut out);
-            prop_assert_eq!(out, std::array::from_fn(|i| code(i) | code(i + 16) << 4));
-        }
-    }
-}
