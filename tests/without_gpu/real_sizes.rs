@@ -434,13 +434,7 @@ mod long {
 
     #[test]
     fn glm_5_3_flash_starts_as_planned_on_four_gpus() {
-        let host = with_nccl(Host::new("h200", 4, 250));
-        let model = hollow_with(&host, "glm5.3-flash", Some(Quantization::Fp8(Scaling::Block)), json!({}));
-        // No check can pass here, and without its check, `fp8-experts` is off.
-        let options = "-tp 4 --step-timeout-ms 0 --host-kv-memory 0 --experimental-gpu-kernels";
-        let server = Server::start(host.serve(&model, options));
-        complete(&server.url, 9000).unwrap();
-        assert_plan_holds(&server, 2816);
+        assert_fp8_model_starts("glm5.3-flash", 4, "-tp 4", 2816);
     }
 
     /// Without `fp8-experts`, the weights are larger than planned. The rank then closes its GPU before it reports why.
@@ -453,22 +447,31 @@ mod long {
         assert!(!output.status.success() && said.contains("of GPU memory for weights"), "{said}");
     }
 
+    /// Starts a whole model with FP8 layers. No check can pass here, so an option turns on the features that load its
+    /// experts.
+    fn assert_fp8_model_starts(shape: &str, gpus: usize, layout: &str, token_bytes: usize) {
+        let host = with_nccl(Host::new("h200", gpus, 250));
+        let model = hollow_with(&host, shape, Some(Quantization::Fp8(Scaling::Block)), json!({}));
+        let options = format!("{layout} --step-timeout-ms 0 --host-kv-memory 0 --experimental-gpu-kernels");
+        let server = Server::start(host.serve(&model, &options));
+        complete(&server.url, 9000).unwrap();
+        assert_plan_holds(&server, token_bytes);
+    }
+
     #[test]
     fn deepseek_v4_flash_starts_as_planned_on_four_gpus() {
-        let host = with_nccl(Host::new("h200", 4, 250));
-        let model = hollow_with(&host, "deepseek-v4-flash", Some(Quantization::Fp8(Scaling::Block)), json!({}));
-        let server = Server::start(host.serve(&model, "-tp 4 --step-timeout-ms 0 --host-kv-memory 0"));
-        complete(&server.url, 9000).unwrap();
-        assert_plan_holds(&server, 6 << 10);
+        assert_fp8_model_starts("deepseek-v4-flash", 4, "-tp 4", 6 << 10);
     }
 
     #[test]
     fn deepseek_v4_pro_starts_as_planned_on_eight_gpus() {
-        let host = with_nccl(Host::new("h200", 8, 250));
-        let model = hollow_with(&host, "deepseek-v4-pro", Some(Quantization::Fp8(Scaling::Block)), json!({}));
-        let server = Server::start(host.serve(&model, "-tp 8 --step-timeout-ms 0 --host-kv-memory 0"));
-        complete(&server.url, 9000).unwrap();
-        assert_plan_holds(&server, 8 << 10);
+        assert_fp8_model_starts("deepseek-v4-pro", 8, "-tp 8", 8 << 10);
+    }
+
+    #[test]
+    fn mistral_large_4_starts_as_planned_on_sixteen_gpus() {
+        // The first stage has the latents of 35 layers.
+        assert_fp8_model_starts("mistral-large-4", 16, "-tp 8 -pp 2", 35 * 1152 / 8);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use distkv_compute::device::mailbox::Geometry;
 use distkv_compute::device::{DeltaShape, UpdateRule};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
-use distkv_model::config::{Mixer, ModelConfig, Ngrams};
+use distkv_model::config::{Mixer, Mixing, ModelConfig, Ngrams};
 use distkv_model::params::possible_params;
 use distkv_model::share::Share;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
@@ -206,8 +206,10 @@ fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
     let dense = if (0..*layers).any(|layer| share.config.experts(layer).is_none()) { 3 * ffn } else { 0 };
     let experts = mixture.as_ref().map_or(0, |it| 3 * it.shared + it.routing.chosen * (3 * it.ffn + hidden));
     let heads = (2 * attention.heads + 2 * attention.kv_heads) * attention.head_dim;
+    // Ranks sum their experts' outputs in f32 before they reduce them.
+    let sum_of_experts = if mixture.is_some() && share.tensor_rank().is_some() { *hidden } else { 0 };
     // The residual stream is f32. The normalized row, the heads, and the gate, up and down rows have 16 bits.
-    let row = 4 * hidden
+    let row = 4 * (hidden + sum_of_experts)
         + 2 * (hidden + heads + dense + experts)
         + further_attention_bytes(share)
         + stream_bytes(&share.config)
@@ -238,10 +240,17 @@ fn launches_per_layer(share: &Share) -> usize {
     6 + further.into_iter().filter(|(applies, _)| *applies).map(|(_, launches)| launches).sum::<usize>()
 }
 
-/// What a row needs for several residual streams: the streams in f32, two copies in 16 bits, and its n-grams in both types.
+/// What a row needs for several residual streams: the streams in f32 and in 16 bits, their gates or their sum, and its
+/// n-grams in both types.
 fn stream_bytes(config: &ModelConfig) -> usize {
     let ngrams = config.extras.ngrams.iter().flatten().map(Ngrams::width).max().unwrap_or(0);
-    config.extras.streams.map_or(0, |_| 8 * config.stream_width() + 6 * ngrams)
+    config.extras.streams.map_or(0, |streams| {
+        let read = match streams.mixing {
+            Mixing::Gated { .. } => 2 * config.stream_width(),
+            Mixing::Balanced { .. } => 4 * config.hidden,
+        };
+        6 * config.stream_width() + read + 6 * ngrams
+    })
 }
 
 /// What a row needs for a delta net with a decay by channel: its inputs before and after the convolution, the decays in f32,
@@ -253,12 +262,17 @@ fn by_channel_bytes(shape: DeltaShape) -> usize {
 /// What a row needs for latent and sparse attention, and for merging the partials of ranks.
 fn further_attention_bytes(share: &Share) -> usize {
     let (config, ranks) = (&share.config, share.token_part().count as usize);
-    let latent =
-        config.mixers.iter().find_map(|it| if let Mixer::Latent { shape, .. } = it { Some(shape) } else { None });
-    let Some(shape) = latent else {
-        // The indexer's queries, both selections, and a page of 12 bytes for each selected token.
-        let sparse =
-            config.index_shape().map_or(0, |it| 2 * it.heads * it.dim + 8 * it.top_k + 20 * it.selected_tokens());
+    // The indexer's queries, its selection, and a page of 12 bytes for each selected token.
+    let indexer = config
+        .index_shape()
+        .map_or(0, |it| 2 * it.heads * it.dim + 4 * it.selection_width() + 12 * it.selected_tokens());
+    let latent = config.mixers.iter().find_map(|mixer| match mixer {
+        Mixer::Latent { shape, query_rank, .. } => Some((shape, query_rank)),
+        _ => None,
+    });
+    let Some((shape, query_rank)) = latent else {
+        // Groups of tokens are selected first.
+        let sparse = indexer + config.index_shape().map_or(0, |it| 8 * it.top_k);
         // Compressed attention has bottlenecks, the output of one group of heads, and its compressors' inputs in f32.
         let compressed = config.mixers[0].compressed().map_or(0, |it| {
             let (heads, outputs) = (config.attention, (it.output_groups + 1) * it.output_rank);
@@ -268,8 +282,8 @@ fn further_attention_bytes(share: &Share) -> usize {
     };
     let [queries, values] = [shape.qk_dim(), shape.value_dim].map(|dim| shape.heads * dim);
     let form = match config.index_shape() {
-        // The indexer's queries, and the selections of all ranks in both orders.
-        Some(index) => 2 * index.heads * index.dim + 4 * index.selection_width() + 16 * ranks * index.top_k,
+        // The selections of all ranks in both orders. Without a query latent, the indexer normalizes its own input.
+        Some(index) => indexer + 16 * ranks * index.top_k + if query_rank.is_none() { 2 * config.hidden } else { 0 },
         // The expanded keys and values, and the f32 sums of their slabs.
         None => 4 * (queries + values) + 4 * values,
     };

@@ -83,7 +83,7 @@ impl Share {
     }
 
     /// The rank's index in its stage, or `None` if it is alone there.
-    pub(super) fn tensor_rank(&self) -> Option<usize> {
+    pub fn tensor_rank(&self) -> Option<usize> {
         (self.split.ranks > 1).then_some(self.tensor_rank)
     }
 
