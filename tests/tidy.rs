@@ -11,7 +11,7 @@ use self::unsafe_files::UNSAFE;
 
 /// The crates whose modules each have an entry in [`IMPORTS`].
 const LAYERED_CRATES: &[&str] = &["cluster", "compute", "engine"];
-/// The crates that are a single entry.
+/// The crates that are a single entry. `error` has none, because every module may import it.
 const WHOLE_CRATES: &[&str] =
     &["codec", "command", "kv", "lifecycle", "model", "schedule", "server", "sim", "support", "tools", "workload"];
 /// Only the program may depend on these crates, so that a change to one of them rebuilds nothing else.
@@ -20,6 +20,7 @@ const LEAVES: &[&str] = &["sim", "tools"];
 /// For each module or crate: those that it may import. The program in `src/` may import anything.
 const IMPORTS: &[(&str, &[&str])] = &[
     ("codec", &["kv"]),
+    ("e2m1", &[]),
     ("e4m3", &[]),
     ("kv", &[]),
     ("support", &[]),
@@ -57,7 +58,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("event", &[]),
     ("device", &["e4m3", "kv", "progress"]),
     ("attention", &["codec", "kv", "control", "schedule", "lane", "progress", "device", "event", "model"]),
-    ("model", &["support", "e4m3", "kv", "progress", "device"]),
+    ("model", &["support", "e2m1", "e4m3", "kv", "progress", "device"]),
     // Also a state machine in `cluster`. The part in `engine` reads the files.
     ("updates", &["codec", "kv", "schedule", "device", "model", "watchdog"]),
     ("qualify", &["support", "kv", "device", "model", "parallel"]),
@@ -461,7 +462,9 @@ fn the_control_plane_and_its_simulation_are_pure() {
     let pure = |path: &str| {
         let folders = [
             "cluster/src/control/",
+            "cluster/src/dispatch/",
             "cluster/src/lane/",
+            "cluster/src/policy/",
             "cluster/src/residency/",
             "cluster/src/step_loop.rs",
             "cluster/src/transfer/",

@@ -12,6 +12,7 @@ use distkv_engine::engine::{
     BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
 };
 use distkv_engine::node::ModelIdentity;
+use distkv_error::Problem;
 use distkv_model::chat::{Chat, Ending, Prompt};
 use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
@@ -92,7 +93,7 @@ impl TextModel for ToyText {
         Ok(prompt)
     }
 
-    fn compile(&self, grammar: &str) -> Result<Constraint, distkv_model::structured_output::GrammarError> {
+    fn compile(&self, grammar: &str) -> Result<Constraint, Problem> {
         Ok(Constraint::from_text(grammar))
     }
 

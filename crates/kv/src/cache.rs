@@ -11,12 +11,12 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use distkv_error::Problem;
 use distkv_fabric::Waker;
 
 use super::name::{BlockHash, BlockName, Segment, SegmentCounts};
 use super::rblock::{BlockIndex, LoanId};
 use super::table::{BlockRef, RBlockTable, Released, State};
-use crate::table::BrokenInvariant;
 
 const NIL: BlockIndex = BlockIndex::MAX;
 
@@ -334,20 +334,17 @@ impl PrefixCache {
     }
 
     /// Checks the index and the LRU lists against the table.
-    pub fn check_invariants(&self) -> Result<(), BrokenInvariant> {
+    pub fn check_invariants(&self) -> Result<(), Problem> {
         let (mut named, mut queued) = (0, [0; 2]);
         for (slot, index) in self.slots.iter().zip(0..) {
             let entry = self.table.entry(index).ok_or("the cache is larger than its table")?;
             let is_named = matches!(entry.state, State::Cached | State::Held { named: true, .. });
             let indexed = slot.name.is_some_and(|name| self.by_hash.get(&name.hash) == Some(&index));
             if is_named != slot.name.is_some() || is_named && !(indexed && slot.generation == entry.generation) {
-                return Err(BrokenInvariant(format!(
-                    "block {index} is {:?}, but its name is {:?}",
-                    entry.state, slot.name
-                )));
+                return Err(Problem(format!("block {index} is {:?}, but its name is {:?}", entry.state, slot.name)));
             }
             if (entry.state == State::Cached) != slot.queue.is_some() {
-                return Err(BrokenInvariant(format!(
+                return Err(Problem(format!(
                     "block {index} is {:?}, but its LRU list is {:?}",
                     entry.state, slot.queue
                 )));
@@ -357,7 +354,7 @@ impl PrefixCache {
         }
         let lens = self.lists.map(|list| list.len);
         if named != self.len() || queued != lens || self.dirty().count() != lens[Queue::Dirty as usize] {
-            return Err(BrokenInvariant(format!(
+            return Err(Problem(format!(
                 "{named} named and {queued:?} queued blocks, but {} and {lens:?} listed",
                 self.len()
             )));

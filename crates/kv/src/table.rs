@@ -19,20 +19,11 @@
 //! [`is_unchanged`](RBlockTable::is_unchanged) afterwards, as the reader of a seqlock does.
 
 pub use super::entry::{BlockRef, State, TableError};
+use distkv_error::Problem;
+
 use super::entry::{Entry, GENERATION_MASK};
 use super::rblock::{BlockIndex, LoanId};
 use super::sync::{AtomicU32, AtomicU64, Ordering, SHARDS, fence, home, spin_loop};
-
-/// What a consistency check has found.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct BrokenInvariant(pub String);
-
-impl<S: Into<String>> From<S> for BrokenInvariant {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 /// End of a free list.
 const NIL: u32 = u32::MAX;
@@ -398,7 +389,7 @@ impl RBlockTable {
     }
 
     /// Checks the free lists and the counts against the entries. No other call may be in progress.
-    pub fn check_invariants(&self) -> Result<Counts, BrokenInvariant> {
+    pub fn check_invariants(&self) -> Result<Counts, Problem> {
         let mut on_list = vec![false; self.entries.len()];
         let mut listed = 0;
         for head in &self.heads {
@@ -408,11 +399,11 @@ impl RBlockTable {
                 let seen =
                     on_list.get_mut(block as usize).ok_or_else(|| format!("a free list leads to block {block}"))?;
                 if std::mem::replace(seen, true) {
-                    return Err(BrokenInvariant(format!("block {block} is on the free lists twice")));
+                    return Err(Problem(format!("block {block} is on the free lists twice")));
                 }
                 let link = self.links[block as usize].load(Ordering::Acquire);
                 if high(link) != depth {
-                    return Err(BrokenInvariant(format!(
+                    return Err(Problem(format!(
                         "block {block} has depth {depth}, but its link records {}",
                         high(link)
                     )));
@@ -422,7 +413,7 @@ impl RBlockTable {
                 block = low(link);
             }
             if depth != 0 {
-                return Err(BrokenInvariant(format!("a free list is {depth} blocks shorter than its recorded depth")));
+                return Err(Problem(format!("a free list is {depth} blocks shorter than its recorded depth")));
             }
         }
         let mut found = Counts { total: self.len(), ..Counts::default() };
@@ -434,20 +425,14 @@ impl RBlockTable {
                 State::Held { .. } | State::Reserved(_) => found.used += 1,
             }
             if (entry.state == State::Free) != *listed {
-                return Err(BrokenInvariant(format!(
-                    "block {index} is {:?} and on the free list: {listed}",
-                    entry.state
-                )));
+                return Err(Problem(format!("block {index} is {:?} and on the free list: {listed}", entry.state)));
             }
             if matches!(entry.state, State::Held { refs: 0, .. }) {
-                return Err(BrokenInvariant(format!("block {index} is {:?} without a holder", entry.state)));
+                return Err(Problem(format!("block {index} is {:?} without a holder", entry.state)));
             }
         }
         if listed != found.free || self.counts() != found {
-            return Err(BrokenInvariant(format!(
-                "the table holds {found:?}, counts {:?}, lists {listed} free",
-                self.counts()
-            )));
+            return Err(Problem(format!("the table holds {found:?}, counts {:?}, lists {listed} free", self.counts())));
         }
         Ok(found)
     }

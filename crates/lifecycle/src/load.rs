@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use distkv_cluster::residency::LoadFailed;
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::weights::Loaders;
 use distkv_engine::node::{Instance, ModelParts, NodeConfig};
 use distkv_engine::parallel::Group;
+use distkv_error::Problem;
 use distkv_model::load::ModelFiles;
 use distkv_server::{DescriptionParts, LoadProgress, Packed};
 use distkv_support::error_line;
@@ -108,8 +108,8 @@ pub fn share_reading(parts: &mut ModelParts, loaders: Option<Loaders>, files: &M
 }
 
 /// Logs why `model` could not be opened or loaded, and returns that for its requests.
-pub fn failure(model: &str, error: &anyhow::Error) -> LoadFailed {
+pub fn failure(model: &str, error: &anyhow::Error) -> Problem {
     let cause = format!("cannot load `{model}`: {}", error_line(error));
     tracing::error!("{cause}");
-    LoadFailed(cause)
+    Problem(cause)
 }

@@ -62,14 +62,3 @@ impl ModelError {
         Self::File { file: file.to_owned(), problem: problem.into() }
     }
 }
-
-/// Why a model cannot be divided among a number of stages or tensor ranks.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Indivisible(pub String);
-
-impl<S: Into<String>> From<S> for Indivisible {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}

@@ -1,12 +1,12 @@
 //! Hashes of a model's configuration and weights, for the model fingerprint. Disk caches depend on their values, so
 //! they are computed from explicit encodings and never from Rust names.
 
-use distkv_compute::device::disk::ReadError;
 use distkv_compute::device::experts::{ExpertGroups, Gating, Routing, Scoring};
 use distkv_compute::device::tensor::{RawTensor, Scales};
 use distkv_compute::device::{
     AttentionShape, DeltaShape, IndexShape, LatentShape, NgramHash, QueryScaling, Rope, UpdateRule,
 };
+use distkv_error::Problem;
 
 use crate::config::{
     AttentionKind, Compressed, Extras, Family, FeedForwardKind, History, KvScales, Mixer, Mixing, Mixture, ModelConfig,
@@ -77,7 +77,7 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
 /// To keep up with memory and disks, the bytes are first reduced to one CRC-32 per 64 KiB. That always detects a change
 /// of one value, and misses a change of n such pieces with probability 2^(-32 n). It does not resist a checkpoint that
 /// was crafted to collide.
-pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], ReadError> {
+pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], Problem> {
     let mut stream = WeightStream::new(weights, &Share::whole(config), None)?;
     let checksums = stream.finish()?;
     stream.hash(config, weights, vec![checksums])

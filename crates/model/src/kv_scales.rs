@@ -4,20 +4,17 @@
 //! projection. Kernels and creditors therefore see no scales. A scale only has to move the values into E4M3's range, so it
 //! is rounded up to a power of two, which changes no bit of a weight's mantissa.
 
+use distkv_error::Problem;
+
 use super::config::{AttentionKind, KvScales, Mixer, ModelConfig};
 use super::owned::OwnedTensor;
 use super::weights::{LayerParam as P, Param, WeightSource};
-
-/// Why a checkpoint's scales cannot be applied.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct UnusableScales(pub String);
 
 /// Scales beyond this, or below its inverse, are not the result of a calibration.
 const LIMIT: f32 = 65536.0;
 
 /// The value for [`ModelConfig::kv_scales`]: empty if the checkpoint has no scales. The error says why they cannot be used.
-pub fn read(config: &ModelConfig, weights: &dyn WeightSource) -> Result<Vec<KvScales>, UnusableScales> {
+pub fn read(config: &ModelConfig, weights: &dyn WeightSource) -> Result<Vec<KvScales>, Problem> {
     let round = |scale: f32| scale.clamp(LIMIT.recip(), LIMIT).log2().ceil().exp2();
     let ones = KvScales { key: 1.0, value: 1.0 };
     let of_layer =
@@ -28,11 +25,11 @@ pub fn read(config: &ModelConfig, weights: &dyn WeightSource) -> Result<Vec<KvSc
             || config.extras.shared_kv > 0
             || config.extras.normed_values
         {
-            return Err(UnusableScales("this model's keys and values are latent, shared or normalized".into()));
+            return Err(Problem("this model's keys and values are latent, shared or normalized".into()));
         }
         let dtypes = [P::Q, P::K, P::V, P::O].map(|param| Some(weights.get(Param::Layer(layer, param))?.dtype));
         if let Some(dtype) = dtypes.into_iter().flatten().find(|dtype| !OwnedTensor::scales_exactly(*dtype)) {
-            return Err(UnusableScales(format!("they cannot be folded into {dtype} weights")));
+            return Err(Problem(format!("they cannot be folded into {dtype} weights")));
         }
     }
     Ok(if scales.iter().all(|layer| *layer == ones) { Vec::new() } else { scales })

@@ -5,6 +5,7 @@ use std::ops::Range;
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{self, Device, Norm};
+use distkv_error::Problem;
 use distkv_kv::groups::{LayerGroups, LocalGroups};
 
 use super::adapter::sites::{Part, Sites};
@@ -27,7 +28,7 @@ pub enum LoadError {
     #[error("cannot read parameter {param:?}: {problem}")]
     Read { param: Param, problem: String },
     #[error("{0}")]
-    Stream(distkv_compute::device::disk::ReadError),
+    Stream(Problem),
     /// The device failed to load a parameter.
     #[error("cannot load parameter {param:?}: {source}")]
     Device { param: Param, source: device::DeviceError },

@@ -8,6 +8,7 @@ mod solidus;
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use distkv_error::Problem;
 use llguidance::api::TopLevelGrammar;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Matcher, ParserFactory};
@@ -15,17 +16,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::tokenizer::Tokenizer;
 use solidus::{Aliases, ends_in_escape};
-
-/// A grammar is invalid or too complex, or the output has left it.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct GrammarError(pub String);
-
-impl<S: Into<String>> From<S> for GrammarError {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 /// Maximum grammar size, in bytes.
 pub const MAX_GRAMMAR: usize = 1 << 18;
@@ -99,7 +89,7 @@ pub struct GrammarCompiler {
     vocab: usize,
     eos_tokens: Vec<u32>,
     /// Built on first use, because it takes about a second for a large vocabulary.
-    factory: OnceLock<Result<(ParserFactory, Arc<Vocabulary>), GrammarError>>,
+    factory: OnceLock<Result<(ParserFactory, Arc<Vocabulary>), Problem>>,
 }
 
 /// The model's tokens, followed by their aliases.
@@ -117,19 +107,16 @@ impl GrammarCompiler {
     }
 
     /// Compiles a grammar in llguidance's Lark dialect. The error is a one-line reason for the client.
-    pub fn compile(&self, grammar: &str) -> Result<Constraint, GrammarError> {
+    pub fn compile(&self, grammar: &str) -> Result<Constraint, Problem> {
         if grammar.len() > MAX_GRAMMAR {
-            return Err(GrammarError(format!(
-                "the grammar has {} bytes; at most {MAX_GRAMMAR} are allowed",
-                grammar.len()
-            )));
+            return Err(Problem(format!("the grammar has {} bytes; at most {MAX_GRAMMAR} are allowed", grammar.len())));
         }
         let parsed = TopLevelGrammar::from_lark(grammar.to_owned());
         let (factory, vocabulary) = self
             .factory
-            .get_or_init(|| self.factory().map_err(|e| GrammarError(format!("{e:#}"))))
+            .get_or_init(|| self.factory().map_err(|e| Problem(format!("{e:#}"))))
             .as_ref()
-            .map_err(GrammarError::clone)?;
+            .map_err(Problem::clone)?;
         let parser = factory.create_parser(parsed).map_err(|e| first_line(&format!("{e:#}")))?;
         let mut matcher = Matcher::new(Ok(parser));
         // Reject a grammar that allows no first token now, before generation starts.
@@ -189,7 +176,7 @@ impl TokenMask {
 
 impl GrammarMatcher {
     /// Computes the mask for the next token. If the grammar is complete, the mask allows only EOS.
-    pub fn next_token_mask(&mut self) -> Result<TokenMask, GrammarError> {
+    pub fn next_token_mask(&mut self) -> Result<TokenMask, Problem> {
         let mut mask = self.matcher.compute_mask_or_eos().map_err(|e| first_line(&e.to_string()))?;
         let Vocabulary { size, aliases, .. } = &*self.vocabulary;
         for &(token, alias) in aliases.pairs(self.in_escape).iter().filter(|_| self.has_json) {
@@ -205,12 +192,12 @@ impl GrammarMatcher {
     }
 
     /// Advances the matcher by `token`.
-    pub fn accept(&mut self, token: u32) -> Result<(), GrammarError> {
+    pub fn accept(&mut self, token: u32) -> Result<(), Problem> {
         let Vocabulary { env, aliases, .. } = &*self.vocabulary;
         let alias = aliases.of(token, self.in_escape).filter(|_| self.has_json);
         let alias = alias.filter(|_| self.matcher.validate_tokens(&[token]).is_ok_and(|valid| valid == 0));
         self.in_escape = ends_in_escape(env.tok_trie().token(token), self.in_escape);
-        self.matcher.consume_token(alias.unwrap_or(token)).map_err(|e| GrammarError(first_line(&e.to_string())))
+        self.matcher.consume_token(alias.unwrap_or(token)).map_err(|e| Problem(first_line(&e.to_string())))
     }
 
     /// Returns true if only EOS may follow.

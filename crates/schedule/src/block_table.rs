@@ -6,9 +6,10 @@
 
 use std::ops::Range;
 
+use distkv_error::Problem;
 use distkv_kv::cache::PrefixCache;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvRun, LoanId};
-use distkv_kv::table::{BlockRef, BrokenInvariant};
+use distkv_kv::table::BlockRef;
 
 /// Consecutive rBlocks that go to one creditor. Lost blocks are recomputed in steps of this size, each of which reads
 /// all weights and all earlier keys.
@@ -392,11 +393,11 @@ impl BlockTable {
     }
 
     /// Checks that the counts are right, that replicas mirror their loans, and that no block is attended to twice.
-    pub fn check_invariants(&self) -> Result<(), BrokenInvariant> {
+    pub fn check_invariants(&self) -> Result<(), Problem> {
         let mut attending = vec![0; self.slots.len()];
         for loan in &self.loans {
             if loan.placed > loan.indices.len() || loan.indices.len() > loan.blocks.len() {
-                return Err(BrokenInvariant(format!("{loan:?} has placed or assigned too many blocks")));
+                return Err(Problem(format!("{loan:?} has placed or assigned too many blocks")));
             }
             if let Role::Replica { of, first } = loan.role {
                 let primary =
@@ -404,20 +405,20 @@ impl BlockTable {
                 if !primary
                     .is_some_and(|primary| primary.indices.iter().skip(first).zip(&loan.indices).all(|(a, b)| a == b))
                 {
-                    return Err(BrokenInvariant(format!("{loan:?} is not a copy of {primary:?} on another node")));
+                    return Err(Problem(format!("{loan:?} is not a copy of {primary:?} on another node")));
                 }
             }
             loan.indices[..loan.placed].iter().filter(|_| loan.attends()).for_each(|&i| attending[i as usize] += 1);
         }
         if let Some(index) = (0..self.slots.len()).find(|&i| attending[i] != u32::from(self.slots[i].remote)) {
-            return Err(BrokenInvariant(format!(
+            return Err(Problem(format!(
                 "{} loans attend to block {index}, which is {:?}",
                 attending[index], self.slots[index]
             )));
         }
         let counts = (self.local_blocks().count(), self.slots.iter().filter(|slot| slot.exists()).count());
         if counts != (self.local, self.held) {
-            return Err(BrokenInvariant(format!(
+            return Err(Problem(format!(
                 "{counts:?} blocks are local and held, but {} and {} counted",
                 self.local, self.held
             )));

@@ -17,11 +17,12 @@
 
 use std::time::Duration;
 
+use distkv_error::Problem;
 use distkv_kv::name::{BlockHash, Chain, Salt};
 use distkv_kv::rblock::{BlockIndex, InstanceId};
 use distkv_kv::step::CHOSEN;
 use distkv_kv::step::HeadKind;
-use distkv_kv::table::{BlockRef, BrokenInvariant};
+use distkv_kv::table::BlockRef;
 use distkv_kv::tiers::Tiers;
 
 use super::admission::{self, Admission};
@@ -435,7 +436,7 @@ impl Scheduler {
     }
 
     /// Checks the block tables, and returns every reference that the scheduler holds to a block of the main pool.
-    pub fn audit(&self) -> Result<Vec<BlockRef>, BrokenInvariant> {
+    pub fn audit(&self) -> Result<Vec<BlockRef>, Problem> {
         let mut held = Vec::from_iter(self.migrations.fetches.iter().map(|fetch| fetch.local));
         held.extend(self.loads.in_flight().flat_map(|load| &load.blocks).map(|(_, block)| *block));
         for s in self.admitted.iter().chain(self.helper.sequence()) {

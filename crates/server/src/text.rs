@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use anyhow::Context;
+use distkv_error::Problem;
 use distkv_model::chat::{Chat, ChatTemplate, Prompt};
 use distkv_model::error::ModelError;
-use distkv_model::structured_output::{Constraint, GrammarCompiler, GrammarError};
+use distkv_model::structured_output::{Constraint, GrammarCompiler};
 use distkv_model::tokenizer::{DecodeStream, Purpose, Tokenizer};
 use distkv_model::vision::{ImageFile, ImageLayout, PromptImage};
 use serde_json::{Map, Value};
@@ -62,7 +63,7 @@ pub trait TextModel: Send + Sync {
     /// The text of [`prompt`](Self::prompt), without the cost of tokenizing it.
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
     /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
-    fn compile(&self, grammar: &str) -> Result<Constraint, GrammarError>;
+    fn compile(&self, grammar: &str) -> Result<Constraint, Problem>;
     /// The text of the BOS and EOS tokens.
     fn bos_eos(&self) -> [Option<String>; 2];
     /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
@@ -187,7 +188,7 @@ impl TextModel for ModelText {
         Ok(self.chat_template(template)?.text(&self.with_defaults(chat))?)
     }
 
-    fn compile(&self, grammar: &str) -> Result<Constraint, GrammarError> {
+    fn compile(&self, grammar: &str) -> Result<Constraint, Problem> {
         self.compiler.compile(grammar)
     }
 

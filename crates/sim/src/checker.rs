@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::Stamp;
+use distkv_error::Problem;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, LoanId, NodeId};
-use distkv_kv::table::{BlockRef, BrokenInvariant, State};
+use distkv_kv::table::{BlockRef, State};
 
 use super::instance::Instance;
 
 /// Checks one instance's memory: in each pool, every block has exactly the references of the sequences, loans and
 /// transfers that use it.
-pub fn instance(it: &Instance) -> Result<(), BrokenInvariant> {
+pub fn instance(it: &Instance) -> Result<(), Problem> {
     if !it.has_kv() {
         return Ok(());
     }
@@ -38,22 +39,18 @@ pub fn instance(it: &Instance) -> Result<(), BrokenInvariant> {
 }
 
 /// The manager counts `counted` blocks of `pool` as lent. `references` are those to it other than its loans'.
-fn pool(
-    manager: &RManager,
-    (pool, counted): (&KvPool, u32),
-    mut references: Vec<BlockRef>,
-) -> Result<(), BrokenInvariant> {
+fn pool(manager: &RManager, (pool, counted): (&KvPool, u32), mut references: Vec<BlockRef>) -> Result<(), Problem> {
     let (table, loans) = (pool.table(), || manager.loans().filter(|record| record.pool.shape() == pool.shape()));
     table.check_invariants()?;
     pool.cache().check_invariants()?;
     let lent = loans().flat_map(|record| &record.blocks).collect::<BTreeSet<_>>().len() as u32;
     if lent != counted {
-        return Err(BrokenInvariant(format!("loans reference {lent} blocks, but the rManager counts {counted}")));
+        return Err(Problem(format!("loans reference {lent} blocks, but the rManager counts {counted}")));
     }
     for record in loans() {
         let is_foreign = |block: &&BlockRef| table.writer(block.index).is_some_and(|loan| loan != record.loan);
         if let Some(block) = record.blocks.iter().find(is_foreign) {
-            return Err(BrokenInvariant(format!(
+            return Err(Problem(format!(
                 "loan {} lists block {}, which another loan has reserved",
                 record.loan.0, block.index
             )));
@@ -63,7 +60,7 @@ fn pool(
     let mut expected = vec![0; table.len() as usize];
     for block in references {
         if !table.is_unchanged(block) {
-            return Err(BrokenInvariant(format!("block {} was freed while it is in use", block.index)));
+            return Err(Problem(format!("block {} was freed while it is in use", block.index)));
         }
         expected[block.index as usize] += 1;
     }
@@ -75,7 +72,7 @@ fn pool(
             State::Reserved(_) => 1,
         };
         if counted != expected {
-            return Err(BrokenInvariant(format!("block {index} is {state:?}, but has {expected} users")));
+            return Err(Problem(format!("block {index} is {state:?}, but has {expected} users")));
         }
     }
     Ok(())
@@ -83,20 +80,17 @@ fn pool(
 
 /// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
 /// carries the rows' version stamps from the previous call.
-pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<NodeId, Stamp>) -> Result<(), BrokenInvariant> {
+pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<NodeId, Stamp>) -> Result<(), Problem> {
     let ledger = it.worker.control.controller().ledger();
     let now: BTreeMap<NodeId, Stamp> = ledger.rows().map(|row| (row.node(), row.stamp)).collect();
     for (node, stamp) in &now {
         if seen.get(node).is_some_and(|before| stamp < before) {
-            return Err(BrokenInvariant(format!(
-                "the stamp of {node}'s row regressed from {:?} to {stamp:?}",
-                seen.get(node)
-            )));
+            return Err(Problem(format!("the stamp of {node}'s row regressed from {:?} to {stamp:?}", seen.get(node))));
         }
         let owner = all.iter().find(|other| other.id.node() == *node);
         let own = owner.and_then(|owner| owner.worker.control.controller().ledger().node(*node));
         if let Some(own) = own.filter(|own| own.stamp < *stamp) {
-            return Err(BrokenInvariant(format!(
+            return Err(Problem(format!(
                 "{node} has only published {:?}, but a peer has its row at {stamp:?}",
                 own.stamp
             )));
@@ -107,18 +101,18 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<NodeId, Stam
 }
 
 /// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
-pub fn ledgers(all: &[&Instance]) -> Result<(), BrokenInvariant> {
+pub fn ledgers(all: &[&Instance]) -> Result<(), Problem> {
     let written: Vec<_> = all.iter().map(|it| (it.id, it.worker.control.controller().ledger().get(it.id))).collect();
     for it in all {
         let ledger = it.worker.control.controller().ledger();
         if let Some(row) = ledger.rows().find(|row| all.iter().all(|other| other.id != row.instance)) {
-            return Err(BrokenInvariant(format!("{} still has a row of dead instance {}", it.id, row.instance)));
+            return Err(Problem(format!("{} still has a row of dead instance {}", it.id, row.instance)));
         }
         for (instance, own) in &written {
             let known = ledger.get(*instance);
             if known != *own {
                 let stamps = (known.map(|row| row.stamp), own.map(|row| row.stamp));
-                return Err(BrokenInvariant(format!(
+                return Err(Problem(format!(
                     "{}'s copy of {instance}'s row differs from the original: {stamps:?}",
                     it.id
                 )));
@@ -129,7 +123,7 @@ pub fn ledgers(all: &[&Instance]) -> Result<(), BrokenInvariant> {
 }
 
 /// Checks that creditors and debtors agree on all loans once the cluster is quiescent.
-pub fn settled(all: &[&Instance]) -> Result<(), BrokenInvariant> {
+pub fn settled(all: &[&Instance]) -> Result<(), Problem> {
     type Loan = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
     let (mut given, mut taken): (Vec<Loan>, Vec<Loan>) = (Vec::new(), Vec::new());
     for it in all {
@@ -144,7 +138,7 @@ pub fn settled(all: &[&Instance]) -> Result<(), BrokenInvariant> {
     taken.sort();
     match given == taken {
         true => Ok(()),
-        false => Err(BrokenInvariant(format!(
+        false => Err(Problem(format!(
             "creditors list {} loans, debtors {}: {given:?} vs. {taken:?}",
             given.len(),
             taken.len()
@@ -153,22 +147,22 @@ pub fn settled(all: &[&Instance]) -> Result<(), BrokenInvariant> {
 }
 
 /// Checks that no transfer between tiers or instances is in progress, and that all stages are alive and idle.
-pub fn idle(all: &[&Instance]) -> Result<(), BrokenInvariant> {
+pub fn idle(all: &[&Instance]) -> Result<(), Problem> {
     if let Some(it) = all.iter().find(|it| it.worker.stages.has_stopped() || it.steps.in_flight().len() > 0) {
-        return Err(BrokenInvariant(format!("{} has a stopped stage or a step in flight", it.id)));
+        return Err(Problem(format!("{} has a stopped stage or a step in flight", it.id)));
     }
     // A helper that a fault has cut off from its runner leaves after a timeout.
     if let Some(it) = all.iter().find(|it| it.steps.iteration.scheduler.stats().is_helping) {
-        return Err(BrokenInvariant(format!("{} still helps with a prompt", it.id)));
+        return Err(Problem(format!("{} still helps with a prompt", it.id)));
     }
     all.iter()
         .find(|it| !it.worker.driver.transfers.is_idle())
-        .map_or(Ok(()), |it| Err(BrokenInvariant(format!("{} still has a transfer", it.id))))
+        .map_or(Ok(()), |it| Err(Problem(format!("{} still has a transfer", it.id))))
 }
 
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and
 /// nothing borrowed.
-pub fn no_leaks(it: &Instance) -> Result<(), BrokenInvariant> {
+pub fn no_leaks(it: &Instance) -> Result<(), Problem> {
     let controller = it.worker.control.controller();
     let debts = controller.debts().borrowed();
     for pool in controller.pools() {
@@ -181,7 +175,7 @@ pub fn no_leaks(it: &Instance) -> Result<(), BrokenInvariant> {
             None => counts.total,
         };
         if counts.free != expected || debts > 0 {
-            return Err(BrokenInvariant(format!(
+            return Err(Problem(format!(
                 "blocks leaked: the table has {counts:?}, and {debts} blocks are still borrowed"
             )));
         }

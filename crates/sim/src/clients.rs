@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_cluster::dispatch::RequestId;
+use distkv_error::Problem;
 use distkv_kv::name::Chain;
-use distkv_kv::table::BrokenInvariant;
 use distkv_workload::Job;
 use hdrhistogram::Histogram;
 
@@ -142,27 +142,27 @@ impl Clients {
         index: usize,
         token: u32,
         weights: Option<Weights>,
-    ) -> Result<usize, BrokenInvariant> {
+    ) -> Result<usize, Problem> {
         let request = &mut self.requests[index];
         let (expected, at) = (request.expected.as_ref().map_or(&[][..], |(output, _)| output), request.tokens);
         if expected.get(at) != Some(&token) {
             let count = expected.len();
-            return Err(BrokenInvariant(format!(
+            return Err(Problem(format!(
                 "request {index}: output token {at} of {count} differs from the single-instance reference"
             )));
         }
         if std::mem::replace(&mut request.weights, weights) != weights && at > 0 {
-            return Err(BrokenInvariant(format!("request {index}: output token {at} comes from other weights")));
+            return Err(Problem(format!("request {index}: output token {at} comes from other weights")));
         }
         request.first_token.get_or_insert(now);
         request.tokens += 1;
         Ok(request.tokens)
     }
 
-    pub fn complete(&mut self, now: Duration, index: usize) -> Result<(), BrokenInvariant> {
+    pub fn complete(&mut self, now: Duration, index: usize) -> Result<(), Problem> {
         let request = &mut self.requests[index];
         if request.expected.take().is_none_or(|(output, _)| request.tokens == 0 && !output.is_empty()) {
-            return Err(BrokenInvariant(format!("request {index} has completed twice, or without a token")));
+            return Err(Problem(format!("request {index} has completed twice, or without a token")));
         }
         request.state = State::Done;
         let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;

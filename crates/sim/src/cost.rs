@@ -3,20 +3,10 @@
 
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::row::Tier;
+use distkv_error::Problem;
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use serde::{Deserialize, Serialize};
-
-/// What is wrong with a cost model, or with the stages that it is asked for.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidCostModel(pub String);
-
-impl<S: Into<String>> From<S> for InvalidCostModel {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 /// The latency of an all-reduce over NVLink. vLLM has published 7 µs for 0.5 MB on two H100s (its pull request 24111).
 const ALL_REDUCE_NS: f64 = 5e3;
@@ -373,7 +363,7 @@ impl CostModel {
         }
     }
 
-    pub fn check(&self) -> Result<(), InvalidCostModel> {
+    pub fn check(&self) -> Result<(), Problem> {
         let Self { layer_rtt_ns, host_layer_rtt_ns, .. } = self;
         let times = [self.fixed_ns, self.row_ns, self.logit_ns, self.key_ns, self.pair_ns, self.control_ns];
         let times = [&times[..], &[*layer_rtt_ns, *host_layer_rtt_ns]].concat();
@@ -408,13 +398,13 @@ impl CostModel {
             return Err("blocks must be at least 4 and below 2^30, block_tokens 1 to 4096, layers at least 1".into());
         }
         if !(1..=self.layers).contains(&self.stages) {
-            return Err(InvalidCostModel(format!("stages must be from 1 to the model's {} layers", self.layers)));
+            return Err(Problem(format!("stages must be from 1 to the model's {} layers", self.layers)));
         }
         Ok(())
     }
 
     /// The same model on `stages` devices per instance. The pool gets all the memory that the weights leave.
-    pub fn with_stages(&self, stages: u32) -> Result<Self, InvalidCostModel> {
+    pub fn with_stages(&self, stages: u32) -> Result<Self, Problem> {
         if stages == self.stages {
             return Ok(self.clone());
         }
@@ -426,7 +416,7 @@ impl CostModel {
         let device = (weights + block * f64::from(self.blocks)) / f64::from(self.stages);
         let least = ((weights + 4.0 * block) / device).ceil();
         if f64::from(stages) < least {
-            return Err(InvalidCostModel(format!("{} needs at least {least} stages to fit", self.name)));
+            return Err(Problem(format!("{} needs at least {least} stages to fit", self.name)));
         }
         let blocks = ((device * f64::from(stages) - weights) / block) as u32;
         let host_instances = (self.host_instances.saturating_mul(self.stages) / stages).max(1);

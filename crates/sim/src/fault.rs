@@ -2,16 +2,12 @@
 
 use std::time::Duration;
 
+use distkv_error::Problem;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 
 use super::network::Slot;
-
-/// What is wrong with a file of faults.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidFaults(pub String);
 
 /// How long a stage may be silent before its instance ends; an assumption.
 pub const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -134,18 +130,18 @@ impl Timed {
 }
 
 /// Parses a fault file: `[{"at_ms": 5000, "fault": {"crash": {"node": 1, "back_ms": 3000}}}, …]`.
-pub fn read(text: &str, instances: usize, stages: usize) -> Result<Vec<Timed>, InvalidFaults> {
-    let faults: Vec<Timed> = serde_json::from_str(text).map_err(|error| InvalidFaults(error.to_string()))?;
+pub fn read(text: &str, instances: usize, stages: usize) -> Result<Vec<Timed>, Problem> {
+    let faults: Vec<Timed> = serde_json::from_str(text).map_err(|error| Problem(error.to_string()))?;
     for timed in &faults {
         if let Some(node) = timed.nodes().into_iter().find(|node| *node >= instances) {
-            return Err(InvalidFaults(format!(
+            return Err(Problem(format!(
                 "fault refers to node {node}, outside the range of {instances} instances (numbered from 0)"
             )));
         }
         if let Fault::KillStage { stage, .. } | Fault::HangStage { stage, .. } = timed.fault
             && stage >= stages
         {
-            return Err(InvalidFaults(format!(
+            return Err(Problem(format!(
                 "fault refers to stage {stage}, outside the range of {stages} stages (numbered from 0)"
             )));
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distkv_kv::table::BrokenInvariant;
+use distkv_error::Problem;
 
 use crate::config::Paths;
 
@@ -79,29 +79,27 @@ impl Liveness {
     }
 
     /// Call after every event. `is_stalled`: requests wait, and no instance works.
-    pub fn check_idle(&mut self, now: Duration, is_stalled: bool) -> Result<(), BrokenInvariant> {
+    pub fn check_idle(&mut self, now: Duration, is_stalled: bool) -> Result<(), Problem> {
         let is_calm = self.is_calm(now);
         self.idle_since = (is_stalled && is_calm).then(|| self.idle_since.unwrap_or(now));
         self.repeated_rows *= u64::from(is_calm);
         match self.idle_since {
-            Some(since) if now - since > MAX_IDLE => {
-                Err(BrokenInvariant(format!("the cluster has been idle since {since:?}")))
-            }
+            Some(since) if now - since > MAX_IDLE => Err(Problem(format!("the cluster has been idle since {since:?}"))),
             _ => Ok(()),
         }
     }
 
-    pub fn check_load_wait(&self, now: Duration, longest: Option<Duration>) -> Result<(), BrokenInvariant> {
+    pub fn check_load_wait(&self, now: Duration, longest: Option<Duration>) -> Result<(), Problem> {
         match longest.filter(|wait| *wait > self.max_load_wait && now > self.disturbed_until + self.max_load_wait) {
-            Some(wait) => Err(BrokenInvariant(format!("a request has waited {wait:?} for a load"))),
+            Some(wait) => Err(Problem(format!("a request has waited {wait:?} for a load"))),
             None => Ok(()),
         }
     }
 
     /// `open_tokens` is the total length of the requests that have arrived and not ended.
-    pub fn check_repetition(&self, open_tokens: u64) -> Result<(), BrokenInvariant> {
+    pub fn check_repetition(&self, open_tokens: u64) -> Result<(), Problem> {
         match self.repeated_rows > MAX_RECOMPUTATIONS * open_tokens && open_tokens > 0 {
-            true => Err(BrokenInvariant(format!("{} rows were computed without a new token", self.repeated_rows))),
+            true => Err(Problem(format!("{} rows were computed without a new token", self.repeated_rows))),
             false => Ok(()),
         }
     }

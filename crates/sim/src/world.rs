@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use distkv_cluster::control::row::Stamp;
 use distkv_cluster::dispatch::{self as dispatcher, RequestId};
+use distkv_error::Problem;
 use distkv_kv::rblock::NodeId;
 use distkv_schedule::capacity::Capacity;
 use distkv_schedule::sequence::SeqId;
@@ -41,7 +42,6 @@ use super::oracle::Oracle;
 use super::path::Path;
 use super::report::{Report, Violation};
 use super::toy::Digest;
-use distkv_kv::table::BrokenInvariant;
 
 pub(crate) use self::trainer::RECOVERY;
 pub use super::config::Config;
@@ -285,7 +285,7 @@ impl World {
         while self.now < quiet {
             self.step()?;
         }
-        let alive = |world: &Self, check: fn(&[&Instance]) -> Result<(), BrokenInvariant>| {
+        let alive = |world: &Self, check: fn(&[&Instance]) -> Result<(), Problem>| {
             check(&world.nodes.iter().filter_map(|node| node.instance.as_ref()).collect::<Vec<_>>())
         };
         alive(self, checker::settled).map_err(|broken| self.violation("settled", broken.to_string()))?;
@@ -309,7 +309,7 @@ impl World {
         instances.try_for_each(checker::no_leaks).map_err(|broken| self.violation("the end", broken.to_string()))
     }
 
-    fn check_liveness(&mut self) -> Result<(), BrokenInvariant> {
+    fn check_liveness(&mut self) -> Result<(), Problem> {
         let is_stalled = !self.nodes.iter().any(|node| node.is_working) && !self.clients.is_idle();
         let paths = || self.nodes.iter().filter_map(|node| node.path.as_ref());
         let load_wait = paths().filter_map(|path| path.lifecycle.longest_wait(self.now)).max();
@@ -403,7 +403,7 @@ impl World {
         Ok(())
     }
 
-    fn audit(&mut self, slot: Slot) -> Result<(), BrokenInvariant> {
+    fn audit(&mut self, slot: Slot) -> Result<(), Problem> {
         let mut seen = std::mem::take(&mut self.nodes[slot].seen);
         if let Some(it) = &self.nodes[slot].instance {
             checker::instance(it)?;
@@ -421,7 +421,7 @@ impl World {
         Ok(())
     }
 
-    fn apply(&mut self, event: Event) -> Result<(), BrokenInvariant> {
+    fn apply(&mut self, event: Event) -> Result<(), Problem> {
         match event {
             Event::Job(index) => {
                 self.clients.upcoming -= 1;

@@ -4,25 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use csv::{ReaderBuilder, StringRecord, Trim};
+use distkv_error::Problem;
 use serde::{Deserialize, Deserializer, de::Error};
 
 use crate::Job;
 
-/// What is wrong with a trace.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct TraceError(pub String);
-
-impl TraceError {
-    fn at_line(self, number: u64) -> Self {
-        Self(format!("line {number}: {self}"))
-    }
-}
-
-impl<S: Into<String>> From<S> for TraceError {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
+fn at_line(problem: Problem, number: u64) -> Problem {
+    Problem(format!("line {number}: {problem}"))
 }
 
 /// Bound on the pause before a turn. The simulator steps through all of it.
@@ -59,13 +47,13 @@ impl Format {
 }
 
 /// Reads up to `limit` requests of a trace, shifted so that the first arrives at time 0.
-pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, TraceError> {
+pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, Problem> {
     let text = text.trim_start_matches('\u{feff}');
-    let jobs: Box<dyn Iterator<Item = Result<Job, TraceError>>> = match format {
+    let jobs: Box<dyn Iterator<Item = Result<Job, Problem>>> = match format {
         Format::Mooncake => {
             let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
             let mut sessions = Sessions::new();
-            let job = move |(line, number)| mooncake(line, &mut sessions).map_err(|error| error.at_line(number));
+            let job = move |(line, number)| mooncake(line, &mut sessions).map_err(|error| at_line(error, number));
             Box::new(lines.map(job))
         }
         _ if text.trim().is_empty() => Box::new(std::iter::empty()),
@@ -98,7 +86,7 @@ struct Table<'a> {
 
 impl<'a> Table<'a> {
     /// Detects the delimiter and locates the columns.
-    fn open(format: Format, text: &'a str) -> Result<Self, TraceError> {
+    fn open(format: Format, text: &'a str) -> Result<Self, Problem> {
         let mut missing = None;
         for delimiter in [b',', b';', b'\t'] {
             let mut rows = ReaderBuilder::new()
@@ -127,17 +115,17 @@ impl<'a> Table<'a> {
                 }
             }
         }
-        Err(TraceError(missing.unwrap_or_default()))
+        Err(Problem(missing.unwrap_or_default()))
     }
 
-    fn jobs(self) -> impl Iterator<Item = Result<Job, TraceError>> + use<'a> {
+    fn jobs(self) -> impl Iterator<Item = Result<Job, Problem>> + use<'a> {
         let Self { format, rows, delimiter, columns } = self;
         // Spreadsheets save an empty row as a line of delimiters.
         let rows = rows.into_records().filter(|row| row.as_ref().map_or(true, |row| row.iter().any(|f| !f.is_empty())));
         rows.map(move |row| {
             let row = row.map_err(|error| error.to_string())?;
             let job = job(format, &row, delimiter, &columns);
-            job.map_err(|error| error.at_line(row.position().map_or(0, csv::Position::line)))
+            job.map_err(|error| at_line(error, row.position().map_or(0, csv::Position::line)))
         })
     }
 }
@@ -147,7 +135,7 @@ fn normalize(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
-fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) -> Result<Job, TraceError> {
+fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) -> Result<Job, Problem> {
     let field =
         |at: usize| row.get(columns[at]).ok_or(format!("missing column: the row has only {} fields", row.len()));
     let number = |at| {
@@ -220,7 +208,7 @@ fn time_of_day(text: &str) -> Option<Duration> {
 /// For each session id, its number and the time of its latest request.
 type Sessions = BTreeMap<String, (u64, Duration)>;
 
-fn mooncake(line: &str, sessions: &mut Sessions) -> Result<Job, TraceError> {
+fn mooncake(line: &str, sessions: &mut Sessions) -> Result<Job, Problem> {
     #[derive(Deserialize)]
     struct Line {
         timestamp: Option<f64>,

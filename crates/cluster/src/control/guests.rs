@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 
+use distkv_error::Problem;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{BlockIndex, KvShape, LoanId};
 use distkv_kv::slabs::Slabs;
-use distkv_kv::table::{BlockRef, BrokenInvariant, State};
+use distkv_kv::table::{BlockRef, State};
 
 use super::row::{GuestRow, Tier, TierRow};
 
@@ -373,7 +374,7 @@ impl Guests {
     // ---- checks -----------------------------------------------------------------------
 
     /// The owner's blocks in the slabs that are cut. Fails unless each slab is usable by exactly one side.
-    pub fn audit(&self, owner: &KvPool) -> Result<Vec<BlockRef>, BrokenInvariant> {
+    pub fn audit(&self, owner: &KvPool) -> Result<Vec<BlockRef>, Problem> {
         let mut taken = Vec::new();
         for guest in self.iter() {
             let is_withheld = |pool: &KvPool, block| pool.table().writer(block) == Some(OTHER_SHAPE);

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use distkv_codec::{Result, at_most, ensure};
+use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::residency_row::{MAX_MODELS, ModelId, ResidencyRow};
 use crate::policy::routing::Load;
-use crate::residency::{self, LoadFailed};
+use crate::residency::{self};
 use crate::updates::state::{Hash, Mark};
 
 /// A runner sends a frame at least this often while it has requests of the ingress.
@@ -150,7 +151,7 @@ impl Refusal {
     /// For a request that cannot wait for a load. `name` gives the name of one of the node's models.
     pub fn of_load(refusal: residency::Refusal, name: impl FnOnce(usize) -> String) -> Self {
         match refusal {
-            residency::Refusal::Failed(LoadFailed(cause)) => Self::LoadFailed(cause),
+            residency::Refusal::Failed(Problem(cause)) => Self::LoadFailed(cause),
             residency::Refusal::Unlisted => Self::OtherModel,
             residency::Refusal::Asleep => Self::Asleep,
             residency::Refusal::Draining => Self::Engine(Rejected::Draining),

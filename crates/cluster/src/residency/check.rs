@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use distkv_kv::table::BrokenInvariant;
+use distkv_error::Problem;
 
 use super::{Files, Phase, Residency, Resident};
 use crate::control::residency_row::Kind;
 
 impl Residency {
     /// Checks what must hold between two inputs.
-    pub fn check(&self) -> Result<(), BrokenInvariant> {
-        let ensure = |holds: bool, broken: &str| if holds { Ok(()) } else { Err(BrokenInvariant::from(broken)) };
+    pub fn check(&self) -> Result<(), Problem> {
+        let ensure = |holds: bool, broken: &str| if holds { Ok(()) } else { Err(Problem::from(broken)) };
         let (mut models, mut tickets) = (BTreeSet::new(), BTreeSet::from_iter(self.admitted.keys().copied()));
         for turn in &self.turns {
             ensure(models.insert(turn.model), "a model has two turns")?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distkv_error::Problem;
 use distkv_kv::rblock::NodeId;
 
 use crate::control::residency_row::{Footprint, LendableRow, ModelId};
@@ -18,11 +19,6 @@ pub struct Listed {
     pub is_always_resident: bool,
     pub footprint: Footprint,
 }
-
-/// Why a model could not be opened or loaded.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct LoadFailed(pub String);
 
 /// What the ledger says about this node.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -102,10 +98,10 @@ pub enum Input {
     Preload(usize),
     /// The bytes that an opening has downloaded so far.
     Downloaded(usize, u64),
-    Opened(usize, Result<(), LoadFailed>),
+    Opened(usize, Result<(), Problem>),
     /// Has the time for which the device has been idle.
     Unloaded(Duration),
-    Loaded(Result<(), LoadFailed>),
+    Loaded(Result<(), Problem>),
     /// The resident models go once the loans that fit nowhere else have ended, or after this long.
     Sleep(Duration),
     /// A sleeping node may load weights for updates, but takes no memory for KV. The next request wakes it.
@@ -138,7 +134,7 @@ pub enum ResidencyAction {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    Failed(LoadFailed),
+    Failed(Problem),
     Asleep,
     Draining,
     /// The model has left the list.

@@ -27,6 +27,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use distkv_error::Problem;
 use distkv_kv::rblock::NodeId;
 use distkv_schedule::fairness::has_share;
 use distkv_schedule::planted::{Bug, planted};
@@ -35,9 +36,7 @@ use distkv_schedule::tuning::swaps::{MEMORY, STAY};
 use self::group::{Group, Pinned};
 use crate::control::residency_row::LendableRow;
 
-pub use self::interface::{
-    Grant, Input, Listed, LoadFailed, Outlook, Refusal, Request, ResidencyAction, SeatOutlook, Ticket,
-};
+pub use self::interface::{Grant, Input, Listed, Outlook, Refusal, Request, ResidencyAction, SeatOutlook, Ticket};
 pub use self::loans::{LoanWait, lends_to_neighbor};
 pub use crate::control::residency_row::{Footprint, Kind, Room};
 
@@ -131,7 +130,7 @@ struct Model {
     /// See [`Residency::abandoned`].
     abandoned: u64,
     /// Set if its latest load has failed, with the time until which that stands.
-    failure: Option<(Duration, LoadFailed)>,
+    failure: Option<(Duration, Problem)>,
     /// Requests per second.
     rate: f64,
 }
@@ -518,12 +517,12 @@ impl Residency {
         self.turns.retain(|turn| !matches(turn.model));
     }
 
-    fn fail(&mut self, model: usize, until: Duration, cause: LoadFailed) {
+    fn fail(&mut self, model: usize, until: Duration, cause: Problem) {
         self.refuse(|other| other == model, &Refusal::Failed(cause.clone()));
         self.models[model].failure = Some((until, cause));
     }
 
-    fn opened(&mut self, now: Duration, model: usize, result: Result<(), LoadFailed>) {
+    fn opened(&mut self, now: Duration, model: usize, result: Result<(), Problem>) {
         assert!(self.opening(model).is_some(), "the model's files are not being opened");
         self.models[model].files = if result.is_ok() { Files::Open } else { Files::Closed };
         if let Err(cause) = result {
@@ -531,7 +530,7 @@ impl Residency {
         }
     }
 
-    fn loaded(&mut self, now: Duration, result: Result<(), LoadFailed>) {
+    fn loaded(&mut self, now: Duration, result: Result<(), Problem>) {
         let (model, since) = self.loading().expect("a model is being loaded");
         let index = self.position_of(model).expect("it is on the device");
         let Resident { outdated, has_only_weights, .. } = self.residents[index];

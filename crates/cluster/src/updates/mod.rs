@@ -17,6 +17,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 
@@ -28,17 +29,6 @@ use distkv_schedule::planted::{Bug, planted};
 
 pub use self::local::{Load, Serving};
 pub use self::proposal::Change;
-
-/// Why a call to another node has no usable reply.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct CallFailed(pub String);
-
-impl<S: Into<String>> From<S> for CallFailed {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 /// For how long calls to a member may fail until changes go on without it. The ledger drops a dead one well before that.
 pub const PATIENCE: Duration = Duration::from_secs(20);
@@ -56,7 +46,7 @@ pub enum Input {
     /// Ends with [`UpdateAction::Done`]. The id is unique.
     Propose(u64, Box<Change>),
     /// The end of the call to a member that had this serial.
-    Reply(InstanceId, u64, std::result::Result<Box<Report>, CallFailed>),
+    Reply(InstanceId, u64, std::result::Result<Box<Report>, Problem>),
     Checked(String, Result<Vec<Reader>>),
     Fetched(AdapterId, Result<()>),
     Loaded(Result<Hash>),
@@ -219,7 +209,7 @@ impl Replica {
         now: Duration,
         from: InstanceId,
         serial: u64,
-        reply: std::result::Result<Box<Report>, CallFailed>,
+        reply: std::result::Result<Box<Report>, Problem>,
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.called.1 = false;

@@ -6,18 +6,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use distkv_error::Problem;
 use rustix::fs::Advice;
-
-/// A model's weights could not be read.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct ReadError(pub String);
-
-impl<S: Into<String>> From<S> for ReadError {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 /// The location of data in a file.
 #[derive(Clone, Copy, Debug)]
@@ -54,10 +44,10 @@ impl StoredFile {
     }
 
     /// Fills `to` from `offset`. Errors include the file name and byte range.
-    pub fn read(&self, to: &mut [u8], offset: u64) -> Result<(), ReadError> {
+    pub fn read(&self, to: &mut [u8], offset: u64) -> Result<(), Problem> {
         let end = offset + to.len() as u64;
         self.file.read_exact_at(to, offset).map_err(|error| {
-            ReadError(match error.kind() {
+            Problem(match error.kind() {
                 io::ErrorKind::UnexpectedEof => format!("{}: the file ends before byte {end}", self.name),
                 _ => format!("{}: cannot read bytes {offset} to {end}: {error}", self.name),
             })

@@ -4,7 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::thread;
 
-use distkv_model::structured_output::{Constraint, GrammarError, GrammarMatcher, TokenMask};
+use distkv_error::Problem;
+use distkv_model::structured_output::{Constraint, GrammarMatcher, TokenMask};
 
 /// The threads start with the first request that has a grammar.
 const CORES_PER_THREAD: usize = 4;
@@ -28,11 +29,11 @@ pub(super) struct GrammarState {
 }
 
 /// A mask that is being computed.
-pub(super) struct Pending(Receiver<Result<GrammarState, GrammarError>>);
+pub(super) struct Pending(Receiver<Result<GrammarState, Problem>>);
 
 impl Pending {
     /// The error is the message for the client.
-    pub(super) fn wait(self) -> Result<GrammarState, GrammarError> {
+    pub(super) fn wait(self) -> Result<GrammarState, Problem> {
         self.0.recv().unwrap_or_else(|_| Err("the answer's grammar cannot be followed".into()))
     }
 }
@@ -50,7 +51,7 @@ impl Masks {
         self.compute(move || matcher.accept(token).map(|()| matcher))
     }
 
-    fn compute(&mut self, matcher: impl FnOnce() -> Result<GrammarMatcher, GrammarError> + Send + 'static) -> Pending {
+    fn compute(&mut self, matcher: impl FnOnce() -> Result<GrammarMatcher, Problem> + Send + 'static) -> Pending {
         if self.threads.is_empty() {
             let cores = thread::available_parallelism().map_or(1, usize::from);
             self.threads.extend((0..(cores / CORES_PER_THREAD).clamp(1, MAX_THREADS)).filter_map(start));

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use distkv_cluster::step_loop::Verdict;
 use distkv_compute::device::{SampleRequest, SampledToken};
+use distkv_error::Problem;
 use distkv_model::sampler::Sampler;
-use distkv_model::structured_output::GrammarError;
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::helper::HELPED;
 use distkv_schedule::cooperative::wire::Score;
@@ -56,11 +56,11 @@ struct Ahead {
 enum Mask {
     Pending(Pending),
     /// The mask has been received, or computing it failed.
-    Known(Box<Result<GrammarState, GrammarError>>),
+    Known(Box<Result<GrammarState, Problem>>),
 }
 
 impl Mask {
-    fn wait(self) -> Result<GrammarState, GrammarError> {
+    fn wait(self) -> Result<GrammarState, Problem> {
         match self {
             Self::Pending(pending) => pending.wait(),
             Self::Known(step) => *step,

@@ -4,23 +4,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use distkv_error::Problem;
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Address, PeerId, Transport};
 use distkv_model::share::Layout;
 use serde::{Deserialize, Serialize};
 
 use super::watch::Ending;
-
-/// Why the ranks of a job cannot form their instances.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
-#[error("{0}")]
-pub struct FormationError(pub String);
-
-impl<S: Into<String>> From<S> for FormationError {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 /// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
 const PROTOCOL: &[u8] = concat!("distkv ranks 9 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
@@ -120,9 +110,9 @@ impl Greeting {
         self,
         peer: &Peer,
         connect: impl FnOnce(&Address, &[u8]) -> distkv_fabric::Result<PeerId>,
-    ) -> Result<Option<PeerId>, FormationError> {
+    ) -> Result<Option<PeerId>, Problem> {
         let connecting = (peer.index < self.index).then(|| connect(&peer.address, &self.hello()));
-        connecting.transpose().map_err(|error| FormationError(format!("cannot connect to {}: {error}", peer.name)))
+        connecting.transpose().map_err(|error| Problem(format!("cannot connect to {}: {error}", peer.name)))
     }
 
     pub fn hello(self) -> Vec<u8> {
@@ -163,7 +153,7 @@ impl Listeners {
     }
 
     /// Keeps the transports that all `members` have, in the leader's order.
-    pub(super) fn choose(self, members: &[Member]) -> Result<Common, FormationError> {
+    pub(super) fn choose(self, members: &[Member]) -> Result<Common, Problem> {
         let reaches = |name: &str, member: &Member| {
             member.link_address(name).is_some() && (name != "shm" || member.host_id == members[0].host_id)
         };
@@ -206,29 +196,27 @@ pub fn divisors(number: usize) -> String {
 
 /// Returns the members of each instance. Stages and instances take consecutive ranks, host by host, so that they span
 /// few hosts however the launcher has numbered the ranks.
-fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, FormationError> {
+fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, Problem> {
     members.sort_by_key(|member| member.rank);
     let layout = members[0].layout();
     if let Some(other) = members.iter().find(|member| member.layout() != layout) {
         let (name, theirs) = (other.name(), other.layout());
-        return Err(FormationError(format!(
-            "{name} has the tensor and pipeline sizes {theirs}, but rank 0 has {layout}"
-        )));
+        return Err(Problem(format!("{name} has the tensor and pipeline sizes {theirs}, but rank 0 has {layout}")));
     }
     let hosts: Vec<_> = members.iter().map(|member| member.host_id).collect();
     members.sort_by_key(|member| hosts.iter().position(|host| *host == member.host_id));
     Ok(members.chunks(layout.ranks()).map(<[_]>::to_vec).collect())
 }
 
-type Reply = Result<Assignment, FormationError>;
+type Reply = Result<Assignment, Problem>;
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
     [PROTOCOL, &serde_json::to_vec(value).expect("the value has only string keys")].concat()
 }
 
-fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, FormationError> {
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
     let json = bytes.strip_prefix(PROTOCOL).ok_or("the ranks of a job must run the same release")?;
-    serde_json::from_slice(json).map_err(|error| FormationError(format!("a rank sent a malformed message: {error}")))
+    serde_json::from_slice(json).map_err(|error| Problem(format!("a rank sent a malformed message: {error}")))
 }
 
 /// Rank 0's part.
@@ -237,7 +225,7 @@ pub struct Coordinator {
     size: usize,
     /// The ranks so far, with their connections.
     members: Vec<(Member, Option<PeerId>)>,
-    failure: Option<FormationError>,
+    failure: Option<Problem>,
 }
 
 impl Coordinator {
@@ -257,28 +245,24 @@ impl Coordinator {
     }
 
     /// Returns the first failure.
-    fn poll(&mut self, timeout: Duration) -> Result<(), FormationError> {
+    fn poll(&mut self, timeout: Duration) -> Result<(), Problem> {
         let (events, mut result) = (self.messenger.poll(timeout).map_err(|error| error.to_string())?, Ok(()));
         events.into_iter().for_each(|(peer, event)| result = result.clone().and(self.on_event(peer, event)));
         result
     }
 
-    fn on_event(&mut self, peer: PeerId, event: Incoming) -> Result<(), FormationError> {
+    fn on_event(&mut self, peer: PeerId, event: Incoming) -> Result<(), Problem> {
         match (event, self.members.iter().position(|(_, id)| *id == Some(peer))) {
             (Incoming::Accepted(hello), _) => {
                 let new: Member = decode(&hello)?;
                 if new.rank as usize >= self.size || self.members.iter().any(|(known, _)| known.rank == new.rank) {
-                    return Err(FormationError(format!(
-                        "{} is not a new rank of this job of {}",
-                        new.name(),
-                        self.size
-                    )));
+                    return Err(Problem(format!("{} is not a new rank of this job of {}", new.name(), self.size)));
                 }
                 self.members.push((new, Some(peer)));
             }
             (Incoming::Closed(reason), Some(index)) => {
                 self.members[index].1 = None;
-                return Err(FormationError(format!("{} is lost: {reason}", self.members[index].0.name())));
+                return Err(Problem(format!("{} is lost: {reason}", self.members[index].0.name())));
             }
             _ => {}
         }
@@ -291,7 +275,7 @@ impl Coordinator {
         let first_id: u64 = rand::random();
         let loaders = loaders(&self.members.iter().map(|(member, _)| member).collect::<Vec<_>>());
         let reply = |rank: u32| -> Reply {
-            let instances = instances.as_ref().map_err(FormationError::clone)?;
+            let instances = instances.as_ref().map_err(Problem::clone)?;
             let place = |(members, number): (&Vec<Member>, u64)| {
                 let (index, instance) = (members.iter().position(|m| m.rank == rank)?, first_id.wrapping_add(number));
                 let (instances, members, loaders) = (instances.len(), members.clone(), loaders.clone());
@@ -310,12 +294,12 @@ impl Coordinator {
         reply(0)
     }
 
-    fn instances(&mut self) -> Result<Vec<Vec<Member>>, FormationError> {
+    fn instances(&mut self) -> Result<Vec<Vec<Member>>, Problem> {
         self.failure.take().map_or(Ok(()), Err)?;
         let is_missing = |rank: &usize| self.members.iter().all(|(member, _)| member.rank as usize != *rank);
         // Instances of one rank do not need each other.
         if let Some(first) = (0..self.size).find(is_missing).filter(|_| self.members[0].0.layout() != Layout::SINGLE) {
-            return Err(FormationError(format!(
+            return Err(Problem(format!(
                 "only {} of {} ranks have joined, and rank {first} has not; all need the same --tensor-parallel-size, \
                  --pipeline-parallel-size and cluster key",
                 self.members.len(),

@@ -13,11 +13,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use distkv_error::Problem;
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Error, PeerId, Transport, Waker};
 
 use super::carrier::Carrier;
-use super::formation::{FormationError, Greeting, Peer};
+use super::formation::{Greeting, Peer};
 use super::group::LEADER;
 use super::watch::{Ending, State, Watch};
 use crate::updates::lock;
@@ -157,7 +158,7 @@ impl Links {
         greeting: Greeting,
         peers: Vec<Peer>,
         Patience { silence, pause }: Patience,
-    ) -> Result<(Self, Vec<Inbox>), FormationError> {
+    ) -> Result<(Self, Vec<Inbox>), Problem> {
         let mut messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
         let watch = Watch::new(name, messenger.waker(), pause);
         let (mut links, mut incoming, mut replies) =

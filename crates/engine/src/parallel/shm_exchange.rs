@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use distkv_error::Problem;
 use distkv_fabric::{Event, PeerId, Transport};
 
-use super::formation::{FormationError, Greeting, Peer};
+use super::formation::{Greeting, Peer};
 use super::watch::{Ending, Watch};
 
 /// Values per message. A rank is at most one piece ahead of another, and two pieces fit in the transport's ring, so no
@@ -50,8 +51,7 @@ impl ShmExchange {
                 pieces: VecDeque::new(),
             })
         };
-        let partners =
-            peers.into_iter().map(partner).collect::<Result<_, FormationError>>().map_err(|e| watch.fail(e))?;
+        let partners = peers.into_iter().map(partner).collect::<Result<_, Problem>>().map_err(|e| watch.fail(e))?;
         let mut this = Self { transport, greeting, partners, watch, spare: Vec::new() };
         this.wait_until(|partner| partner.id.is_some())?;
         this.exchange(0..usize::MAX, |_| &[0.0], |_, _, _| {})?;

@@ -3,14 +3,10 @@
 //! The node sends a [`Job`] and then one [`Task`] at a time. The child ends when its input does.
 
 use distkv_compute::device::cuda::{Feature, Features};
+use distkv_error::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{Subject, Verdict};
-
-/// Why the process of the checks cannot use the GPU.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
-#[error("{0}")]
-pub struct OpenFailed(pub String);
 
 /// The hidden subcommand that runs the child.
 pub const SUBCOMMAND: &str = "check-gpu";
@@ -55,7 +51,7 @@ impl Task {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
     /// The GPU is open and the kernels are loaded, or why not.
-    Opened(Result<(), OpenFailed>),
+    Opened(Result<(), Problem>),
     /// During [`Task::Nccl`]: the id that the first rank has created, or no bytes. The node answers with that id.
     NcclId(Vec<u8>),
     Done(Verdict),

@@ -4,9 +4,10 @@ use std::io::{self, Write};
 use std::sync::mpsc;
 
 use anyhow::{Context, Result};
+use distkv_error::Problem;
 
 use super::Rig;
-use crate::qualify::protocol::{Job, MARKER, OpenFailed, Reply, Task};
+use crate::qualify::protocol::{Job, MARKER, Reply, Task};
 
 /// Runs the tasks that arrive on standard input.
 pub fn run() -> Result<()> {
@@ -18,7 +19,7 @@ pub fn run() -> Result<()> {
     })?;
     let Job { ordinal, subject } = serde_json::from_str(&lines.recv()?).context("invalid job")?;
     let rig = Rig::open(ordinal, subject);
-    reply(&Reply::Opened(rig.as_ref().map(drop).map_err(|error| OpenFailed(error.to_string()))))?;
+    reply(&Reply::Opened(rig.as_ref().map(drop).map_err(|error| Problem(error.to_string()))))?;
     let rig = rig?;
     while let Ok(line) = lines.recv() {
         reply(&Reply::Done(match serde_json::from_str(&line).context("invalid task")? {

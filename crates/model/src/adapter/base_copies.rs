@@ -5,8 +5,8 @@ use std::sync::Arc;
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::disk::StoredFile;
 use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_error::Problem;
 
-use super::InvalidAdapter;
 use crate::load::ModelFiles;
 use crate::weights::Param;
 
@@ -47,7 +47,7 @@ impl BaseCopies {
     }
 
     /// Of a quantized `param`, only the shape is compared.
-    pub fn compare(&self, param: Param, copy: &RawTensor<'_>) -> Result<(), InvalidAdapter> {
+    pub fn compare(&self, param: Param, copy: &RawTensor<'_>) -> Result<(), Problem> {
         let differs = |how: String| {
             let remedy = "merge the adapter into the model with PEFT's merge_and_unload(), and serve the result";
             Err(format!("unsupported: the tensor replaces the model's, {how}; {remedy}").into())

@@ -17,6 +17,7 @@ mod tests;
 use std::collections::HashMap;
 
 use distkv_compute::device::adapters::{AdapterLimits, LowRank};
+use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use half::f16;
 use rand::{Rng, SeedableRng};
@@ -27,17 +28,6 @@ use crate::params::possible_params;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 pub use self::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, peft_weights};
-
-/// What is wrong with one of an adapter's matrices or patterns, or with its encoding.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidAdapter(pub String);
-
-impl<S: Into<String>> From<S> for InvalidAdapter {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
 
 pub struct Adapter {
     id: AdapterId,
@@ -138,12 +128,10 @@ impl Targets {
         }
     }
 
-    fn check_rank(&self, target: Target, rank: usize) -> Result<(), InvalidAdapter> {
+    fn check_rank(&self, target: Target, rank: usize) -> Result<(), Problem> {
         match self.limit(target) {
             _ if rank == 0 => Err("the rank is 0".into()),
-            (limit, option) if rank > limit => {
-                Err(InvalidAdapter(format!("rank {rank} is greater than {option} {limit}")))
-            }
+            (limit, option) if rank > limit => Err(Problem(format!("rank {rank} is greater than {option} {limit}"))),
             _ => Ok(()),
         }
     }
@@ -154,8 +142,8 @@ impl Targets {
     }
 
     /// The inverse of [`Adapter::encode`], for untrusted bytes.
-    pub fn decode(&self, mut bytes: &[u8]) -> Result<Adapter, InvalidAdapter> {
-        fn take<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Result<Vec<T>, InvalidAdapter> {
+    pub fn decode(&self, mut bytes: &[u8]) -> Result<Adapter, Problem> {
+        fn take<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Result<Vec<T>, Problem> {
             let taken = bytes.split_off(..count * size_of::<T>()).ok_or("the adapter is truncated")?;
             let mut values = vec![T::zeroed(); count];
             bytemuck::cast_slice_mut(&mut values).copy_from_slice(taken);

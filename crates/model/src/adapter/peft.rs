@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_error::Problem;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 
 use super::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, Pair, Pairs, Selection, peft_weights, unsupported_tensor};
 use super::peft_config::Config;
-use super::{Adapter, InvalidAdapter, Target, pickle};
+use super::{Adapter, Target, pickle};
 use crate::config::Family;
 use crate::error::{ModelError, Result};
 use crate::safetensors::deepseek_v4_module;
@@ -60,7 +61,7 @@ fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &Safe
     let get = |name: &str| tensors.tensor(name).map_err(|_| ModelError::tensor(file, name, "the tensor is missing"));
     let mut skipped = 0;
     for name in names {
-        let invalid = |problem: InvalidAdapter| ModelError::tensor(file, name, problem.0);
+        let invalid = |problem: Problem| ModelError::tensor(file, name, problem.0);
         let is_in = |modules: &[&str]| name.split('.').any(|module| modules.contains(&module));
         if is_in(&TRAINING_STATE) {
             continue;
@@ -103,7 +104,7 @@ fn pair<'a>(
     config: &Config,
     (name, module): (&str, &str),
     [a, b]: [&TensorView<'a>; 2],
-) -> std::result::Result<(String, Pair<'a>), InvalidAdapter> {
+) -> std::result::Result<(String, Pair<'a>), Problem> {
     let (a, b, mut module) = (matrix(a)?, matrix(b)?, module.to_owned());
     let (mut tensor, mut count) = (usual_name(reader, &module) + ".weight", 1);
     if let Some((experts, layer)) = fused_experts(reader, &module) {
@@ -142,18 +143,18 @@ fn copied_param(reader: &AdapterReader, name: &str) -> Option<Param> {
     [Param::Embedding, Param::LmHead].into_iter().find(|param| tensor_name(reader.params.naming, *param) == tensor)
 }
 
-fn matrix<'a>(tensor: &TensorView<'a>) -> std::result::Result<RawTensor<'a>, InvalidAdapter> {
+fn matrix<'a>(tensor: &TensorView<'a>) -> std::result::Result<RawTensor<'a>, Problem> {
     let dtype = match tensor.dtype() {
         Dtype::F32 => DType::F32,
         Dtype::F16 => DType::F16,
         Dtype::BF16 => DType::Bf16,
-        other => return Err(InvalidAdapter(format!("unsupported: dtype {other:?}"))),
+        other => return Err(Problem(format!("unsupported: dtype {other:?}"))),
     };
     match *tensor.shape() {
         [rows, cols] if rows > 0 && cols > 0 => {
             Ok(RawTensor { dtype, rows, cols, bytes: tensor.data(), stored: None, scales: None })
         }
-        _ => Err(InvalidAdapter(format!("the shape {:?} is not a matrix", tensor.shape()))),
+        _ => Err(Problem(format!("the shape {:?} is not a matrix", tensor.shape()))),
     }
 }
 

@@ -1,9 +1,9 @@
 //! `adapter_config.json`, which says whether an adapter is plain LoRA, and how its updates are scaled.
 
+use distkv_error::Problem;
 use fancy_regex::Regex;
 use serde_json::Value;
 
-use super::InvalidAdapter;
 use crate::error::{ModelError, Result};
 use crate::fields::{Fields, show};
 
@@ -58,7 +58,7 @@ impl ByModule {
     }
 
     /// Fails if a pattern backtracks too much.
-    pub fn get(&self, module: &str) -> std::result::Result<f64, InvalidAdapter> {
+    pub fn get(&self, module: &str) -> std::result::Result<f64, Problem> {
         for (regex, value) in &self.0 {
             if regex.is_match(module).map_err(|error| format!("cannot match the pattern `{regex}`: {error}"))? {
                 return Ok(*value);

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_compute::device::LayerAttention;
+use distkv_error::Problem;
 use distkv_kv::groups::{LocalGroups, Windows};
 use distkv_kv::rblock::{KvDtype, KvShape};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,6 @@ use super::stages::{self, StageWeights};
 use super::tensor::TensorSplit;
 use super::{Layout, LayoutError, Share, max_stages, tensor_sizes};
 use crate::config::{Mixer, ModelConfig};
-use crate::error::Indivisible;
 use crate::params::possible_params;
 use crate::weights::{LayerParam, Param, WeightSource};
 
@@ -86,7 +86,7 @@ impl Partition {
         Ok(self)
     }
 
-    fn divide_tokens(&self, token_ranks: usize) -> Result<TensorSplit, Indivisible> {
+    fn divide_tokens(&self, token_ranks: usize) -> Result<TensorSplit, Problem> {
         let split = self.split.divide_tokens(&self.model, token_ranks)?;
         // The scheduler needs the instance's whole blocks to see all their tokens.
         match token_ranks == 1 || (Self { split, ..self.clone() }).has_whole_blocks() {

@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
+use distkv_error::Problem;
+
 use crate::config::ModelConfig;
-use crate::error::Indivisible;
 
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
@@ -25,7 +26,7 @@ fn last_start(config: &ModelConfig) -> usize {
 }
 
 /// The error says why the model cannot have this many stages.
-pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), Indivisible> {
+pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), Problem> {
     match (stages, why_indivisible(config), max_stages(config)) {
         (0, ..) => Err("an instance needs at least one stage".into()),
         (2.., Some(reason), _) => Err(reason.into()),
@@ -35,7 +36,7 @@ pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), Indivisib
                 Some(_) => "an indexer whose layer and all later ones use no latents of earlier layers",
                 None => "an attention layer",
             };
-            Err(Indivisible(format!("each stage needs {needed}, and the model has {max}")))
+            Err(Problem(format!("each stage needs {needed}, and the model has {max}")))
         }
         _ => Ok(()),
     }

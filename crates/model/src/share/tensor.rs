@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use distkv_compute::device::{AttentionShape, UpdateRule};
+use distkv_error::Problem;
 
 use super::cut::block_len;
 use crate::config::{Head, Mixer, ModelConfig};
-use crate::error::Indivisible;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 /// Where possible, a matrix is divided at a multiple of this, which fills the GEMM kernels' tiles.
@@ -35,7 +35,7 @@ impl TensorSplit {
     pub const NONE: Self = Self { ranks: 1, token_ranks: 1, divides_queries: false, dense_unit: 1, shared_unit: 1 };
 
     /// The error says why the model cannot be divided among this many ranks.
-    pub fn new(config: &ModelConfig, weights: &dyn WeightSource, ranks: usize) -> Result<Self, Indivisible> {
+    pub fn new(config: &ModelConfig, weights: &dyn WeightSource, ranks: usize) -> Result<Self, Problem> {
         match ranks {
             0 => return Err("a stage needs at least one rank".into()),
             1 => return Ok(Self::NONE),
@@ -62,9 +62,9 @@ impl TensorSplit {
     }
 
     /// Makes `token_ranks` of the ranks that would store the same KV head divide its tokens.
-    pub fn divide_tokens(self, config: &ModelConfig, token_ranks: usize) -> Result<Self, Indivisible> {
+    pub fn divide_tokens(self, config: &ModelConfig, token_ranks: usize) -> Result<Self, Problem> {
         if !self.ranks.is_multiple_of(token_ranks) {
-            return Err(Indivisible(format!("it does not divide the tensor-parallel size {}", self.ranks)));
+            return Err(Problem(format!("it does not divide the tensor-parallel size {}", self.ranks)));
         }
         // Latents are always divided among all ranks.
         if token_ranks == 1 || config.divides_latents() {
@@ -77,14 +77,14 @@ impl TensorSplit {
         let copies = (self.ranks / kv_heads).max(1);
         if !copies.is_multiple_of(token_ranks) {
             let ranks = if copies == 1 { "only one rank".into() } else { format!("{copies} ranks") };
-            return Err(Indivisible(format!("each of the model's {kv_heads} KV heads is on {ranks}")));
+            return Err(Problem(format!("each of the model's {kv_heads} KV heads is on {ranks}")));
         }
         let groups = self.ranks / token_ranks;
         for layer in config.attention_layers() {
             check_kv_heads(layer.heads.kv_heads, groups)?;
             // See `KvShape::joined`.
             if !layer.heads.head_dim.is_multiple_of(token_ranks) {
-                return Err(Indivisible(format!("it does not divide the head dimension {}", layer.heads.head_dim)));
+                return Err(Problem(format!("it does not divide the head dimension {}", layer.heads.head_dim)));
             }
         }
         check_widths(config, groups).map(|()| Self { token_ranks, ..self })
@@ -166,23 +166,23 @@ fn narrow_heads(heads: AttentionShape, groups: usize) -> AttentionShape {
     AttentionShape { heads: heads.heads / groups, kv_heads: heads.kv_heads.div_ceil(groups), ..heads }
 }
 
-fn check_kv_heads(kv_heads: usize, groups: usize) -> Result<(), Indivisible> {
+fn check_kv_heads(kv_heads: usize, groups: usize) -> Result<(), Problem> {
     match kv_heads.is_multiple_of(groups) || groups.is_multiple_of(kv_heads) {
         true => Ok(()),
-        false => Err(Indivisible(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"))),
+        false => Err(Problem(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"))),
     }
 }
 
 /// Narrower layers are packed into the pool layers of the widest.
-fn check_widths(config: &ModelConfig, groups: usize) -> Result<(), Indivisible> {
+fn check_widths(config: &ModelConfig, groups: usize) -> Result<(), Problem> {
     let widths = || config.attention_layers().map(|layer| narrow_heads(layer.heads, groups).kv_width());
     let widest = widths().max().unwrap_or(0);
     widths().find(|width| !widest.is_multiple_of(*width)).map_or(Ok(()), |width| {
-        Err(Indivisible(format!("a rank's layers would have keys of {width} and {widest} elements in one KV pool")))
+        Err(Problem(format!("a rank's layers would have keys of {width} and {widest} elements in one KV pool")))
     })
 }
 
-fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), Indivisible> {
+fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), Problem> {
     let divides = |count: usize, what: &str| match count.is_multiple_of(ranks) {
         true => Ok(()),
         false => Err(format!("it does not divide the model's {count} {what}")),
@@ -208,6 +208,6 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), I
     }
 }
 
-fn at_least(count: usize, what: &str, ranks: usize) -> Result<(), Indivisible> {
-    if count >= ranks { Ok(()) } else { Err(Indivisible(format!("the model has only {count} {what}"))) }
+fn at_least(count: usize, what: &str, ranks: usize) -> Result<(), Problem> {
+    if count >= ranks { Ok(()) } else { Err(Problem(format!("the model has only {count} {what}"))) }
 }

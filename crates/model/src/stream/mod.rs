@@ -12,8 +12,9 @@ use std::ops::{Deref, Range};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
-use distkv_compute::device::disk::{ReadError, StoredFile};
+use distkv_compute::device::disk::StoredFile;
 use distkv_compute::progress::{self, Progress};
+use distkv_error::Problem;
 use memmap2::{Advice, MmapMut};
 use rayon::prelude::*;
 
@@ -32,7 +33,7 @@ pub const READ_THREADS: usize = 16;
 /// Supplies a file's bytes from somewhere other than the file system, such as another rank.
 pub trait ChunkSource: Send + Sync {
     /// Like [`StoredFile::read`], for at most [`CHUNK_BYTES`]. Called from many threads at once.
-    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), ReadError>;
+    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), Problem>;
 }
 
 /// The files that hold a model's parameters, in an order that depends only on the model.
@@ -42,7 +43,7 @@ pub fn files(config: &ModelConfig, source: &dyn WeightSource) -> Vec<Arc<StoredF
 
 /// For each extent and chunk that was read, the [`crcs`] of its bytes.
 pub type Checksums = Vec<((usize, usize), Vec<u32>)>;
-type SpanResult = Result<(MmapMut, Checksums), ReadError>;
+type SpanResult = Result<(MmapMut, Checksums), Problem>;
 
 /// The bytes of a tensor, as read.
 pub(super) struct TensorBytes(Arc<MmapMut>, Range<usize>);
@@ -91,7 +92,7 @@ impl WeightStream {
         source: &dyn WeightSource,
         share: &Share,
         chunk_source: Option<Arc<dyn ChunkSource>>,
-    ) -> Result<Self, ReadError> {
+    ) -> Result<Self, Problem> {
         let plan = ReadPlan::new(share.model(), source);
         let slots = slots(&plan, source, share);
         let chunks: usize = slots.iter().map(|slot| slot.chunks.len()).sum();
@@ -110,7 +111,7 @@ impl WeightStream {
 
     /// The bytes of the repack inputs of a parameter that the share holds, or else of its tensor, of which only the
     /// share's rows are valid. Empty if the parameter is not stored in a file.
-    pub(super) fn take(&mut self, param: Param) -> Result<Vec<TensorBytes>, ReadError> {
+    pub(super) fn take(&mut self, param: Param) -> Result<Vec<TensorBytes>, Problem> {
         let (plan, is_first_use) = (self.plan.clone(), self.taken.insert(param));
         let take_extent = |&extent: &usize| {
             let index = self.slots.binary_search_by_key(&plan.extents[extent].span, |slot| slot.span);
@@ -125,7 +126,7 @@ impl WeightStream {
     }
 
     /// Reads what the loader has not asked for, and returns the checksums of the whole share.
-    pub fn finish(&mut self) -> Result<Checksums, ReadError> {
+    pub fn finish(&mut self) -> Result<Checksums, Problem> {
         for index in 0..self.slots.len() {
             if index >= self.next || matches!(self.slots[index].buffer, Buffer::Reading(_)) {
                 self.wait_for(index)?;
@@ -141,7 +142,7 @@ impl WeightStream {
         config: &ModelConfig,
         source: &dyn WeightSource,
         shares: Vec<Checksums>,
-    ) -> Result<[u8; 32], ReadError> {
+    ) -> Result<[u8; 32], Problem> {
         let mut all = BTreeMap::new();
         for (chunk, checksums) in shares.into_iter().flatten() {
             if *all.entry(chunk).or_insert_with(|| checksums.clone()) != checksums {
@@ -159,7 +160,7 @@ impl WeightStream {
     }
 
     /// Takes the slot's buffer, after starting the reads up to [`READ_AHEAD_BYTES`] beyond it.
-    fn wait_for(&mut self, index: usize) -> Result<Arc<MmapMut>, ReadError> {
+    fn wait_for(&mut self, index: usize) -> Result<Arc<MmapMut>, Problem> {
         // The largest tensor is in memory twice while it is converted, so the rest of a small model must not be there too.
         let total = self.slots.last().map_or(0, |slot| slot.end);
         let limit = self.slots[index].end + READ_AHEAD_BYTES.min(total.div_ceil(4));
@@ -242,6 +243,6 @@ fn read_span(
         Ok(span.extents.iter().map(of_extent).collect())
     };
     let wanted = buffer.par_chunks_mut(CHUNK_BYTES).enumerate().with_max_len(1).filter(|(chunk, _)| chunks[*chunk]);
-    let checksums: Vec<Checksums> = wanted.map(read_chunk).collect::<Result<_, ReadError>>()?;
+    let checksums: Vec<Checksums> = wanted.map(read_chunk).collect::<Result<_, Problem>>()?;
     Ok((buffer, checksums.concat()))
 }

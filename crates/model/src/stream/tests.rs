@@ -3,6 +3,7 @@ use std::sync::Mutex;
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions};
 use distkv_compute::device::tensor::DType;
+use distkv_error::Problem;
 use distkv_kv::rblock::KvDtype;
 use serde_json::{Value, json};
 
@@ -18,7 +19,7 @@ use crate::transformer::Transformer;
 struct Recorder(Mutex<Vec<Range<u64>>>);
 
 impl ChunkSource for Recorder {
-    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), ReadError> {
+    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), Problem> {
         self.0.lock().unwrap().push(offset..offset + to.len() as u64);
         file.read(to, offset)
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::tensor::DType;
+use distkv_error::Problem;
 use safetensors::{Dtype, SafeTensors};
 
 use super::config::{LIMITS, Shape, TowerConfig};
@@ -16,11 +17,6 @@ use crate::mapping::Mapping;
 use crate::owned::{CowTensor, OwnedTensor};
 use crate::params::Extent;
 use crate::safetensors::weight_files;
-
-/// A tensor does not have the shape that it must have.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-struct ShapeMismatch(pub String);
 
 /// How a file stores a weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,13 +180,13 @@ fn extent(
     found: &[usize],
     expected: &[usize],
     (start, len): (usize, usize),
-) -> std::result::Result<Extent, ShapeMismatch> {
+) -> std::result::Result<Extent, Problem> {
     let (rows, elements) = (if expected.len() > 1 { expected[0] } else { 1 }, expected.iter().product::<usize>());
     if !found.iter().filter(|size| **size != 1).eq(expected.iter().filter(|size| **size != 1)) {
-        return Err(ShapeMismatch(format!("found shape {found:?}, but the configuration requires {expected:?}")));
+        return Err(Problem(format!("found shape {found:?}, but the configuration requires {expected:?}")));
     }
     if dtype.bytes(elements / rows).and_then(|row| row.checked_mul(rows)) != Some(len) {
-        return Err(ShapeMismatch(format!("{len} bytes do not match its shape")));
+        return Err(Problem(format!("{len} bytes do not match its shape")));
     }
     Ok(Extent { dtype, rows, cols: elements / rows, start, len })
 }

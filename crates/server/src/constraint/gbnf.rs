@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Write as _;
 
-use distkv_model::structured_output::GrammarError;
+use distkv_error::Problem;
 
 use super::literal;
 
@@ -16,7 +16,7 @@ enum Token {
 }
 
 /// Converts `grammar`, renaming its `root` rule to `form`.
-pub(super) fn to_lark(grammar: &str) -> Result<String, GrammarError> {
+pub(super) fn to_lark(grammar: &str) -> Result<String, Problem> {
     let tokens = tokenize(grammar)?;
     let mut names = HashMap::from([("root", "form".to_owned())]);
     let defined = tokens.windows(2).filter_map(|pair| match pair {
@@ -51,7 +51,7 @@ pub(super) fn to_lark(grammar: &str) -> Result<String, GrammarError> {
     Ok(out)
 }
 
-fn tokenize(grammar: &str) -> Result<Vec<Token>, GrammarError> {
+fn tokenize(grammar: &str) -> Result<Vec<Token>, Problem> {
     let mut tokens = Vec::new();
     let mut rest = grammar;
     while let Some(c) = rest.chars().next() {
@@ -93,7 +93,7 @@ fn tokenize(grammar: &str) -> Result<Vec<Token>, GrammarError> {
                 tokens.push(Token::Name(name.to_owned()));
                 after
             }
-            c => return Err(GrammarError(format!("the grammar has an unexpected character {c:?}"))),
+            c => return Err(Problem(format!("the grammar has an unexpected character {c:?}"))),
         };
     }
     Ok(tokens)
@@ -103,7 +103,7 @@ fn tokenize(grammar: &str) -> Result<Vec<Token>, GrammarError> {
 type Characters = Vec<(char, bool)>;
 
 /// Unescapes characters up to the delimiter `end`; also returns the remaining input.
-fn read_until(from: &str, end: char) -> Result<(Characters, &str), GrammarError> {
+fn read_until(from: &str, end: char) -> Result<(Characters, &str), Problem> {
     let mut out = Vec::new();
     let mut chars = from.char_indices();
     while let Some((at, c)) = chars.next() {
@@ -135,11 +135,11 @@ fn read_until(from: &str, end: char) -> Result<(Characters, &str), GrammarError>
         };
         out.push((c, true));
     }
-    Err(GrammarError(format!("a literal or character class is missing its closing {end}")))
+    Err(Problem(format!("a literal or character class is missing its closing {end}")))
 }
 
 /// Converts a character class to a regular expression.
-fn class(from: &str) -> Result<(String, &str), GrammarError> {
+fn class(from: &str) -> Result<(String, &str), Problem> {
     let (mut chars, after) = read_until(from, ']')?;
     let mut out = String::from("/[");
     if chars.first() == Some(&('^', false)) {

@@ -8,7 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use distkv_model::structured_output::{GrammarError, MAX_GRAMMAR, regex_rule};
+use distkv_error::Problem;
+use distkv_model::structured_output::{MAX_GRAMMAR, regex_rule};
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind, Repetition};
 use serde_json::Value;
 
@@ -40,14 +41,14 @@ pub(crate) struct TextGrammar {
 }
 
 impl TextGrammar {
-    pub(crate) fn regex(regex: &str) -> Result<Self, GrammarError> {
+    pub(crate) fn regex(regex: &str) -> Result<Self, Problem> {
         Self::lark(&format!("start: {}", regex_rule(regex)))
     }
 
     /// The error says what is wrong with `source`. Faults in its rules are found only when it is compiled.
-    pub(crate) fn lark(source: &str) -> Result<Self, GrammarError> {
+    pub(crate) fn lark(source: &str) -> Result<Self, Problem> {
         if source.len() > MAX_GRAMMAR {
-            return Err(GrammarError(format!("it has {} bytes; at most {MAX_GRAMMAR} are allowed", source.len())));
+            return Err(Problem(format!("it has {} bytes; at most {MAX_GRAMMAR} are allowed", source.len())));
         }
         let tokens = tokenize(source)?;
         let is_regular = is_regular(&tokens);
@@ -59,7 +60,7 @@ impl TextGrammar {
                 Token::Name(text) | Token::Definition(text) | Token::Other(text) => Ok((*text).to_owned()),
                 Token::Regex(regex) => terminal_rule(regex, escapes),
             };
-            tokens.iter().map(token).collect::<Result<String, GrammarError>>()
+            tokens.iter().map(token).collect::<Result<String, Problem>>()
         };
         Ok(Self { plain: write(false)?, escaped: write(true)?, is_regular })
     }
@@ -95,7 +96,7 @@ enum Token<'a> {
     Other(&'a str),
 }
 
-fn tokenize(source: &str) -> Result<Vec<Token<'_>>, GrammarError> {
+fn tokenize(source: &str) -> Result<Vec<Token<'_>>, Problem> {
     let (mut tokens, mut rest, mut starts_line) = (Vec::new(), source, true);
     while let Some(first) = rest.chars().next() {
         let line = &rest[..rest.find('\n').unwrap_or(rest.len())];
@@ -113,7 +114,7 @@ fn tokenize(source: &str) -> Result<Vec<Token<'_>>, GrammarError> {
                 match directive {
                     "%import" => import(&line[directive.len()..], &mut tokens)?,
                     "%ignore" => tokens.push(Token::Other(directive)),
-                    _ => return Err(GrammarError(format!("`{directive}` is not supported"))),
+                    _ => return Err(Problem(format!("`{directive}` is not supported"))),
                 }
             }
             '-' if rest.starts_with("->") => {
@@ -140,7 +141,7 @@ fn name(text: &str) -> &str {
 }
 
 /// Rewrites the operand of `%import`: `common.A`, `common.A -> B` or `common (A, B)`.
-fn import<'a>(operand: &'a str, tokens: &mut Vec<Token<'a>>) -> Result<(), GrammarError> {
+fn import<'a>(operand: &'a str, tokens: &mut Vec<Token<'a>>) -> Result<(), Problem> {
     let operand = operand.split(['#', '/']).next().unwrap_or_default().trim();
     let names = operand.strip_prefix("common").ok_or("only terminals of `common` can be imported")?;
     for item in names.trim_matches([' ', '.', '(', ')']).split(',') {
@@ -176,7 +177,7 @@ fn is_regular(tokens: &[Token<'_>]) -> bool {
 }
 
 /// Reads the string, range or regex that `text` starts with. Returns it as a regex, and the text after it.
-fn terminal(text: &str) -> Result<(String, &str), GrammarError> {
+fn terminal(text: &str) -> Result<(String, &str), Problem> {
     let (token, after) = delimited(text)?;
     if text.starts_with('/') {
         let rest = after.trim_start_matches(['i', 'm', 's', 'u', 'x']);
@@ -200,7 +201,7 @@ fn terminal(text: &str) -> Result<(String, &str), GrammarError> {
 }
 
 /// Splits `text` after the next unescaped occurrence of its first character.
-fn delimited(text: &str) -> Result<(&str, &str), GrammarError> {
+fn delimited(text: &str) -> Result<(&str, &str), Problem> {
     let mut chars = text.char_indices();
     let delimiter = chars.next().map(|(_, c)| c).filter(|c| ['"', '/'].contains(c));
     while let Some((at, c)) = chars.next() {
@@ -213,7 +214,7 @@ fn delimited(text: &str) -> Result<(&str, &str), GrammarError> {
     Err("a string or a regex is not terminated".into())
 }
 
-fn terminal_rule(regex: &str, escapes: bool) -> Result<String, GrammarError> {
+fn terminal_rule(regex: &str, escapes: bool) -> Result<String, Problem> {
     let parsed = regex_syntax::parse(regex).map_err(|error| {
         let error = error.to_string();
         format!("/{regex}/ is invalid: {}", error.lines().last().unwrap_or_default().trim_start_matches("error: "))
@@ -222,7 +223,7 @@ fn terminal_rule(regex: &str, escapes: bool) -> Result<String, GrammarError> {
 }
 
 /// `regex` without its anchors. With `escapes`, it matches the JSON-escaped form of each text instead.
-fn rewritten(regex: &Hir, escapes: bool) -> Result<Hir, GrammarError> {
+fn rewritten(regex: &Hir, escapes: bool) -> Result<Hir, Problem> {
     let all = |parts: &[Hir]| parts.iter().map(|part| rewritten(part, escapes)).collect::<Result<Vec<_>, _>>();
     Ok(match regex.kind() {
         HirKind::Empty => Hir::empty(),

@@ -14,8 +14,9 @@ use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::residency_row::{Footprint, ModelId, ResidencyRow, Room, SeatRow};
 use distkv_cluster::dispatch::message::Refusal;
 use distkv_cluster::residency::price::Survey;
-use distkv_cluster::residency::{Grant, Input, Listed, LoadFailed, Request, Residency, ResidencyAction, Ticket};
+use distkv_cluster::residency::{Grant, Input, Listed, Request, Residency, ResidencyAction, Ticket};
 use distkv_engine::engine::Rejected;
+use distkv_error::Problem;
 use distkv_kv::rblock::NodeId;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -207,7 +208,7 @@ impl Residence {
     }
 
     /// A `result` has the function that keeps the files. It is not called if the list has changed meanwhile.
-    pub fn opened(&self, Opening { model, abandoned }: Opening, result: Result<impl FnOnce(), LoadFailed>) {
+    pub fn opened(&self, Opening { model, abandoned }: Opening, result: Result<impl FnOnce(), Problem>) {
         // A resident model may be closed next, which has to see its latest loans.
         self.tick();
         let mut inner = self.lock();
@@ -227,7 +228,7 @@ impl Residence {
     }
 
     /// `took` is the time of the load.
-    pub fn loaded(&self, model: usize, took: Duration, result: Result<(), LoadFailed>) {
+    pub fn loaded(&self, model: usize, took: Duration, result: Result<(), Problem>) {
         self.counters.count_load(&self.name(model), took, &result);
         self.feed(Input::Loaded(result));
     }

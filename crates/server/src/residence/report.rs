@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use distkv_cluster::control::residency_row::Stage;
-use distkv_cluster::residency::LoadFailed;
+use distkv_error::Problem;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -43,11 +43,11 @@ impl Default for Counters {
 }
 
 impl Counters {
-    pub fn count_failure(&self, model: &str, result: &Result<(), LoadFailed>) {
+    pub fn count_failure(&self, model: &str, result: &Result<(), Problem>) {
         self.failures.get_or_create(&label(model)).inc_by(result.is_err().into());
     }
 
-    pub fn count_load(&self, model: &str, took: Duration, result: &Result<(), LoadFailed>) {
+    pub fn count_load(&self, model: &str, took: Duration, result: &Result<(), Problem>) {
         self.loads.get_or_create(&label(model)).inc_by(result.is_ok().into());
         self.count_failure(model, result);
         self.swapping.inc_by(took.as_secs_f64());

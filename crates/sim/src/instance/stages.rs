@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use distkv_kv::table::{BlockRef, BrokenInvariant, RBlockTable, State};
+use distkv_error::Problem;
+use distkv_kv::table::{BlockRef, RBlockTable, State};
 use distkv_schedule::batch::Batch;
 use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::sequence::SeqId;
@@ -31,15 +32,13 @@ pub struct InFlight {
 
 impl InFlight {
     /// Checks that no block of the step has been released.
-    pub fn check(&self, table: &RBlockTable) -> Result<(), BrokenInvariant> {
+    pub fn check(&self, table: &RBlockTable) -> Result<(), Problem> {
         let is_held = |block: &&BlockRef| {
             table.is_unchanged(**block)
                 && table.entry(block.index).is_some_and(|it| matches!(it.state, State::Held { .. }))
         };
         match self.blocks.iter().find(|block| !is_held(block)) {
-            Some(block) => {
-                Err(BrokenInvariant(format!("block {} was released, but a later stage still uses it", block.index)))
-            }
+            Some(block) => Err(Problem(format!("block {} was released, but a later stage still uses it", block.index))),
             None => Ok(()),
         }
     }

@@ -10,9 +10,9 @@ use distkv_cluster::control::row::Row;
 use distkv_cluster::dispatch::message::Refusal;
 use distkv_cluster::residency::price::Survey;
 use distkv_cluster::residency::{
-    Grant, Input, LOAN_PATIENCE, Listed, LoadFailed, LoanWait, Residency, ResidencyAction, Ticket, lends_to_neighbor,
+    Grant, Input, LOAN_PATIENCE, Listed, LoanWait, Residency, ResidencyAction, Ticket, lends_to_neighbor,
 };
-use distkv_kv::table::BrokenInvariant;
+use distkv_error::Problem;
 
 use super::Context;
 use super::view::model_id;
@@ -301,7 +301,7 @@ impl Lifecycle {
                 return false;
             }
             Work::Loading { .. } if fault == Some(LoadFault::Fail) => {
-                self.residency.handle(now, Input::Loaded(Err(LoadFailed("a planned fault".into()))));
+                self.residency.handle(now, Input::Loaded(Err(Problem("a planned fault".into()))));
                 None
             }
             Work::Loading { name, grant, .. } => {
@@ -353,7 +353,7 @@ impl Lifecycle {
     }
 
     /// `names` are those of the instances in the node's seats.
-    pub(super) fn check(&self, names: &[Option<usize>]) -> Result<(), BrokenInvariant> {
+    pub(super) fn check(&self, names: &[Option<usize>]) -> Result<(), Problem> {
         let mut serving = self.residency.on_device().filter(|name| self.residency.serves(*name));
         if serving.any(|name| names[self.seat_of(name)] != Some(name)) {
             return Err("the node admits requests for a model that it has not loaded".into());

@@ -15,9 +15,9 @@ use distkv_cluster::dispatch::{
 use distkv_cluster::residency::{self, Input};
 use distkv_cluster::updates::message::UpdateError;
 use distkv_cluster::updates::state::{Key, Value};
+use distkv_error::Problem;
 use distkv_kv::name::BlockName;
 use distkv_kv::rblock::NodeId;
-use distkv_kv::table::BrokenInvariant;
 use distkv_schedule::failure::Rejected;
 use distkv_schedule::sequence::SeqId;
 use serde::{Deserialize, Serialize};
@@ -312,12 +312,10 @@ impl Path {
     }
 
     /// `names` are those of the instances in the node's seats.
-    pub fn check(&self, names: &[Option<usize>]) -> Result<(), BrokenInvariant> {
+    pub fn check(&self, names: &[Option<usize>]) -> Result<(), Problem> {
         let offers = self.incoming.iter().flat_map(|(conn, link)| link.runner.offers().map(|id| (*conn, id)));
         if !offers.eq(self.runs.keys().copied()) {
-            return Err(BrokenInvariant(
-                "a request is in an engine or a queue, but its runner does not know it".into(),
-            ));
+            return Err(Problem("a request is in an engine or a queue, but its runner does not know it".into()));
         }
         self.lifecycle.check(names)?;
         self.dispatcher.check()

@@ -7,9 +7,9 @@ use distkv_cluster::control::row::UpdateRow;
 use distkv_cluster::updates::message::{Call, UpdateError};
 use distkv_cluster::updates::state::{Hash, INITIAL_VERSION, Key, PauseMode, Value, short_hash};
 use distkv_cluster::updates::{Input, Replica, Serving, UpdateAction};
+use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
-use distkv_kv::table::BrokenInvariant;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -155,7 +155,7 @@ impl Member {
     }
 
     /// Checks that the engine does what the state says.
-    pub fn check(&self) -> Result<(), BrokenInvariant> {
+    pub fn check(&self) -> Result<(), Problem> {
         let (state, device) = (self.replica.state(), self.device);
         let desired = number(&state.get(&Key::Weights).target().value);
         if let Serving::Version(version) = &self.serving {

@@ -1,7 +1,7 @@
 //! How the baselines assign requests to instances.
 
+use distkv_error::Problem;
 use distkv_kv::name::BlockName;
-use distkv_kv::table::BrokenInvariant;
 
 use super::{Node, World};
 use crate::network::Slot;
@@ -38,7 +38,7 @@ impl World {
     }
 
     /// Gives the oldest requests to instances that can start them at once. Of several, it takes the least loaded.
-    pub(super) fn feed_from_central_queue(&mut self) -> Result<(), BrokenInvariant> {
+    pub(super) fn feed_from_central_queue(&mut self) -> Result<(), Problem> {
         while let Some(&index) = self.central.front()
             && let Some(slot) = self.least_loaded_of(self.responsive().filter(|slot| self.can_start(*slot, index)))
         {

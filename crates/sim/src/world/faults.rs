@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_kv::table::BrokenInvariant;
+use distkv_error::Problem;
 
 use super::{Event, Node, World};
 use crate::clients::State;
@@ -65,7 +65,7 @@ impl World {
         self.nodes[slot].impairment.holds(now, arrival)
     }
 
-    pub(super) fn begin_fault(&mut self, timed: Timed) -> Result<(), BrokenInvariant> {
+    pub(super) fn begin_fault(&mut self, timed: Timed) -> Result<(), Problem> {
         let end = self.now + timed.end() - Duration::from_millis(timed.at_ms);
         match timed.fault {
             Fault::Update { .. } => {}
@@ -101,7 +101,7 @@ impl World {
         self.push(self.now + back, Event::Restart(node));
     }
 
-    pub(super) fn fault(&mut self, fault: Fault) -> Result<(), BrokenInvariant> {
+    pub(super) fn fault(&mut self, fault: Fault) -> Result<(), Problem> {
         let ms = Duration::from_millis;
         match fault {
             Fault::Crash { node, back_ms } => {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use distkv_kv::table::BrokenInvariant;
+use distkv_error::Problem;
 
 use super::{Event, World};
 use crate::config::Config;
@@ -50,7 +50,7 @@ impl Gateway {
 
 impl World {
     /// It prefers to replace a model that has no requests.
-    pub(super) fn through_gateway(&mut self, index: usize) -> Result<(), BrokenInvariant> {
+    pub(super) fn through_gateway(&mut self, index: usize) -> Result<(), Problem> {
         let (name, gateway, nodes) = (self.config.name_of(index), &mut self.gateway, &self.nodes);
         let requests = |slot: Slot| nodes[slot].requests.len();
         if gateway.backends.iter().all(|backend| backend.name != name) {
@@ -74,7 +74,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn tick_gateway(&mut self) -> Result<(), BrokenInvariant> {
+    pub(super) fn tick_gateway(&mut self) -> Result<(), Problem> {
         for slot in 0..self.nodes.len() {
             let (backend, paths) = (&mut self.gateway.backends[slot], &self.config.paths);
             match backend.work {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use distkv_cluster::control::controller::Input;
 use distkv_cluster::control::residency_row::SeatRow;
 use distkv_cluster::residency::Grant;
+use distkv_error::Problem;
 use distkv_kv::rblock::InstanceId;
-use distkv_kv::table::BrokenInvariant;
 use rand::Rng;
 
 use super::{Event, World};
@@ -19,11 +19,7 @@ use crate::path::{Change, Context, Path};
 
 impl World {
     /// Runs `act` on an instance, and executes the resulting actions.
-    pub(super) fn drive(
-        &mut self,
-        slot: Slot,
-        act: impl FnOnce(&mut Instance, Duration),
-    ) -> Result<(), BrokenInvariant> {
+    pub(super) fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), Problem> {
         let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
         act(it, self.now);
         self.settle(self.config.place_of(slot).0, false)
@@ -34,7 +30,7 @@ impl World {
         &mut self,
         slot: Slot,
         act: impl FnOnce(&mut Path, &mut Context<'_>),
-    ) -> Result<(), BrokenInvariant> {
+    ) -> Result<(), Problem> {
         self.with_path(slot, act).map_or(Ok(()), |()| self.settle(slot, true))
     }
 
@@ -50,7 +46,7 @@ impl World {
     }
 
     /// Executes a node's actions until it has no more, and schedules its timers.
-    fn settle(&mut self, slot: Slot, mut has_news: bool) -> Result<(), BrokenInvariant> {
+    fn settle(&mut self, slot: Slot, mut has_news: bool) -> Result<(), Problem> {
         let mut has_run_path = false;
         while let Some(id) = self.nodes[slot].instance.as_ref().map(|it| it.id) {
             let settle = |path: &mut Path, cx: &mut Context<'_>| {
@@ -116,7 +112,7 @@ impl World {
         timer.into_iter().for_each(|at| self.push(at, Event::Timer(slot)));
     }
 
-    fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), BrokenInvariant> {
+    fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), Problem> {
         let (slot, now, rng) = (slot_of_instance(from), self.now, &mut self.rng);
         match action {
             SimAction::Dial { to, port, ask } => {
@@ -150,9 +146,7 @@ impl World {
             SimAction::Output { seq, request, output } => return self.engine_output(slot, (seq, request), output),
             SimAction::Exhausted { request, tokens } => return self.exhausted(request, from, tokens),
             SimAction::Avoided { time, reason } if self.config.truncates && self.liveness.is_calm(now) => {
-                return Err(BrokenInvariant(format!(
-                    "{slot} avoids a creditor for {time:?} without a fault: {reason}"
-                )));
+                return Err(Problem(format!("{slot} avoids a creditor for {time:?} without a fault: {reason}")));
             }
             SimAction::Avoided { time, .. } => {
                 self.report.avoidances += 1;
@@ -167,12 +161,12 @@ impl World {
                 // An idle lane closes when its creditor is unloaded.
                 let present = self.nodes[slot_of_instance(creditor)].instance.as_ref().map(|it| it.id);
                 if self.config.truncates && self.liveness.is_calm(now) && present == Some(creditor.owner()) {
-                    return Err(BrokenInvariant(format!("{slot} lost {creditor}: {reason}, without a fault")));
+                    return Err(Problem(format!("{slot} lost {creditor}: {reason}, without a fault")));
                 }
                 self.note(format_args!("{slot}: lost {creditor}: {reason}"));
             }
             SimAction::Stuck(waiter) if self.liveness.is_calm(now) => {
-                return Err(BrokenInvariant(format!("{slot} reports {waiter:?}")));
+                return Err(Problem(format!("{slot} reports {waiter:?}")));
             }
             SimAction::Stuck(_) => {}
             SimAction::Log(line) => self.note(format_args!("{slot}: {line}")),
@@ -180,7 +174,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn restart(&mut self, slot: Slot) -> Result<(), BrokenInvariant> {
+    pub(super) fn restart(&mut self, slot: Slot) -> Result<(), Problem> {
         if self.nodes[slot].instance.is_some() {
             return Ok(());
         }
@@ -237,7 +231,7 @@ impl World {
     }
 
     /// Checks that no request runs in two places whose output its ingress reads, nor in one that it does not know of.
-    pub(super) fn check_places(&self) -> Result<(), BrokenInvariant> {
+    pub(super) fn check_places(&self) -> Result<(), Problem> {
         let mut running = BTreeSet::new();
         for (slot, path) in self.nodes.iter().enumerate().filter_map(|(slot, node)| Some((slot, node.path.as_ref()?))) {
             for (ingress, conn, offer) in path.offers() {
@@ -248,9 +242,7 @@ impl World {
                 let known = home.dispatcher.offer_of(offer.request).map(|(node, id)| (slot_of_node(node), id));
                 if !running.insert(offer.request) || known != Some((slot, offer)) {
                     let index = self.sent[offer.request as usize];
-                    return Err(BrokenInvariant(format!(
-                        "request {index} runs at {slot}, but its ingress has {known:?}"
-                    )));
+                    return Err(Problem(format!("request {index} runs at {slot}, but its ingress has {known:?}")));
                 }
             }
         }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use distkv_cluster::dispatch::message::{Output, Refusal};
 use distkv_cluster::dispatch::{self, Action, Failure, Job, Move, Note};
+use distkv_error::Problem;
 use distkv_kv::name::BlockName;
 use distkv_kv::rblock::InstanceId;
-use distkv_kv::table::BrokenInvariant;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::sequence::SeqId;
 use distkv_workload::mix;
@@ -23,7 +23,7 @@ use crate::path::{self, Weights};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl World {
-    pub(super) fn route(&mut self, index: usize) -> Result<(), BrokenInvariant> {
+    pub(super) fn route(&mut self, index: usize) -> Result<(), Problem> {
         let job = &self.config.jobs[index];
         let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
         let (model, setup) = (job.model, self.config.setup_of_job(index));
@@ -92,7 +92,7 @@ impl World {
         slots.map(|slot| self.longest(slot, index)).min().unwrap_or(usize::MAX)
     }
 
-    fn send_to_ingress(&mut self, index: usize, slot: Slot, names: Rc<[BlockName]>) -> Result<(), BrokenInvariant> {
+    fn send_to_ingress(&mut self, index: usize, slot: Slot, names: Rc<[BlockName]>) -> Result<(), Problem> {
         let (id, job) = (self.sent.len() as u64, &self.config.jobs[index]);
         let ingress = self.nodes[slot].instance.as_ref().expect("the node is responsive").id.node();
         let job = Job {
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// For a baseline.
-    pub(super) fn send_to_engine(&mut self, index: usize, slot: Slot) -> Result<(), BrokenInvariant> {
+    pub(super) fn send_to_engine(&mut self, index: usize, slot: Slot) -> Result<(), Problem> {
         self.clients.requests[index].state = State::At(slot);
         let job = self.config.jobs[index].clone();
         self.drive(slot, |it, now| _ = it.submit(now, index, Vec::new(), &job))
@@ -122,7 +122,7 @@ impl World {
         slot: Slot,
         (seq, index): (SeqId, usize),
         output: Output<Weights>,
-    ) -> Result<(), BrokenInvariant> {
+    ) -> Result<(), Problem> {
         if matches!(output, Output::Finished(_) | Output::Failed(_)) {
             self.nodes[slot].requests.remove(&seq);
         }
@@ -137,28 +137,24 @@ impl World {
     }
 
     /// The memory that `runner` can reach cannot hold more than these `tokens` of a request.
-    pub(super) fn exhausted(&self, index: usize, runner: InstanceId, tokens: usize) -> Result<(), BrokenInvariant> {
+    pub(super) fn exhausted(&self, index: usize, runner: InstanceId, tokens: usize) -> Result<(), Problem> {
         let (slot, _) = self.config.place_of(slot_of_instance(runner));
         let longest = self.longest(slot, index);
         // Nobody knows what a node will lend before its first load.
         let is_known = self.nodes.iter().filter_map(|node| node.path.as_ref()).all(|path| path.lifecycle.has_started);
         if self.config.truncates && tokens < longest && is_known && self.liveness.is_intact(self.now) {
             let broken = format!("request {index} ended after {tokens} tokens, but {slot} can hold {longest}");
-            return Err(BrokenInvariant(broken));
+            return Err(Problem(broken));
         }
         Ok(())
     }
 
     /// Carries out an action of the dispatcher of `slot`.
-    pub(super) fn tell_client(&mut self, slot: Slot, action: Action<path::Request>) -> Result<(), BrokenInvariant> {
+    pub(super) fn tell_client(&mut self, slot: Slot, action: Action<path::Request>) -> Result<(), Problem> {
         let is_current = |world: &Self, id| {
             let index = world.sent[id as usize];
             let is_current = world.clients.requests[index].state == State::Sent { ingress: slot, id };
-            if is_current {
-                Ok(index)
-            } else {
-                Err(BrokenInvariant(format!("request {index} has output after its end")))
-            }
+            if is_current { Ok(index) } else { Err(Problem(format!("request {index} has output after its end"))) }
         };
         match action {
             Action::Deliver(id, output) => return self.deliver(is_current(self, id)?, output),
@@ -178,7 +174,7 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, index: usize, output: Output<Weights>) -> Result<(), BrokenInvariant> {
+    fn deliver(&mut self, index: usize, output: Output<Weights>) -> Result<(), Problem> {
         match output {
             Output::Token { id, detail } => {
                 let count = self.clients.token(self.now, index, id, detail)?;
@@ -186,7 +182,7 @@ impl World {
             }
             Output::Finished(FinishReason::Length) => return self.complete(index),
             Output::Started { .. } => self.note(format_args!("request {index} has started")),
-            other => return Err(BrokenInvariant(format!("request {index} has got {other:?}"))),
+            other => return Err(Problem(format!("request {index} has got {other:?}"))),
         }
         Ok(())
     }
@@ -205,7 +201,7 @@ impl World {
         }
     }
 
-    fn failed(&mut self, index: usize, failure: &Failure) -> Result<(), BrokenInvariant> {
+    fn failed(&mut self, index: usize, failure: &Failure) -> Result<(), Problem> {
         self.note(format_args!("request {index} has failed: {failure:?}"));
         match failure {
             Failure::Failed(RequestError::MemoryUnavailable(_) | RequestError::MemoryAway(_)) => {
@@ -219,7 +215,7 @@ impl World {
             // A failed load is not repeated for a while after its fault.
             Failure::Refused(Refusal::LoadFailed(_)) => self.liveness.excuse(self.now + RETRY_DELAY),
             _ if self.liveness.is_calm(self.now) => {
-                return Err(BrokenInvariant(format!("request {index} has failed without a fault: {failure:?}")));
+                return Err(Problem(format!("request {index} has failed without a fault: {failure:?}")));
             }
             _ => {}
         }
@@ -227,7 +223,7 @@ impl World {
         Ok(())
     }
 
-    fn ended_early(&mut self, index: usize) -> Result<(), BrokenInvariant> {
+    fn ended_early(&mut self, index: usize) -> Result<(), Problem> {
         if self.config.give_up {
             self.too_long(index)
         } else {
@@ -259,7 +255,7 @@ impl World {
         self.push(self.now + RETRY_DELAY, Event::Retry(index));
     }
 
-    fn complete(&mut self, index: usize) -> Result<(), BrokenInvariant> {
+    fn complete(&mut self, index: usize) -> Result<(), Problem> {
         let (prompt, wanted) = (self.config.jobs[index].prompt as usize, self.config.jobs[index].output as usize);
         let request = &self.clients.requests[index];
         let (output, cached) = (request.tokens, request.cached);
@@ -270,9 +266,7 @@ impl World {
         self.continue_session(index);
         self.report.truncated += usize::from(output < wanted);
         if cached >= prompt {
-            return Err(BrokenInvariant(format!(
-                "request {index}: {cached} of {prompt} prompt tokens count as cached"
-            )));
+            return Err(Problem(format!("request {index}: {cached} of {prompt} prompt tokens count as cached")));
         }
         self.liveness.progressed();
         self.report.finished += 1;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use distkv_cluster::updates::message::UpdateError;
 use distkv_cluster::updates::state::{Key, PauseMode, State, Value};
+use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
-use distkv_kv::table::BrokenInvariant;
 
 use super::{Event, Node, World};
 use crate::config::Training;
@@ -114,7 +114,7 @@ impl World {
     }
 
     /// Sends one update to the node `to`, or to all at once.
-    pub(super) fn train(&mut self, to: Option<Slot>, update: Update) -> Result<(), BrokenInvariant> {
+    pub(super) fn train(&mut self, to: Option<Slot>, update: Update) -> Result<(), Problem> {
         let is_healthy = |slot| self.trainer.healthy_from.get(&slot).is_none_or(|from| self.now >= *from);
         let is_callable = |(slot, updates): &(Slot, &Updates)| {
             let has_joined = updates.member.as_ref().is_none_or(|member| member.replica.has_joined());
@@ -152,7 +152,7 @@ impl World {
     }
 
     /// After the faults, the trainer ends a pause, and replaces an adapter that was lost with all the nodes that had it.
-    pub(super) fn look_at_cluster(&mut self) -> Result<(), BrokenInvariant> {
+    pub(super) fn look_at_cluster(&mut self) -> Result<(), Problem> {
         self.push(self.now + INTERVAL, Event::Trainer);
         let (state, loaded) = (self.known_state(), Vec::from_iter(self.members().map(|(slot, _)| slot)));
         for call in self
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    pub(super) fn call_ended(&mut self, id: u64, result: Result<String, UpdateError>) -> Result<(), BrokenInvariant> {
+    pub(super) fn call_ended(&mut self, id: u64, result: Result<String, UpdateError>) -> Result<(), Problem> {
         let Call { slot, key, number, base, is_calm, .. } =
             self.trainer.calls.remove(&id).ok_or("a call has two replies")?;
         let is_calm = is_calm && self.liveness.is_calm(self.now);
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// Checks the instance of one node.
-    pub(super) fn check_member(&mut self, slot: Slot) -> Result<(), BrokenInvariant> {
+    pub(super) fn check_member(&mut self, slot: Slot) -> Result<(), Problem> {
         let is_orderly = self.is_orderly();
         let Node { instance: Some(instance), path: Some(path), .. } = &self.nodes[slot] else { return Ok(()) };
         let Some(updates) = &path.updates else { return Ok(()) };
@@ -246,7 +246,7 @@ impl World {
     }
 
     /// Holds some time after the last fault and the last call.
-    pub(super) fn check_agreement(&self) -> Result<(), BrokenInvariant> {
+    pub(super) fn check_agreement(&self) -> Result<(), Problem> {
         let state = self.known_state();
         if !self.trainer.calls.is_empty() {
             return Err("a call of the trainer is in progress".into());

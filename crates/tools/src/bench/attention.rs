@@ -134,7 +134,7 @@ fn measure(args: &Args, report: &mut Report) -> anyhow::Result<()> {
     ensure!(args.shared + args.rows <= args.depth, "--shared must leave --rows of --depth to each sequence");
     let (seqs, mut runs) = layout(args, blocks);
     seqs.iter().for_each(|seq| runs.copy_within(..args.shared / args.block_tokens, seq.run as usize));
-    let work = Problem { shape, kv, blocks, layout: (seqs, runs) };
+    let work = Fixture { shape, kv, blocks, layout: (seqs, runs) };
     match args.device {
         DeviceName::Cpu => on_cpu(args, &work, report),
         DeviceName::Cuda(ordinal) => on_gpu(args, &work, ordinal, report),
@@ -142,7 +142,7 @@ fn measure(args: &Args, report: &mut Report) -> anyhow::Result<()> {
 }
 
 /// The attention problem to time.
-struct Problem {
+struct Fixture {
     shape: AttentionShape,
     kv: KvShape,
     blocks: usize,
@@ -154,8 +154,8 @@ fn test_matrix(rows: usize, width: usize) -> Vec<f32> {
     (0..rows * width).map(|i| (i * 37 % 101) as f32 / 50.0 - 1.0).collect()
 }
 
-fn on_cpu(args: &Args, work: &Problem, report: &mut Report) -> anyhow::Result<()> {
-    let Problem { shape, kv, blocks, layout: (seqs, runs) } = work;
+fn on_cpu(args: &Args, work: &Fixture, report: &mut Report) -> anyhow::Result<()> {
+    let Fixture { shape, kv, blocks, layout: (seqs, runs) } = work;
     let options = CpuOptions::default();
     let threads = args.threads.unwrap_or(options.threads);
     let pool = Arc::new(KvPool::new(*kv, u32::try_from(*blocks)?).context("cannot allocate the KV cache")?);
@@ -179,8 +179,8 @@ fn on_cpu(args: &Args, work: &Problem, report: &mut Report) -> anyhow::Result<()
     run_timed(args, work, &mut (), attend, |_| Ok(sweep.sweep()), report)
 }
 
-fn on_gpu(args: &Args, work: &Problem, ordinal: usize, report: &mut Report) -> anyhow::Result<()> {
-    let Problem { shape, kv, blocks, layout: (seqs, runs) } = work;
+fn on_gpu(args: &Args, work: &Fixture, ordinal: usize, report: &mut Report) -> anyhow::Result<()> {
+    let Fixture { shape, kv, blocks, layout: (seqs, runs) } = work;
     let rows = args.batch * args.rows;
     let options = CudaOptions {
         math: Math::Fast,
@@ -301,7 +301,7 @@ impl LaunchGraph {
 /// On a GPU, a sample is the mean time per launch of one graph replay.
 fn run_timed<D>(
     args: &Args,
-    work: &Problem,
+    work: &Fixture,
     device: &mut D,
     mut attend: impl FnMut(&mut D) -> anyhow::Result<Duration>,
     mut sweep: impl FnMut(&mut D) -> anyhow::Result<f64>,

@@ -9,8 +9,8 @@ mod placement;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use distkv_error::Problem;
 use distkv_kv::rblock::NodeId;
-use distkv_kv::table::BrokenInvariant;
 use distkv_schedule::failure::{FinishReason, Rejected};
 use distkv_schedule::planted::{Bug, planted};
 
@@ -213,7 +213,7 @@ impl<R: Payload> Dispatcher<R> {
     }
 
     /// Checks that each request is at one node at most, and that something will end each wait.
-    pub fn check(&self) -> Result<(), BrokenInvariant> {
+    pub fn check(&self) -> Result<(), Problem> {
         for (id, request) in &self.requests {
             let node = request.stage.binding().map(|binding| binding.node);
             let listing = Vec::from_iter(self.peers.iter().filter(|(_, peer)| peer.requests.contains(id)));
@@ -229,12 +229,12 @@ impl<R: Payload> Dispatcher<R> {
                 _ => false,
             };
             if !is_whole {
-                return Err(BrokenInvariant(format!("the dispatcher's records of request {id} disagree")));
+                return Err(Problem(format!("the dispatcher's records of request {id} disagree")));
             }
         }
         let listed = self.peers.values().flat_map(|peer| peer.requests.iter().chain(peer.unstarted.keys()));
         match listed.chain(&self.retries).find(|id| !self.requests.contains_key(id)) {
-            Some(id) => Err(BrokenInvariant(format!("the dispatcher still lists request {id}"))),
+            Some(id) => Err(Problem(format!("the dispatcher still lists request {id}"))),
             None => Ok(()),
         }
     }

@@ -3,6 +3,7 @@
 mod groups;
 mod orders;
 
+use distkv_error::Problem;
 use distkv_kv::rblock::NodeId;
 
 use super::ResidencyAction::*;
@@ -89,7 +90,7 @@ fn a_swap_waits_for_admitted_requests_and_the_next_for_the_stay() {
 
 #[test]
 fn a_model_that_cannot_be_opened_displaces_none_and_is_not_tried_again_at_once() {
-    let (mut node, cause) = (Node::serving(0), LoadFailed("no such file".into()));
+    let (mut node, cause) = (Node::serving(0), Problem("no such file".into()));
     node.feed(request(1, 1));
     assert_eq!(node.feed(Input::Opened(1, Err(cause.clone()))), [Refuse(1, Refusal::Failed(cause.clone()))]);
     assert_eq!(node.feed(request(2, 1)), [Refuse(2, Refusal::Failed(cause))]);
@@ -185,7 +186,7 @@ fn a_load_that_exceeds_its_deadline_refuses_all_requests() {
 fn the_model_that_has_made_room_for_a_failed_load_returns_and_is_not_charged_for_it() {
     let mut node = Node::serving(0);
     [request(1, 1), opened(1), Input::Unloaded(LOAD)].into_iter().for_each(|input| drop(node.feed(input)));
-    node.after(20 * LOAD, Input::Loaded(Err(LoadFailed("broken".into()))));
+    node.after(20 * LOAD, Input::Loaded(Err(Problem("broken".into()))));
     assert_eq!([tick(), opened(0)].map(|input| node.feed(input)), [[Open(0)], [load(0)]]);
     node.after(LOAD, Input::Loaded(Ok(())));
     assert_eq!(u128::from(node.site(1).row.residents[0].left_ms), (STAY * LOAD).as_millis());
@@ -265,7 +266,7 @@ fn a_node_whose_model_fails_to_come_back_loads_another() {
     let mut node = Node::serving(0);
     assert_eq!(node.feed(Input::Sleep(Duration::ZERO)), [Close(0), Unload(0)]);
     [Input::Unloaded(Duration::ZERO), Input::Wake, Input::Preload(0)].into_iter().for_each(|it| drop(node.feed(it)));
-    assert_eq!(node.feed(Input::Opened(0, Err(LoadFailed("broken".into())))), []);
+    assert_eq!(node.feed(Input::Opened(0, Err(Problem("broken".into())))), []);
     assert_eq!(node.feed(tick()), [Open(1)]);
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use distkv_error::Problem;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -59,7 +60,7 @@ impl Driver {
     }
 
     fn step(&mut self, node: &mut Node, kind: u8, value: usize) {
-        let result = if value == 0 { Err(LoadFailed("broken".into())) } else { Ok(()) };
+        let result = if value == 0 { Err(Problem("broken".into())) } else { Ok(()) };
         let input = match kind {
             0 | 1 => {
                 let (ticket, model) = (node.now.as_millis() as u64, value % MODELS);

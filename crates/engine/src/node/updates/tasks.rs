@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, channel};
 
-use distkv_cluster::updates::CallFailed;
 use distkv_cluster::updates::state::Reader;
+use distkv_error::Problem;
 use distkv_fabric::Error;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
@@ -71,7 +71,7 @@ impl Tasks {
                     return Err(UpdateError::Invalid("the adapter exceeds --max-lora-rank".into()));
                 }
                 reply => reply
-                    .map_err(|error| CallFailed(error.to_string()))
+                    .map_err(|error| Problem(error.to_string()))
                     .and_then(|sealed| self.codec.open_reply(id, &sealed)),
             };
             match bytes {

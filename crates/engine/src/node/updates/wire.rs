@@ -2,9 +2,9 @@
 //! if they are authentic. [`MAX_CALL_BYTES`] bounds their lists.
 
 use distkv_cluster::control::seal::{KEY_BYTES, Seal};
-use distkv_cluster::updates::CallFailed;
 use distkv_cluster::updates::message::Call;
 use distkv_codec::Protocol;
+use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
@@ -44,16 +44,16 @@ impl Codec {
         Seal::new(&self.0, Self::CALL_LABEL).seal(rand::random(), &plain)
     }
 
-    pub fn open_call(&self, sealed: &[u8]) -> Result<Envelope, CallFailed> {
+    pub fn open_call(&self, sealed: &[u8]) -> Result<Envelope, Problem> {
         let plain = Seal::new(&self.0, Self::CALL_LABEL).open(sealed).ok_or("the call has another key")?;
-        PROTOCOL.decode(&plain).map_err(|error| CallFailed(error.to_string()))
+        PROTOCOL.decode(&plain).map_err(|error| Problem(error.to_string()))
     }
 
     pub fn seal_reply(&self, id: CallId, plain: &[u8]) -> Vec<u8> {
         Seal::new(&self.0, id).seal(rand::random(), plain)
     }
 
-    pub fn open_reply(&self, id: CallId, sealed: &[u8]) -> Result<Vec<u8>, CallFailed> {
+    pub fn open_reply(&self, id: CallId, sealed: &[u8]) -> Result<Vec<u8>, Problem> {
         Seal::new(&self.0, id).open(sealed).ok_or_else(|| "the reply is not authentic".into())
     }
 }

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::row::{UpdateGroup, UpdateRow};
 use distkv_cluster::updates::state::{Hash, Key, State, Value, short_hash};
-use distkv_cluster::updates::{CallFailed, Change, Input, Replica, Serving, UpdateAction};
+use distkv_cluster::updates::{Change, Input, Replica, Serving, UpdateAction};
+use distkv_error::Problem;
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Address, Error, PeerId, Transport, Waker};
 use distkv_kv::name::AdapterId;
@@ -251,10 +252,10 @@ impl Worker {
             Caller::Thread(sender) => _ = sender.send(reply),
             Caller::Replica(from, id, serial) => {
                 let plain = reply
-                    .map_err(|error| CallFailed(error.to_string()))
+                    .map_err(|error| Problem(error.to_string()))
                     .and_then(|it| self.tasks.codec.open_reply(id, &it));
                 let report =
-                    plain.and_then(|plain| distkv_codec::decode(&plain).map_err(|error| CallFailed(error.to_string())));
+                    plain.and_then(|plain| distkv_codec::decode(&plain).map_err(|error| Problem(error.to_string())));
                 self.feed(Input::Reply(from, serial, report));
             }
         }

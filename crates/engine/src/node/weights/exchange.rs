@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::disk::{ReadError, StoredFile};
+use distkv_compute::device::disk::StoredFile;
+use distkv_error::Problem;
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Address, PeerId};
 use distkv_model::stream::{CHUNK_BYTES, READ_THREADS};
@@ -45,7 +46,7 @@ impl Default for Timeouts {
 
 /// A [sealed](wire::seal) chunk.
 type Chunk = Arc<Vec<u8>>;
-type Outcome = Result<Chunk, ReadError>;
+type Outcome = Result<Chunk, Problem>;
 
 pub enum Command {
     Read(ChunkId, SyncSender<Outcome>),

@@ -15,7 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, sync_channel};
 
-use distkv_compute::device::disk::{ReadError, StoredFile};
+use distkv_compute::device::disk::StoredFile;
+use distkv_error::Problem;
 use distkv_fabric::{Transport, Waker};
 use distkv_model::load::ModelFiles;
 use distkv_model::stream::{self, ChunkSource};
@@ -106,7 +107,7 @@ struct SharedChunks {
 }
 
 impl ChunkSource for SharedChunks {
-    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), ReadError> {
+    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), Problem> {
         let index = self.files.iter().position(|known| Arc::ptr_eq(known, file)).expect("a file of the model");
         let (id, (reply, replies)) = (ChunkId { file: index as u32, offset, len: to.len() as u32 }, sync_channel(1));
         let _ = self.commands.send(Command::Read(id, reply));

@@ -8,6 +8,7 @@ use distkv_engine::attention::fallback::Fallback;
 use distkv_engine::node::NodeConfig;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::{self, FabricChoice};
+use distkv_error::Problem;
 use distkv_fabric::adapters::{self, Adapter};
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::ofi::Adapters;
@@ -19,7 +20,7 @@ use distkv_support::error_line;
 
 use super::attention::TestModel;
 use super::protocol::{
-    CheckFailed, MAX_MESSAGE_BYTES, Order, Outcome, Path, Port, RELEASE, RankInfo, Reply, Role, Signal, Skipped, encode,
+    MAX_MESSAGE_BYTES, Order, Outcome, Path, Port, RELEASE, RankInfo, Reply, Role, Signal, Skipped, encode,
 };
 use super::{reach, transfer};
 
@@ -96,7 +97,7 @@ impl Agent {
                 Some(Order::Start { check, role, path }) => {
                     let mut partner = Partner { link: &mut link, check, deadline: Instant::now() + self.timeout };
                     let result = self.check(role, &path, &mut partner).map_err(|error| error_line(&error));
-                    link.send(&Reply::Done { check, result: result.map_err(CheckFailed) })?;
+                    link.send(&Reply::Done { check, result: result.map_err(Problem) })?;
                 }
                 Some(Order::Exit { error }) => return error.map_or(Ok(()), |error| Err(anyhow!(error))),
                 Some(Order::Signal { .. }) | None => {}

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use distkv_error::Problem;
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::select::Kind;
 use distkv_fabric::{PeerId, Transport};
@@ -12,8 +13,7 @@ use distkv_support::log::status_line;
 use hdrhistogram::Histogram;
 
 use super::protocol::{
-    Attention, CheckFailed, MAX_MESSAGE_BYTES, Order, Outcome, Path, PortPair, RELEASE, RankInfo, Reply, Role, Signal,
-    encode,
+    Attention, MAX_MESSAGE_BYTES, Order, Outcome, Path, PortPair, RELEASE, RankInfo, Reply, Role, Signal, encode,
 };
 use super::{findings, plan};
 use crate::bench::report::histogram;
@@ -28,10 +28,10 @@ pub struct PathResult {
     pub ranks: [u32; 2],
     pub path: Path,
     /// Round trip times in nanoseconds, for each of [`SERIES`](super::transfer::SERIES).
-    pub transfer: Option<Result<[Histogram<u64>; 3], CheckFailed>>,
-    pub attention: Option<Result<Attention, CheckFailed>>,
+    pub transfer: Option<Result<[Histogram<u64>; 3], Problem>>,
+    pub attention: Option<Result<Attention, Problem>>,
     /// Checked over verbs, for one pair of ranks of each two hosts.
-    pub reach: Option<Result<Vec<PortPair>, CheckFailed>>,
+    pub reach: Option<Result<Vec<PortPair>, Problem>>,
 }
 
 #[derive(Default)]
@@ -60,7 +60,7 @@ struct Check {
     stage: Stage,
     deadline: Instant,
     /// In the order of [`PathResult::ranks`].
-    results: [Option<Result<Outcome, CheckFailed>>; 2],
+    results: [Option<Result<Outcome, Problem>>; 2],
 }
 
 pub struct Coordinator {
@@ -181,9 +181,9 @@ impl Coordinator {
         let [a, b] = result.ranks;
         let first = first.map_err(|error| match second {
             Ok(_) => error,
-            Err(other) => CheckFailed(format!("rank {a}: {error}; rank {b}: {other}")),
+            Err(other) => Problem(format!("rank {a}: {error}; rank {b}: {other}")),
         });
-        let invalid = || CheckFailed("the rank sent an invalid result".into());
+        let invalid = || Problem("the rank sent an invalid result".into());
         let times = |times: Vec<u64>| {
             let mut histogram = histogram();
             times.into_iter().for_each(|time| histogram.saturating_record(time));
@@ -252,7 +252,7 @@ impl Coordinator {
     }
 
     /// Ends a rank's part in the check `id`, or in any check.
-    fn finish(&mut self, rank: u32, id: Option<u64>, result: Result<Outcome, CheckFailed>) {
+    fn finish(&mut self, rank: u32, id: Option<u64>, result: Result<Outcome, Problem>) {
         if let Some((check, side, other)) = self.part_of(rank).filter(|(check, ..)| id.is_none_or(|id| id == check.id))
         {
             check.results[side] = Some(result);
@@ -264,7 +264,7 @@ impl Coordinator {
     fn lose(&mut self, rank: u32, reason: String) {
         self.peers.remove(&rank);
         self.results.lost.entry(rank).or_insert(reason.clone());
-        self.finish(rank, None, Err(CheckFailed(reason)));
+        self.finish(rank, None, Err(Problem(reason)));
     }
 
     fn expire(&mut self) {

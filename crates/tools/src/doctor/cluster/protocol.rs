@@ -2,13 +2,9 @@
 
 use std::fmt;
 
+use distkv_error::Problem;
 use distkv_fabric::select::Kind;
 use serde::{Deserialize, Serialize};
-
-/// Why a check between two ranks has no outcome.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
-#[error("{0}")]
-pub struct CheckFailed(pub String);
 
 /// Ranks of different releases refuse each other.
 pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (protocol 3)");
@@ -134,7 +130,7 @@ pub enum Order {
 pub enum Reply {
     Info(Box<RankInfo>),
     Signal { check: u64, signal: Signal },
-    Done { check: u64, result: Result<Outcome, CheckFailed> },
+    Done { check: u64, result: Result<Outcome, Problem> },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

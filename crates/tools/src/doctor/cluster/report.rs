@@ -234,7 +234,7 @@ mod tests {
         let mut results = job(3, |ranks, series| [1, 5, 400][series] * if ranks == [1, 2] { 4 } else { 1 });
         assert_eq!(Report::new(&results, 2.0).verdict, Verdict::Slow);
         assert_eq!(Report::new(&results, f64::INFINITY).verdict, Verdict::Ok);
-        results.paths[2].transfer = Some(Err(super::super::protocol::CheckFailed("unreachable".into())));
+        results.paths[2].transfer = Some(Err("unreachable".into()));
         let report = Report::new(&results, 2.0);
         let text = report.render();
         let matrix = [
