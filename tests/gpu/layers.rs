@@ -1,6 +1,6 @@
 //! The layer-by-layer check: a model on the GPU against the f32 reference, teacher-forced, with every stage starting
-//! from the reference's inputs (see `src/self_test/probe.rs`). It needs a host copy after each stage, so it runs
-//! without CUDA graphs; the end-to-end checks (`reference.rs`) cover those.
+//! from the reference's inputs (see `crates/engine/src/self_test/probe.rs`). It needs a host copy after each stage,
+//! so it runs without CUDA graphs; the end-to-end checks (`reference.rs`) cover those.
 
 use std::fmt;
 use std::ops::Range;
