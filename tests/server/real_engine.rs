@@ -260,7 +260,8 @@ fn unsupported_constraints_are_rejected_with_the_cause() {
     for (field, value, expected) in [
         ("guided_json", json!({"type": "object", "unevaluatedProperties": false}), "unevaluatedProperties"),
         ("guided_json", json!({"type": "integer", "minimum": 3, "maximum": 2}), "minimum"),
-        ("guided_regex", json!("a("), "regex"),
+        ("guided_regex", json!("a("), "regex parse error: unclosed group"),
+        ("guided_json", json!({"type": "string", "pattern": "["}), "unclosed character class"),
         ("guided_grammar", json!("start: missing"), "missing"),
     ] {
         let reply = server.post("/v1/completions", &json!({"prompt": "a", field: value}));

@@ -117,10 +117,10 @@ impl GrammarCompiler {
             .get_or_init(|| self.factory().map_err(|e| Problem(format!("{e:#}"))))
             .as_ref()
             .map_err(Problem::clone)?;
-        let parser = factory.create_parser(parsed).map_err(|e| first_line(&format!("{e:#}")))?;
+        let parser = factory.create_parser(parsed).map_err(|e| summary(&format!("{e:#}")))?;
         let mut matcher = Matcher::new(Ok(parser));
         // Reject a grammar that allows no first token now, before generation starts.
-        matcher.compute_mask().map_err(|e| first_line(&format!("{e:#}")))?;
+        matcher.compute_mask().map_err(|e| summary(&format!("{e:#}")))?;
         let has_json = grammar.contains(ALL_JSON_ESCAPES);
         let matcher = GrammarMatcher { matcher, vocabulary: vocabulary.clone(), has_json, in_escape: false };
         Ok(Constraint { grammar: grammar.into(), start: Some(Arc::new(Mutex::new(matcher))) })
@@ -149,8 +149,14 @@ impl GrammarCompiler {
     }
 }
 
-fn first_line(message: &str) -> String {
-    message.lines().next().unwrap_or_default().to_owned()
+/// The first line of a message from llguidance. An error in a regex has its reason on a later line.
+fn summary(message: &str) -> String {
+    let mut lines = message.lines();
+    let first = lines.next().unwrap_or_default();
+    match lines.find_map(|line| line.strip_prefix("error: ")) {
+        Some(reason) if first.ends_with(':') => format!("{first} {reason}"),
+        _ => first.to_owned(),
+    }
 }
 
 /// Tracks the grammar state of one completion.
@@ -177,7 +183,7 @@ impl TokenMask {
 impl GrammarMatcher {
     /// Computes the mask for the next token. If the grammar is complete, the mask allows only EOS.
     pub fn next_token_mask(&mut self) -> Result<TokenMask, Problem> {
-        let mut mask = self.matcher.compute_mask_or_eos().map_err(|e| first_line(&e.to_string()))?;
+        let mut mask = self.matcher.compute_mask_or_eos().map_err(|e| summary(&e.to_string()))?;
         let Vocabulary { size, aliases, .. } = &*self.vocabulary;
         for &(token, alias) in aliases.pairs(self.in_escape).iter().filter(|_| self.has_json) {
             if mask.is_allowed(alias) {
@@ -197,7 +203,7 @@ impl GrammarMatcher {
         let alias = aliases.of(token, self.in_escape).filter(|_| self.has_json);
         let alias = alias.filter(|_| self.matcher.validate_tokens(&[token]).is_ok_and(|valid| valid == 0));
         self.in_escape = ends_in_escape(env.tok_trie().token(token), self.in_escape);
-        self.matcher.consume_token(alias.unwrap_or(token)).map_err(|e| Problem(first_line(&e.to_string())))
+        self.matcher.consume_token(alias.unwrap_or(token)).map_err(|e| Problem(summary(&e.to_string())))
     }
 
     /// Returns true if only EOS may follow.
