@@ -404,7 +404,8 @@ fn modules_import_downwards_only() {
 #[test]
 fn only_the_program_depends_on_the_leaves() {
     let mut violations = Vec::new();
-    let crates = [LAYERED_CRATES, WHOLE_CRATES, &["fuzz"]].concat().into_iter().map(|name| format!("crates/{name}"));
+    let crates =
+        [LAYERED_CRATES, WHOLE_CRATES, &["error", "fuzz"]].concat().into_iter().map(|name| format!("crates/{name}"));
     for folder in crates.chain(["fabric".into()]) {
         let manifest =
             fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&folder).join("Cargo.toml")).unwrap();

@@ -6,7 +6,6 @@
 pub const BLOCK_BYTES: usize = 16;
 
 /// Reorders a block from adjacent pairs per byte to values 0 to 15 in the low nibbles and 16 to 31 in the high nibbles.
-#[inline]
 pub fn deinterleave(pairs: &[u8; BLOCK_BYTES]) -> [u8; BLOCK_BYTES] {
     let mut out = [0; BLOCK_BYTES];
     for i in 0..BLOCK_BYTES / 2 {

@@ -6,15 +6,11 @@
 //! - Only pools that can lend to this instance's shape and ranks count. The control plane knows which.
 //! - Replicas count as free, because a sequence gives them up before it waits or ends.
 
+use distkv_error::Problem;
 use distkv_kv::groups::LocalGroups;
 
 use crate::failure::RequestError;
 use crate::lendable::Avoided;
-
-/// Why the cluster can never hold a sequence.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct TooLong(pub String);
 
 /// Fewest local blocks with which a borrowing prompt makes progress: one being filled while another is written out.
 pub(super) const MIN_LOCAL_BLOCKS: usize = 2;
@@ -50,7 +46,7 @@ impl Capacity {
     }
 
     /// Fails with the reason if a sequence needs KV for more than [`tokens`](Self::tokens) tokens.
-    pub fn check(&self, tokens: usize) -> Result<(), TooLong> {
+    pub fn check(&self, tokens: usize) -> Result<(), Problem> {
         if tokens <= self.tokens() {
             return Ok(());
         }
@@ -58,10 +54,10 @@ impl Capacity {
         let unlendable = self.unlendable(length);
         let need = length + unlendable;
         Err(match (self.lendable, self.groups) {
-            (None, _) => TooLong(format!(
+            (None, _) => Problem(format!(
                 "it needs {need} rBlocks of KV memory; this instance has {local} rBlocks and cannot borrow"
             )),
-            (Some(lent), _) if need > self.reach() || unlendable == 0 => TooLong(format!(
+            (Some(lent), _) if need > self.reach() || unlendable == 0 => Problem(format!(
                 "it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
             )),
             (Some(_), groups) => {
@@ -71,7 +67,7 @@ impl Capacity {
                     LocalGroups::Index { .. } => "index keys need",
                     LocalGroups::StateAndIndex { .. } => "recurrent state and index keys need",
                 };
-                TooLong(format!("its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}"))
+                Problem(format!("its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}"))
             }
         })
     }

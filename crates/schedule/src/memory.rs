@@ -4,11 +4,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use distkv_error::Problem;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 
 use super::block_table::{HeldLoan, LoanKey};
-use super::capacity::{Capacity, MIN_LOCAL_BLOCKS, TooLong};
+use super::capacity::{Capacity, MIN_LOCAL_BLOCKS};
 use super::cooperative::wire::{Body, Message};
 use super::cooperative::{RingAction, RingId};
 use super::exclusions::Exclusions;
@@ -131,12 +132,12 @@ impl Memory {
     }
 
     /// For a sequence that must compute an image of this many `tokens` in one step, all in local blocks.
-    fn check_image_fits(&self, s: &Sequence, tokens: usize) -> Result<(), TooLong> {
+    fn check_image_fits(&self, s: &Sequence, tokens: usize) -> Result<(), Problem> {
         let blocks = tokens.div_ceil(s.block_tokens()) + 1;
         let (windows, local) = (s.blocks.local.chunk_need(blocks), self.blocks());
         match blocks + windows + s.local_need() {
             need if need > local => {
-                Err(TooLong(format!("an image needs {need} local rBlocks; this instance has {local}")))
+                Err(Problem(format!("an image needs {need} local rBlocks; this instance has {local}")))
             }
             _ => self.capacity_for(s).check(s.tokens.len() + 1),
         }

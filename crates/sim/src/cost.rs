@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The latency of an all-reduce over NVLink. vLLM has published 7 µs for 0.5 MB on two H100s (its pull request 24111).
 const ALL_REDUCE_NS: f64 = 5e3;
-/// The bytes of an H200 that the memory plan leaves for a rank's weights and KV of that model, without and with
+/// About the bytes of an H200 that the memory plan leaves for a rank's weights and KV of that model, without and with
 /// divided tokens.
 const QWEN3_235B_MEMORY: [f64; 2] = [144.6e9, 143.8e9];
 

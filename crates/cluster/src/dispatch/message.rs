@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::residency_row::{MAX_MODELS, ModelId, ResidencyRow};
 use crate::policy::routing::Load;
-use crate::residency::{self};
+use crate::residency;
 use crate::updates::state::{Hash, Mark};
 
 /// A runner sends a frame at least this often while it has requests of the ingress.

@@ -35,7 +35,7 @@ struct Summary {
     tokens_s: u64,
 }
 
-fn entry(site: &Site, name: &str, (root, created): (&str, Option<u64>), is_loaded: bool) -> Value {
+fn entry(site: &Site, name: &str, root: &str, created: Option<u64>, is_loaded: bool) -> Value {
     json!({
         "id": name,
         "object": "model",
@@ -59,10 +59,10 @@ pub(crate) async fn entries(state: &Arc<ServerState>) -> Vec<Value> {
         let Some(target) = table.resolve(Some(name)) else { continue };
         let (site, is_loaded) = (&target.site, loaded.contains(&target.site.id));
         let listed = match (target.kind(), site.adapters.iter().find(|adapter| adapter.name == name)) {
-            (Some(Kind::Alias), _) => entry(site, name, (&site.root, None), is_loaded),
+            (Some(Kind::Alias), _) => entry(site, name, &site.root, None, is_loaded),
             (None, Some(adapter)) => {
-                let origin = (adapter.path.as_deref().unwrap_or_default(), adapter.loaded.map(|(_, at)| at));
-                let mut entry = entry(site, name, origin, is_loaded);
+                let root = adapter.path.as_deref().unwrap_or_default();
+                let mut entry = entry(site, name, root, adapter.loaded.map(|(_, at)| at), is_loaded);
                 entry["parent"] = site.name().into();
                 entry
             }
@@ -71,7 +71,7 @@ pub(crate) async fn entries(state: &Arc<ServerState>) -> Vec<Value> {
         further.entry(site.id).or_default().push(listed);
     }
     let entries = |site: Site| {
-        let own = entry(&site, site.name(), (&site.root, None), loaded.contains(&site.id));
+        let own = entry(&site, site.name(), &site.root, None, loaded.contains(&site.id));
         [own].into_iter().chain(further.remove(&site.id).unwrap_or_default())
     };
     table.models().flat_map(entries).collect()
