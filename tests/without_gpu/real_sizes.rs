@@ -281,9 +281,14 @@ mod long {
     /// The plan from `config.json` alone has what the node takes before its pool, within 3%.
     fn assert_planned_from_the_config(shape: &str, format: Option<Quantization>, ranks: usize, changes: Value) {
         let host = with_nccl(Host::new("h100", ranks, 250));
+        let has_few_layers = changes.get("num_hidden_layers").is_some();
         let model = hollow_with(&host, shape, format, changes);
-        let server =
-            Server::start(host.serve(&model, &format!("-tp {ranks} --step-timeout-ms 0 --experimental-gpu-kernels")));
+        let mut serve = host.serve(&model, &format!("-tp {ranks} --step-timeout-ms 0 --experimental-gpu-kernels"));
+        if has_few_layers {
+            // On a whole GPU, their pool could reach the most blocks that a default pool has.
+            serve.env("FAKE_CUDA_MIB", "16000");
+        }
+        let server = Server::start(serve);
         let own = cluster(&server.url)["instances"][0].take();
         let tokens = own["blocks_total"].as_f64().unwrap() * own["block_tokens"].as_f64().unwrap();
         let gpu = between(&server.said, " tokens) of ", ";");
@@ -293,6 +298,8 @@ mod long {
         assert_eq!(report["weight_bytes"], 0);
         let plan = |name: &str| report["memory_plan"][name].as_f64().unwrap();
         let planned = plan("context") + plan("weights") + plan("working");
+        let left = plan("gpu") - planned - plan("lanes") - plan("page_tables") - plan("reserve");
+        assert_eq!(plan("pool"), left, "a pool that does not take all that is left shows no error");
         let taken = planned + plan("pool") * (1.0 - tokens / plan("pool_tokens"));
         println!("{shape} {format:?} on {ranks}: planned {:.2} GiB, taken {:.2} GiB", planned / GIB, taken / GIB);
         assert!((planned / taken - 1.0).abs() < 0.03, "{report}");

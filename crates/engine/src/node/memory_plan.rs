@@ -287,7 +287,8 @@ fn further_attention_bytes(share: &Share) -> usize {
         // The expanded keys and values, and the f32 sums of their slabs.
         None => 4 * (queries + values) + 4 * values,
     };
-    2 * (queries + values) * (1 + usize::from(ranks > 1)) + form
+    // What ranks exchange has a second buffer.
+    2 * queries * (1 + usize::from(share.divides_queries())) + 2 * values * (1 + usize::from(ranks > 1)) + form
 }
 
 /// An instance may be both debtor and creditor of each peer. A host tier that lends is one more of both.

@@ -100,7 +100,7 @@ impl Share {
     }
 
     /// The rank projects only its own heads' queries of latent attention.
-    pub(super) fn divides_queries(&self) -> bool {
+    pub fn divides_queries(&self) -> bool {
         self.split.divides_queries
     }
 
