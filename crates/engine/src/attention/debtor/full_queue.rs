@@ -62,6 +62,9 @@ mod tests {
             is_sent.store(true, Ordering::Relaxed);
             sent.unwrap();
         });
-        assert!(is_connected && received > 0);
+        // The debtor has not polled if the creditor was always ahead of it. The event must then still be there.
+        debtor.poll(&mut |event| is_connected |= matches!(event, Event::Connected { .. })).unwrap();
+        assert!(is_connected, "an event was lost during the wait");
+        assert!(received > 0);
     }
 }
