@@ -132,8 +132,8 @@ pub(crate) async fn describe(state: &Arc<ServerState>, cluster: &mut Value) {
     for instance in instances {
         let id = instance["id"].as_str().and_then(|id| u64::from_str_radix(id, 16).ok());
         let Some(node) = id.map(|id| InstanceId(id).node()) else { continue };
-        if let Some(row) = rows.get(&node).filter(|_| instance["role"] != json!(Role::Engine)) {
-            instance["state"] = json!(row.stage_of(None));
+        if let Some(row) = rows.get(&node) {
+            describe_stage(instance, row);
         }
         let Some(summary) = names.get(&node).and_then(|name| models.get_mut(name)) else { continue };
         instance["model"] = summary.name.as_str().into();
@@ -147,9 +147,33 @@ pub(crate) async fn describe(state: &Arc<ServerState>, cluster: &mut Value) {
     cluster["name_conflicts"] = conflicts(state, &table).into_iter().map(conflict).collect();
 }
 
+/// Gives a node without an instance its stage as its `state`. `row` may be newer than `entry`, which keeps no state while
+/// it lacks the node's other fields.
+fn describe_stage(entry: &mut Value, row: &ResidencyRow) {
+    if entry["role"] == json!(Role::Lender) {
+        entry["state"] = json!(row.stage_of(None));
+    }
+}
+
 /// Those of the nodes that can swap or sleep.
 fn residency_rows(state: &ServerState) -> BTreeMap<NodeId, ResidencyRow> {
     let own = state.residence.row().map(|row| (state.member.id(), row));
     let contents = state.member.directory.read();
     contents.ledger.rows().filter_map(|row| Some((row.node(), *row.residency.clone()?))).chain(own).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_has_no_state_before_its_other_fields_are_known() {
+        let described = |mut entry: Value| {
+            describe_stage(&mut entry, &ResidencyRow::default());
+            entry["state"].take()
+        };
+        assert_eq!(described(json!({"role": null, "state": null})), Value::Null);
+        assert_eq!(described(json!({"role": "lender", "state": "serving"})), "empty");
+        assert_eq!(described(json!({"role": "engine", "state": "draining"})), "draining");
+    }
 }
