@@ -64,3 +64,9 @@ fn the_seeds_draw_groups_with_and_without_encoders() {
     let with_encoder = groups.iter().filter(|it| it.models.iter().any(|model| model.kind == Kind::Encoder)).count();
     assert!(0 < with_encoder && with_encoder < groups.len(), "{with_encoder} of {}", groups.len());
 }
+
+/// In this seed, the network loses the first join request of a seat.
+#[test]
+fn a_seat_repeats_its_join_request() {
+    assert_eq!(World::new(Config::small(1098)).run().report.violation, None);
+}

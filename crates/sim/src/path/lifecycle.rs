@@ -241,7 +241,7 @@ impl Lifecycle {
         if !self.is_fixed {
             let node = cx.instance.id.node();
             for (number, seat) in cx.seats_mut().enumerate() {
-                seat.worker.control.feed(now, ControlInput::Seat(self.residency.seat_row(node, number)));
+                seat.feed(now, ControlInput::Seat(self.residency.seat_row(node, number)));
             }
             cx.instance.feed(now, ControlInput::Residency(row.into()));
         }
