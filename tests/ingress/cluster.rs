@@ -43,7 +43,7 @@ pub struct Node {
     child: Child,
     pub instance: String,
     pub http: String,
-    fabric: String,
+    pub fabric: String,
     log: Arc<Mutex<String>>,
 }
 
@@ -62,7 +62,8 @@ impl Node {
     pub fn serve_with(mut command: Command, cluster: &str, join: Option<&Node>, args: &[&str]) -> Self {
         let any = "127.0.0.1:0";
         command
-            .args(["serve", "--listen", any, "--fabric-listen", any, "--cluster", cluster])
+            .args(["serve", "--listen", any, "--cluster", cluster])
+            .env("DISTKV_FABRIC_LISTEN", any)
             .args(["--no-pin", "--log", "info"])
             .env("DISTKV_THREADS", "1")
             .args(args)

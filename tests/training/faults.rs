@@ -173,6 +173,22 @@ fn a_node_that_restarts_on_a_later_checkpoint_gets_further_updates() {
     assert_same(&second, &case.reference(2), "2");
 }
 
+/// Whether a process outranks its predecessor, and which member it meets first, is random.
+#[test]
+fn a_node_that_restarts_at_its_address_is_not_ready_before_it_has_the_newest_weights() {
+    let case = Case::new();
+    let first = case.node(None, &[]);
+    let lender = Node::serve(&case.1, Some(&first), &["--no-model", "--kv-memory", "1MiB"]);
+    assert_eq!(named(&first, &case.checkpoint(1), "new").0, 200);
+    // No other test uses this address, so none can take the port between two processes.
+    let mut address = "127.0.77.1:0".to_owned();
+    for restart in 0..40 {
+        let node = case.node(Some(&lender), &["--fabric-listen", &address]);
+        assert_eq!(version(&node), "new", "restart {restart}: {}", node.log());
+        address.clone_from(&node.fabric);
+    }
+}
+
 #[test]
 fn a_checkpoint_that_hangs_blocks_neither_requests_nor_a_signal() {
     let case = Case::new();

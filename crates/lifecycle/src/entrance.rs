@@ -17,6 +17,8 @@ use crate::{Options, Role, Settings, loaders};
 /// A node that joins nobody may be the restarted first node of a cluster. It waits this long for its former peers, which
 /// contact it every 2 s, before it serves the weights and adapters on its command line.
 const FORMER_PEERS_DELAY: Duration = Duration::from_secs(3);
+/// How long a node that takes updates waits to learn of all members, once it has met one. Any of them may have updates.
+const MEMBERS_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What a node is started for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,6 +93,17 @@ impl Joining {
         let (may_be_known, started) = (self.takes_updates && self.bootstrap.listen.port() != 0, Instant::now());
         self.bootstrap.wait_for_members(node, self.min_members).await?;
         while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        let met = Instant::now();
+        while self.takes_updates && node.view().members() > 0 && !node.view().knows_all_members() {
+            if met.elapsed() > MEMBERS_PATIENCE {
+                tracing::warn!(
+                    "this node has not heard from all members, and may lack their adapters and weights at first"
+                );
+                break;
+            }
+            node.ask_for_members();
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())

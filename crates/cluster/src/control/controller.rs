@@ -193,6 +193,7 @@ impl Controller {
                     self.peers.announce_next = now;
                 }
             }
+            Input::AskForMembers => self.peers.ask_for_members(now),
             Input::LocalRow(stats) => self.own_row.local = stats,
             Input::Residency(row) => self.own_row.set_residency(row, &self.peers),
             Input::Seat(row) => self.own_row.set_seat(row, &self.peers),
@@ -275,6 +276,11 @@ impl Controller {
     /// Rises whenever the ledger gets the first row of an instance.
     pub fn instances_met(&self) -> u64 {
         self.instances_met
+    }
+
+    /// True once a member has listed the others, and the ledger has the rows of all that are up.
+    pub fn knows_all_members(&self) -> bool {
+        self.peers.swim.is_introduced() && self.peers.swim.up().keys().all(|node| self.ledger().node(*node).is_some())
     }
 
     /// True while the instance is draining and has no loans. One of its running requests may still take another.

@@ -119,6 +119,9 @@ pub enum Input<'a> {
     },
     /// Adds a seed address for joining the cluster.
     Join(SocketAddr),
+    /// Asks a member for its list of members. Repeat it until the controller
+    /// [knows all members](super::controller::Controller::knows_all_members).
+    AskForMembers,
     /// Updates the engine's statistics in this instance's ledger row.
     LocalRow(LocalStats),
     /// Replaces what the row says about the models that this node can load.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, NodeId};
+use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -203,6 +204,15 @@ impl Peers {
         }
         if alone {
             self.swim.announce_to_lost(now);
+        }
+    }
+
+    /// Asks a random member for its list of members, unless this node has got such a list.
+    pub fn ask_for_members(&mut self, now: Duration) {
+        let members = self.swim.up().values().filter(|_| !self.swim.is_introduced());
+        if let Some(address) = members.map(|member| member.address).choose(&mut self.rng) {
+            self.swim.announce(now, address);
+            self.flush_swim();
         }
     }
 

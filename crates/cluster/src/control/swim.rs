@@ -94,6 +94,8 @@ pub struct Swim {
     last_received: Duration,
     /// When another member first treated this process as alive.
     accepted_at: Option<Duration>,
+    /// See [`Self::is_introduced`].
+    is_introduced: bool,
     size: usize,
     refused: u64,
 }
@@ -147,6 +149,7 @@ impl Swim {
             dropped: VecDeque::new(),
             last_received: Duration::ZERO,
             accepted_at: None,
+            is_introduced: false,
             size: 2,
             refused: 0,
         }
@@ -160,6 +163,12 @@ impl Swim {
     /// Live members, excluding this node.
     pub fn up(&self) -> &BTreeMap<NodeId, Member> {
         &self.up
+    }
+
+    /// True once a member has answered a join request with its list of members. Until then, this node may know only
+    /// those that have contacted it, for example because they knew an earlier process at its address.
+    pub fn is_introduced(&self) -> bool {
+        self.is_introduced
     }
 
     /// Number of messages and operations that foca (the SWIM library) rejected.
@@ -212,9 +221,8 @@ impl Swim {
     /// Processes a decrypted SWIM message.
     pub fn receive(&mut self, now: Duration, bytes: &[u8], changes: &mut Vec<Change>) {
         self.mark_received(now);
-        if self.accepted_at.is_none() && self.is_acceptance(bytes) {
-            self.accepted_at = Some(now);
-        }
+        let acceptance = (!self.is_introduced).then(|| self.acceptance(bytes)).flatten();
+        self.accepted_at = self.accepted_at.or(acceptance.as_ref().map(|_| now));
         let done = self.foca.handle_data(bytes, &mut self.io);
         self.count(done);
         // After a renewal foca announces the new identity once, and then stops its timers until it applies an update.
@@ -227,12 +235,14 @@ impl Swim {
             self.suspects.remove(&node);
         }
         self.collect(changes);
+        self.is_introduced |=
+            acceptance.is_some_and(|it| it.message == Message::Feed && self.up.contains_key(&it.src.node));
     }
 
-    /// True if the message shows that its sender counts this process as a live member.
-    fn is_acceptance(&self, bytes: &[u8]) -> bool {
-        let accepts = |header: Header<Member>| header.dst == *self.me() && header.message != Message::TurnUndead;
-        PostcardCodec.decode_header(bytes).is_ok_and(accepts)
+    /// The header of a message that shows that its sender counts this process as a live member.
+    fn acceptance(&self, bytes: &[u8]) -> Option<Header<Member>> {
+        let accepts = |header: &Header<Member>| header.dst == *self.me() && header.message != Message::TurnUndead;
+        PostcardCodec.decode_header(bytes).ok().filter(accepts)
     }
 
     /// Runs the timers that are due.
@@ -507,6 +517,31 @@ mod tests {
         world.members[3].leave(world.now);
         world.run(ms(1000));
         assert!(world.members[0].up().len() == 2, "a leaving member must be removed promptly");
+    }
+
+    #[test]
+    fn a_restarted_process_is_introduced_only_when_it_knows_all_members() {
+        let mut world = World::new(6);
+        world.run(ms(2000));
+        // The seed rejects the join request of a process that its predecessor outranks, instead of listing the members.
+        let seed = world.members[0].me().address;
+        for (node, time) in [(100, ms(2000)), (99, ms(0))] {
+            let me = Member { node: NodeId(node), ..world.members[5].me().clone() };
+            world.members[5] = Swim::new(me, ms(1000), node);
+            world.members[5].announce(world.now, seed);
+            world.run(time);
+        }
+        while world.members[5].up().is_empty() && world.now < ms(10_000) {
+            world.run(ms(5));
+        }
+        assert!(world.members[5].up().len() < 5 && !world.members[5].is_introduced());
+        for _ in 0..5 {
+            let met = world.members[5].up().values().next().unwrap().address;
+            world.members[5].announce(world.now, met);
+            world.run(ms(5));
+            assert!(world.members[5].up().len() == 5 || !world.members[5].is_introduced());
+        }
+        assert!(world.members[5].is_introduced());
     }
 
     #[test]

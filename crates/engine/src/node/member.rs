@@ -115,6 +115,11 @@ impl Node {
         self.feed(Input::Join(address));
     }
 
+    /// See [`Input::AskForMembers`].
+    pub fn ask_for_members(&self) {
+        self.feed(Input::AskForMembers);
+    }
+
     /// Names the node's listing in its ledger row.
     pub fn publish_listing(&self, row: ListingRow) {
         self.feed(Input::Listing(row));

@@ -20,6 +20,7 @@ struct Snapshot {
     /// The ledger with further details, for `/cluster`.
     view: LedgerView,
     drained: bool,
+    knows_all_members: bool,
     /// See [`Controller::latest_clear`].
     latest_clear: u64,
 }
@@ -27,7 +28,14 @@ struct Snapshot {
 impl ClusterView {
     pub(super) fn new(own: InstanceId) -> Self {
         let (ledger, view) = (Ledger::default(), LedgerView::default());
-        Self(Arc::new(Mutex::new(Snapshot { own, ledger, view, drained: false, latest_clear: 0 })))
+        Self(Arc::new(Mutex::new(Snapshot {
+            own,
+            ledger,
+            view,
+            drained: false,
+            knows_all_members: false,
+            latest_clear: 0,
+        })))
     }
 
     pub fn ledger(&self) -> LedgerView {
@@ -56,6 +64,11 @@ impl ClusterView {
             let own = ledger.get(own).map_or(own.node(), Row::process);
             ledger.rows().filter(|row| row.node() != own && row.node() == row.process()).count()
         })
+    }
+
+    /// See [`Controller::knows_all_members`].
+    pub fn knows_all_members(&self) -> bool {
+        self.snapshot().knows_all_members
     }
 
     /// True if this member and `other` have each other's rows.
@@ -111,8 +124,9 @@ impl ClusterView {
 
     pub(super) fn publish(&self, now: Duration, controller: &Controller) {
         let (own, ledger, view) = (controller.own(), controller.ledger().clone(), controller.view(now));
+        let (drained, knows_all_members) = (controller.is_drained(), controller.knows_all_members());
         *self.snapshot() =
-            Snapshot { own, ledger, view, drained: controller.is_drained(), latest_clear: controller.latest_clear() };
+            Snapshot { own, ledger, view, drained, knows_all_members, latest_clear: controller.latest_clear() };
     }
 
     fn snapshot(&self) -> MutexGuard<'_, Snapshot> {
