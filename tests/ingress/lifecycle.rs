@@ -152,6 +152,23 @@ fn memory_that_is_away_makes_a_prompt_retry_and_a_completion_wait() {
 }
 
 #[test]
+fn a_completion_that_waits_for_memory_keeps_its_adapter() {
+    let case = Case::new();
+    let lender = case.node("b", None, &["--enable-sleep-mode"]);
+    // An ingress whose model is fixed would hold the adapter itself.
+    let debtor =
+        Node::start(case.path("a").as_ref(), &case.1, 64, Some(&lender), &["--enable-lora", "--enable-sleep-mode"]);
+    call(&debtor, "/v1/load_lora_adapter", json!({"lora_name": "x", "lora_path": path(LLAMA, "a")}));
+    let running = debtor.stream(request("x", 3000));
+    running.wait_for_events(1);
+    call(&lender, "/sleep?mode=abort", json!({}));
+    call(&debtor, "/v1/unload_lora_adapter", json!({"lora_name": "x"}));
+    until("the request to leave the instance", || debtor.busy() == 0);
+    call(&lender, "/wake_up", json!({}));
+    assert_eq!(running.finish().logprobs.iter().map(|it| it.as_array().unwrap().len()).sum::<usize>(), 3000);
+}
+
+#[test]
 fn a_completion_waits_for_the_memory_of_a_lender_that_restarts() {
     let case = Case::new();
     let lender = case.node("b", None, &["--drain-seconds", "1"]);

@@ -223,7 +223,13 @@ impl Run<'_> {
                         timed.0.discard()
                     }
                     Output::Finished { reason } => timed.0.finished(*reason),
-                    Output::Failed(_) => timed.0.failed(),
+                    Output::Failed(error) => {
+                        // The request may come back when the memory does.
+                        if let (RequestError::MemoryAway(_), Some(adapter)) = (error, &adapter) {
+                            self.state.held_adapters.keep(adapter.clone());
+                        }
+                        timed.0.failed()
+                    }
                     Output::PromptLogprobs(_) | Output::Routing { .. } | Output::Embedding(_) => {}
                 }
                 // A pause ends the requests that have not started too.
