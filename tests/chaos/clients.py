@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from chats import ROUTE, Chats
 from faults import FAILED_LOAD_S, RECOVERY_S
-from plan import MAIN, Divisors, Json, Plan
+from plan import MAIN, Json, Plan
 from processes import Journal, Node, until
 from updates import NAMES, Updater, checkpoint_of
 
@@ -57,17 +57,17 @@ class Load:
         nodes: list[Node],
         limits: tuple[int, int],
         vocab: int,
-        divisors: Divisors,
+        plan: Plan,
         journal: Journal,
     ) -> None:
         """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
-        self.divisors = divisors
+        self.divisors, self.repeats_phrases = plan.divisors, plan.repeats_phrases
         self.chats: Chats | None = None
         self.updater: Updater | None = None
         self.engines, self.nodes, self.vocab, self.journal = engines, nodes, vocab, journal
         self.pool, self.reach = limits
         rng = random.Random(vocab)
-        self.openings = [self.text(rng, length) for length in divided([40, 150, 290], divisors.prompts)]
+        self.openings = [self.text(rng, length) for length in divided([40, 150, 290], self.divisors.prompts)]
         self.histories = collections.deque(self.openings, maxlen=12)
         self.completions: list[Completion] = []
         # The nodes without a model that take requests.
@@ -83,7 +83,8 @@ class Load:
 
     def text(self, rng: random.Random, length: int) -> list[int]:
         """Random tokens. Half of the texts repeat a phrase, so that speculation has something to propose."""
-        phrase = [rng.randrange(3, self.vocab) for _ in range(rng.choice([length, rng.randint(2, 12)]))]
+        period = rng.choice([length, rng.randint(2, 12)])
+        phrase = [rng.randrange(3, self.vocab) for _ in range(period if self.repeats_phrases else length)]
         return (phrase * length)[:length]
 
     def body(self, rng: random.Random) -> Json:

@@ -241,10 +241,18 @@ class Plan:
         """The further environment variables of all nodes."""
         return {}
 
+    @property
+    def repeats_phrases(self) -> bool:
+        """Whether prompts may be periodic. The indexers of Mistral Large 4 that use no positions then have many keys
+        that are equal up to rounding, and a choice among them changes logprobs by 0.1 or more."""
+        return self.family != MISTRAL_LARGE4
+
     def expected_warnings(self) -> list[str]:
         """What a cluster without faults may warn of: the layouts that its seed has mixed, and too small a pool."""
         # As an instance ends, a peer may be fetching its cached blocks, or a waiting prompt may count on its memory.
         of_swaps = ["recomputed instead error=the instance was stopped", "request failed prompt is too long"]
+        # The clients check that only a request with several choices loses its adapter.
+        of_swaps += ["request failed no node has the adapter"] * self.updates
         return ["another shape", "cannot both lend", "the KV pool is enlarged", *of_swaps * bool(self.guests)]
 
     def block_options(self) -> list[str]:
