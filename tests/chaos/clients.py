@@ -223,7 +223,9 @@ class Load:
             # The nodes that are awake may lack the memory for the prompt.
             lost_memory = len(prompt) >= certain and node.asleep_until > sent and "sleeping" in error
             is_due_to_swaps = lost_pin or lost_memory or self.is_due_to_swaps(error, node, sent, len(adapters) > 1)
-            is_lost = lost_ingress or lost_runners or is_due_to_swaps
+            # The runner that was lost may have been the only one with the memory for the prompt.
+            lost_room = len(prompt) >= certain and any(hurt) and "no other could take its place" in error
+            is_lost = lost_ingress or lost_runners or lost_room or is_due_to_swaps
             if is_too_long or is_lost or is_unavailable or (not is_loaded and "model_not_found" in error):
                 self.journal.count("documented errors")
             else:
