@@ -1,6 +1,7 @@
 //! Loading and replacing adapters in clusters of real processes.
 
 use std::path::Path;
+use std::process::Command;
 
 use distkv_model::adapter::PEFT_FILES;
 use rustix::process::Signal;
@@ -144,6 +145,25 @@ fn a_node_that_joins_with_an_older_adapter_does_not_bring_it_back() {
     let second = case.node(Some(&first), &["--lora-modules", &format!("policy={}", dir.path().display())]);
     case.check(&second, "policy", "b");
     case.check(&first, "policy", "b");
+}
+
+#[test]
+fn a_node_that_wakes_takes_its_own_copy_of_an_adapter_that_no_peer_can_send() {
+    let case = Case::new(LLAMA);
+    let first = case.node(None, &["--enable-sleep-mode"]);
+    load(&first, "policy", &path(LLAMA, "c"));
+    // This instance knows of the adapter, whose rank is too high for it.
+    let args = ["--model", case.1.path().to_str().unwrap(), "--enable-lora", "--max-lora-rank", "4"];
+    let args = [&args[..], &["--kv-tokens", "2048", "--math", "exact", "--kv-dtype", "f32"]].concat();
+    let (command, has_failed) =
+        (Command::new(env!("CARGO_BIN_EXE_distkv")), |line: &str| line.contains("not ready until"));
+    let _second = Node::serve_until(command, &case.2, Some(&first), &args, has_failed);
+    for route in ["/sleep", "/wake_up"].repeat(3) {
+        let (status, body) = first.post_to(route, &json!({}));
+        assert_eq!(status, 200, "{route}: {body}");
+    }
+    case.check(&first, "policy", "c");
+    assert!(!first.log().contains("cannot fetch"), "{}", first.log());
 }
 
 #[test]

@@ -242,6 +242,7 @@ impl Setup {
             is_transient: false,
             node: None,
             retained: None,
+            kept_adapters: None,
             disk: None,
             trust: Trust { cluster: format!("test-{}", unique_name()), key: None, insecure_fabric: false },
             api_keys: Default::default(),

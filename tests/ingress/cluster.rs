@@ -59,7 +59,18 @@ impl Node {
     }
 
     /// `command` runs the program.
-    pub fn serve_with(mut command: Command, cluster: &str, join: Option<&Node>, args: &[&str]) -> Self {
+    pub fn serve_with(command: Command, cluster: &str, join: Option<&Node>, args: &[&str]) -> Self {
+        Self::serve_until(command, cluster, join, args, |line| line == "distkv: ready")
+    }
+
+    /// Returns when the node has printed a line that `is_awaited`.
+    pub fn serve_until(
+        mut command: Command,
+        cluster: &str,
+        join: Option<&Node>,
+        args: &[&str],
+        is_awaited: fn(&str) -> bool,
+    ) -> Self {
         let any = "127.0.0.1:0";
         command
             .args(["serve", "--listen", any, "--cluster", cluster])
@@ -87,7 +98,7 @@ impl Node {
         let mut node = Self { child, instance: String::new(), http: String::new(), fabric: String::new(), log };
         loop {
             let line = receiver.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("not ready: {}", node.log()));
-            if line == "distkv: ready" {
+            if is_awaited(&line) {
                 return node;
             }
             let Some(rest) = line.strip_prefix("distkv: instance ") else { continue };

@@ -235,7 +235,12 @@ impl<O: Options> Driver<O> {
             model: (model, entry.known.name),
             files,
             packed: is_described.then_some(entry.packed),
-            config: NodeConfig { retained, node: Some(seat), ..config.clone() },
+            config: NodeConfig {
+                retained,
+                kept_adapters: Some(state.kept_adapters(model)),
+                node: Some(seat),
+                ..config.clone()
+            },
             rank: rank.clone(),
             loaders: self.loaders.take(),
             host_tiers,

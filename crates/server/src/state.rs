@@ -8,6 +8,7 @@ use std::time::Duration;
 use distkv_cluster::control::message::Role;
 use distkv_engine::engine::EngineStats;
 use distkv_engine::node::{ClearReport, Snapshot, Updates};
+use distkv_engine::updates::KeptAdapters;
 use futures_util::future::join_all;
 use prometheus_client::registry::Registry;
 use rand::{Rng, SeedableRng};
@@ -191,6 +192,12 @@ impl ServerState {
     pub fn with_origins(mut self, origins: Vec<String>) -> Self {
         self.origins = origins;
         self
+    }
+
+    /// The adapters that the node keeps for `model`.
+    pub fn kept_adapters(self: &Arc<Self>, model: usize) -> KeptAdapters {
+        let state = Arc::downgrade(self);
+        KeptAdapters::new(move |group, id| Keeping { state: &state.upgrade()?, model }.adapter(group, id))
     }
 
     /// Resolves once a new instance of `model` has applied all that the cluster knows of its `updates`.

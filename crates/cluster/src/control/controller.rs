@@ -34,7 +34,7 @@ use super::planning::Planning;
 use super::rmanager::RManager;
 use super::row::{ListingRow, Row, Stamp};
 use super::seal::Seal;
-use super::slack::{Reported, slack};
+use super::slack::{Reported, lenders, slack};
 use super::swim::Change;
 use super::view::{self, LedgerView};
 
@@ -314,7 +314,7 @@ impl Controller {
 
     /// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
     pub fn slack(&self) -> Lendable {
-        self.reported.with_departed(slack(self.creditors(), &self.own_row, &self.loans.debts))
+        self.reported.with_departed(slack(self.creditors(), &self.own_row, &self.loans.debts), self.creditors())
     }
 
     /// The [`slack`](Self::slack), if it has changed or is due to be repeated. Call this at least after every tick.
@@ -452,8 +452,8 @@ impl Controller {
     /// leases expire, because the member may only be partitioned and may still be writing to the blocks.
     fn down(&mut self, now: Duration, node: NodeId) {
         if self.ledger().node(node).is_some_and(|row| row.service == Service::Draining) {
-            let before = self.slack();
-            self.reported.expect_return(now, &before);
+            let (before, lenders) = (self.slack(), lenders(self.creditors()));
+            self.reported.expect_return(now, &before, lenders);
         }
         let instance = self.ledger().node(node).map(|row| row.instance);
         self.peers.disconnect(|instance| instance.node() == node);

@@ -11,7 +11,7 @@ use super::gossip::ROUND;
 use super::message::{Role, Service};
 use super::own_row::{OwnRow, first_claim, precedence};
 use super::peers::Peers;
-use super::row::Row;
+use super::row::{PoolRow, Row};
 use distkv_schedule::lendable::{Avoided, Contention, Lendable, Rival};
 use distkv_schedule::planted::{Bug, planted};
 use distkv_schedule::tuning::creditors::LOADED_REQUESTS;
@@ -25,20 +25,30 @@ const RESTART: Duration = Duration::from_secs(150);
 pub(super) struct Reported {
     slack: Lendable,
     repeat_at: Option<Duration>,
-    /// The rBlocks that the others had before a node left, and until when they are expected to have as many again. The
-    /// successor of a node has another id and perhaps another address, so only the sum tells that it is back.
-    expected: Option<(usize, Duration)>,
+    expected: Option<Expected>,
+}
+
+/// What the other instances could lend before a node left. The successor of a node has another id and perhaps another
+/// address, so only these totals tell that it is back.
+#[derive(Clone, Copy)]
+struct Expected {
+    /// Partly an estimate, which the instances that return may never reach.
+    blocks: usize,
+    lenders: usize,
+    until: Duration,
 }
 
 impl Reported {
     /// Call it before the row of a node that has drained is dropped.
-    pub(super) fn expect_return(&mut self, now: Duration, before: &Lendable) {
-        self.expected = Some((before.cap + before.away, now + RESTART));
+    pub(super) fn expect_return(&mut self, now: Duration, before: &Lendable, lenders: usize) {
+        let lenders = self.expected.map_or(lenders, |earlier| earlier.lenders.max(lenders));
+        self.expected = Some(Expected { blocks: before.cap + before.away, lenders, until: now + RESTART });
     }
 
     /// Counts the memory of nodes that may be restarting as away.
-    pub(super) fn with_departed(&self, slack: Lendable) -> Lendable {
-        let missing = self.expected.map_or(0, |(blocks, _)| blocks.saturating_sub(slack.cap));
+    pub(super) fn with_departed(&self, slack: Lendable, view: CreditorsView<'_>) -> Lendable {
+        let expected = self.expected.filter(|expected| lenders(view) < expected.lenders);
+        let missing = expected.map_or(0, |expected| expected.blocks.saturating_sub(slack.cap));
         Lendable { away: slack.away.max(missing), ..slack }
     }
 
@@ -49,7 +59,7 @@ impl Reported {
 
     /// Returns `slack` if it has changed or is due to be repeated.
     pub(super) fn update(&mut self, now: Duration, slack: Lendable) -> Option<Lendable> {
-        self.expected.take_if(|(_, until)| *until <= now);
+        self.expected.take_if(|expected| expected.until <= now);
         let is_due = self.repeat_at.take_if(|at| *at <= now).is_some() || slack != self.slack;
         is_due.then(|| {
             self.slack.clone_from(&slack);
@@ -64,7 +74,7 @@ pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) ->
     let mut slack = Lendable {
         market: view.market(),
         avoided: avoided(view, &shape),
-        away: away(view, &shape),
+        away: view.peers.peer_rows().map(|row| away(view, row, &shape)).sum(),
         ..Lendable::default()
     };
     let mut contention = Contention { lent: view.lending.main.lent() as usize, ..Contention::default() };
@@ -124,23 +134,27 @@ fn avoided(view: CreditorsView<'_>, shape: &KvShape) -> Vec<Avoided> {
     view.creditors.announced.keys().filter_map(avoided).collect()
 }
 
-/// The rBlocks of the pools that are being drained, and of the nodes that are between two instances.
-fn away(view: CreditorsView<'_>, shape: &KvShape) -> usize {
+/// The rBlocks of `row` if its pools are being drained, or if its node is between two instances.
+fn away(view: CreditorsView<'_>, row: &Row, shape: &KvShape) -> usize {
     let (config, ledger) = (&view.peers.config, view.peers.gossip.ledger());
     let Some(own) = ledger.get(config.instance).filter(|_| !planted(Bug::AwayIsLacking)) else { return 0 };
-    let away = |row: &Row| {
-        // An instance that has only its weights does not stand for its node's memory.
-        let has_memory = row.pools().any(|pool| pool.usage.lend_cap > 0);
-        match row.service {
-            Service::Draining if has_memory => {
-                let pools = row.pools().filter(|pool| view.creditors.announced.contains_key(&pool.id));
-                pools.filter_map(|pool| pool.usage_for(shape)).map(|usage| usage.lend_cap as usize).sum()
-            }
-            Service::Serving if has_memory && !row.will_answer(own) => 0,
-            _ => row.seat.map_or(0, |it| it.lendable.bytes_for(own) / shape.block_bytes()),
+    // An instance that has only its weights does not stand for its node's memory.
+    let has_memory = row.pools().any(|pool| pool.usage.lend_cap > 0);
+    match row.service {
+        Service::Draining if has_memory => {
+            let pools = row.pools().filter(|pool| view.creditors.announced.contains_key(&pool.id));
+            pools.filter_map(|pool| pool.usage_for(shape)).map(|usage| usage.lend_cap as usize).sum()
         }
-    };
-    view.peers.peer_rows().map(away).sum()
+        Service::Serving if has_memory && !row.will_answer(own) => 0,
+        _ => row.seat.map_or(0, |it| it.lendable.bytes_for(own) / shape.block_bytes()),
+    }
+}
+
+/// The number of other instances that can lend to this one, or whose memory is away.
+pub(super) fn lenders(view: CreditorsView<'_>) -> usize {
+    let Some(shape) = view.peers.config.shape else { return 0 };
+    let can_lend = |pool: PoolRow<'_>| view.creditors.announced.contains_key(&pool.id) && pool.capacity(&shape) > 0;
+    view.peers.peer_rows().filter(|row| row.pools().any(can_lend) || away(view, row, &shape) > 0).count()
 }
 
 fn will_memory_be_released(peers: &Peers) -> bool {

@@ -15,6 +15,7 @@ use super::identity::derive;
 use super::transports::{FabricChoice, Ports, Transports, security};
 use super::{Node, Retained};
 use crate::transfer::disk::DiskConfig;
+use crate::updates::KeptAdapters;
 
 /// Timing parameters that rarely need changing.
 #[derive(Clone, Copy, Debug)]
@@ -154,6 +155,8 @@ pub struct NodeConfig {
     pub node: Option<Node>,
     /// What the node has kept of the model's previous instance.
     pub retained: Option<Retained>,
+    /// The instance looks here for an adapter before it asks other instances.
+    pub kept_adapters: Option<KeptAdapters>,
 }
 
 impl NodeConfig {
@@ -186,6 +189,7 @@ impl NodeConfig {
             tuning: Tuning::default(),
             node: None,
             retained: None,
+            kept_adapters: None,
         }
     }
 

@@ -16,7 +16,7 @@ pub use distkv_cluster::updates::message::{Result, UpdateError};
 pub use distkv_cluster::updates::state::PauseMode;
 
 pub use self::files::{Fit, read_confined};
-pub use self::store::AdapterStore;
+pub use self::store::{AdapterStore, KeptAdapters};
 
 /// What a node lets its operator change.
 #[derive(Clone)]

@@ -1,6 +1,7 @@
 //! Finds adapters by their content.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
 use distkv_kv::name::AdapterId;
@@ -24,5 +25,28 @@ impl AdapterStore {
         let adapter = all.get(&adapter.id()).and_then(Weak::upgrade).unwrap_or(adapter);
         all.insert(adapter.id(), Arc::downgrade(&adapter));
         adapter
+    }
+}
+
+type Lookup = dyn Fn(u64, AdapterId) -> Option<Vec<u8>> + Send + Sync;
+
+/// The adapters that a node has [kept](distkv_cluster::updates::keeper) for a model, in encoded form.
+#[derive(Clone)]
+pub struct KeptAdapters(Arc<Lookup>);
+
+impl KeptAdapters {
+    /// `lookup` takes the id of an update group, and may block.
+    pub fn new(lookup: impl Fn(u64, AdapterId) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(lookup))
+    }
+
+    pub fn get(&self, group: u64, id: AdapterId) -> Option<Vec<u8>> {
+        (self.0)(group, id)
+    }
+}
+
+impl fmt::Debug for KeptAdapters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("KeptAdapters")
     }
 }

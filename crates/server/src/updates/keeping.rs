@@ -88,6 +88,12 @@ impl Keeping<'_> {
         self.state.host.id(self.model)
     }
 
+    /// An adapter of the node's copy, in encoded form.
+    pub fn adapter(self, group: u64, id: AdapterId) -> Option<Vec<u8>> {
+        let content = self.state.host.with_keeper(self.model, |keeper| keeper.get(group)?.adapters.get(&id).cloned());
+        Some(content?.encode().into_owned())
+    }
+
     /// The other nodes that know the model, in random order.
     fn peers(self) -> Vec<Peer> {
         let (id, listings) = (self.id(), self.state.catalog.peers());
@@ -222,11 +228,10 @@ pub(crate) async fn collect(state: &Arc<ServerState>, model: ModelId, group: u64
 }
 
 /// The reply to [`Call::Adapter`].
-pub(crate) fn kept_adapter(state: &ServerState, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
+pub(crate) fn kept_adapter(state: &Arc<ServerState>, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
     if let Some(model) = state.host.index_of(model) {
         state.host.observe_adapters(model);
     }
     let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
-    let find = |model| state.host.with_keeper(model, |keeper| keeper.get(group)?.adapters.get(&id).cloned());
-    model.and_then(find).map(|content| content.encode().into_owned()).unwrap_or_default()
+    model.and_then(|model| Keeping { state, model }.adapter(group, id)).unwrap_or_default()
 }

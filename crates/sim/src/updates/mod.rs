@@ -116,9 +116,12 @@ impl Updates {
         self.keeper.get(GROUP).map(|kept| State::clone(&kept.state)).unwrap_or_default()
     }
 
+    fn keeps(&self, adapter: AdapterId) -> bool {
+        self.keeper.get(GROUP).is_some_and(|kept| kept.adapters.contains_key(&adapter))
+    }
+
     pub fn holds(&self, adapter: AdapterId) -> bool {
-        let is_kept = self.keeper.get(GROUP).is_some_and(|kept| kept.adapters.contains_key(&adapter));
-        is_kept || self.member.as_ref().is_some_and(|member| member.adapters().contains(&adapter))
+        self.keeps(adapter) || self.member.as_ref().is_some_and(|member| member.adapters().contains(&adapter))
     }
 
     /// Why the instance takes no requests, if it does not.
@@ -187,6 +190,9 @@ impl Updates {
                     Need::Call(to, call) => {
                         let errand = Errand::Report(to, call.serial);
                         self.run(cx.now, to.node(), Request::Report { from: cx.instance.id, to, call }, errand);
+                    }
+                    Need::Fetch(adapter, _) if self.keeps(adapter) => {
+                        self.feed(cx.now, Input::Fetched(adapter, Ok(())))
                     }
                     Need::Fetch(adapter, holders) => self.fetch(cx.now, adapter, holders.into_iter().rev().collect()),
                     Need::Done(id, result) => done.push((id, result)),

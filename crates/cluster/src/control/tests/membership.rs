@@ -127,6 +127,26 @@ fn a_restart_does_not_report_the_predecessor_again() {
 }
 
 #[test]
+fn memory_is_away_until_every_node_that_has_left_has_a_successor_of_any_size() {
+    let mut world = cluster(2, 3);
+    let memory = |world: &mut World| {
+        world.run_for(ms(3000));
+        let slack = world.nodes[0].control.slack();
+        (slack.cap, slack.away)
+    };
+    assert_eq!(memory(&mut world), (8, 0));
+    for (node, expected) in [(1, (4, 4)), (2, (0, 8))] {
+        world.input(node, Input::Leave);
+        world.kill(node);
+        assert_eq!(memory(&mut world), expected);
+    }
+    for (address, expected) in [("node-3", (3, 5)), ("node-4", (6, 0))] {
+        world.start(NodeSpec::new(address, &["node-0"], 6));
+        assert_eq!(memory(&mut world), expected);
+    }
+}
+
+#[test]
 fn ranks_probing_many_ports_join_only_their_own_job() {
     let mut world = World::new(3);
     let ports = ["node-a", "node-b", "node-c"];

@@ -50,7 +50,7 @@ pub(super) fn prepare(
     let group = UpdateGroup { id, address: transport.address().0, runs: fingerprint(parts, Hash::default()) };
     let store = AdapterStore::default();
     let intake = Intake::new(slots, store.clone(), reloader);
-    Ok(Some((Start::new(config, group, transport, Codec(key), fit, hash, store, node.trusts_peers()), intake)))
+    Ok(Some((Start::new(config, group, transport, Codec(key), fit, hash, store, node), intake)))
 }
 
 /// Opens the transports over which this rank shares the reading of a checkpoint.

@@ -14,7 +14,7 @@ use super::wire::Codec;
 use super::worker::{Command, Inbox};
 use crate::engine::{self, Update};
 use crate::parallel::reload::Task;
-use crate::updates::{Fit, Result, UpdateError};
+use crate::updates::{Fit, KeptAdapters, Result, UpdateError};
 
 /// What those threads need.
 #[derive(Clone)]
@@ -24,6 +24,8 @@ pub(super) struct Tasks {
     pub codec: Codec,
     pub fit: Option<Arc<Fit>>,
     pub targets: Option<Arc<Targets>>,
+    pub group: u64,
+    pub kept: Option<KeptAdapters>,
 }
 
 impl Tasks {
@@ -62,6 +64,11 @@ impl Tasks {
 
     pub fn fetch(&self, wanted: AdapterId, holders: Vec<InstanceId>) -> Result<Arc<Adapter>> {
         let targets = self.targets.as_ref().ok_or(UpdateError::Invalid("--enable-lora is not set".into()))?;
+        // A new instance may learn of an adapter from its group before its node has passed on the copy.
+        let kept = self.kept.as_ref().and_then(|kept| targets.decode(&kept.get(self.group, wanted)?).ok());
+        if let Some(adapter) = kept.filter(|adapter| adapter.id() == wanted) {
+            return Ok(Arc::new(adapter));
+        }
         let mut cause = "no other instance has it".to_string();
         for holder in holders {
             let (id, (sender, reply)) = (rand::random(), channel());

@@ -22,9 +22,9 @@ use super::handle::{Snapshot, Updates};
 use super::tasks::Tasks;
 use super::wire::{CallId, Codec, Envelope, MAX_CALL_BYTES, Request};
 use crate::engine::{self, Update};
-use crate::node::{ClusterView, Instance};
+use crate::node::{ClusterView, Instance, NodeConfig};
 use crate::parallel::reload::{Outcome, Task};
-use crate::updates::{AdapterStore, Fit, InitialAdapter, Result, UpdateConfig};
+use crate::updates::{AdapterStore, Fit, InitialAdapter, KeptAdapters, Result, UpdateConfig};
 use crate::watchdog;
 
 /// A call fails if it makes no progress for this long.
@@ -78,6 +78,7 @@ pub(in crate::node) struct Start {
     /// The hash of the weights that the node has started with.
     hash: Hash,
     store: AdapterStore,
+    kept: Option<KeptAdapters>,
     trusts_peers: bool,
 }
 
@@ -90,14 +91,16 @@ impl Start {
         fit: Option<Arc<Fit>>,
         hash: Hash,
         store: AdapterStore,
-        trusts_peers: bool,
+        node: &NodeConfig,
     ) -> Self {
-        Self { group, snapshots: watch::Sender::default(), config, transport, codec, fit, hash, store, trusts_peers }
+        let (snapshots, kept, trusts_peers) =
+            (watch::Sender::default(), node.kept_adapters.clone(), node.trusts_peers());
+        Self { group, snapshots, config, transport, codec, fit, hash, store, kept, trusts_peers }
     }
 
     /// Starts the thread.
     pub fn finish(self, node: &mut Instance, engine: SyncSender<engine::Command>) -> std::io::Result<Updates> {
-        let Self { group, snapshots, mut config, transport, codec, fit, hash, store, trusts_peers } = self;
+        let Self { group, snapshots, mut config, transport, codec, fit, hash, store, kept, trusts_peers } = self;
         let (messenger, (sender, commands)) = (Messenger::new(transport, MAX_CALL_BYTES), channel());
         let (inbox, initial) = (Inbox(sender, messenger.waker()), std::mem::take(&mut config.initial_adapters));
         let path = config.checkpoint.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
@@ -117,7 +120,7 @@ impl Start {
             group: group.id,
             view: node.view().clone(),
             messenger,
-            tasks: Tasks { inbox, engine, codec, fit, targets },
+            tasks: Tasks { inbox, engine, codec, fit, targets, group: group.id, kept },
             store,
             initial,
             adapters: BTreeMap::new(),
