@@ -617,13 +617,15 @@ impl Residency {
     }
 
     /// A failed load or a new list has left the device empty, so the node lends nothing, and it gets no requests if it is not
-    /// ready. The model that was there comes back. If that has failed too, they are all tried in turn. If the files of the
-    /// first model do not respond, the node starts with another.
+    /// ready. The model that was there comes back. If that has failed too, they are all tried in turn. If the first model
+    /// fails, or its files do not respond, the node starts with another.
     fn refill(&mut self, now: Duration) {
         let failed_until = |model: &usize| self.models[*model].failure.as_ref().map(|(until, _)| *until);
         let can_load = |model: &usize| !self.serves(*model) && self.refusal(now, *model).is_none();
         let retried = || self.list.iter().copied().filter(can_load).min_by_key(failed_until);
-        let models = if self.failure(now).is_some() || self.latest.is_empty() && !self.turns.is_empty() {
+        let has_failed = |model: &usize| self.is_counted(*model) && failed_until(model).is_some();
+        let cannot_start = self.latest.is_empty() && (!self.turns.is_empty() || self.list.iter().any(has_failed));
+        let models = if self.failure(now).is_some() || cannot_start {
             Vec::from_iter(retried())
         } else if self.latest.is_empty() {
             Vec::new()

@@ -169,6 +169,17 @@ fn a_node_whose_first_files_do_not_respond_starts_with_another_model() {
 }
 
 #[test]
+fn a_node_whose_first_model_fails_starts_with_another() {
+    let broken = || Err(Problem("broken".into()));
+    for inputs in [vec![Input::Opened(0, broken())], vec![opened(0), Input::Loaded(broken())]] {
+        let mut node = Node { residency: Residency::new((0..2).map(listed), Room::FOR_ONE, 3), now: Duration::ZERO };
+        assert_eq!(node.feed(Input::Start { node: 0, nodes: 1 }), [Open(0)]);
+        inputs.into_iter().for_each(|input| drop(node.feed(input)));
+        assert_eq!([tick(), opened(1)].map(|input| node.feed(input)), [[Open(1)], [load(1)]]);
+    }
+}
+
+#[test]
 fn a_load_that_exceeds_its_deadline_refuses_all_requests() {
     let mut node = Node::serving(0);
     [request(1, 1), opened(1), Input::Unloaded(LOAD), request(2, 2)]
