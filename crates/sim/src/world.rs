@@ -289,8 +289,11 @@ impl World {
             check(&world.nodes.iter().filter_map(|node| node.instance.as_ref()).collect::<Vec<_>>())
         };
         alive(self, checker::settled).map_err(|broken| self.violation("settled", broken.to_string()))?;
+        // A row changes with every tick until its models' stays have ended, which a slow swap prolongs.
+        let paths = self.nodes.iter().filter_map(|node| node.path.as_ref());
+        let stay = paths.map(|path| path.lifecycle.stay_left(self.now)).max().unwrap_or_default();
         // Datagram loss can get a member wrongly declared dead at any time, so allow time for it to rejoin.
-        let deadline = self.now + CONVERGENCE_TIMEOUT;
+        let deadline = self.now + stay + CONVERGENCE_TIMEOUT;
         let pooled = self.config.routing == Routing::Pooled;
         while let Err(broken) =
             alive(self, checker::idle).and_then(|()| if pooled { alive(self, checker::ledgers) } else { Ok(()) })

@@ -157,6 +157,12 @@ impl Lifecycle {
         self.residency.waiting().map(|(.., since)| now - since).max()
     }
 
+    /// The longest rest of a model's minimum stay, which the node's ledger row counts down.
+    pub fn stay_left(&self, now: Duration) -> Duration {
+        let left = self.row(now).and_then(|row| row.residents.iter().map(|resident| resident.left_ms).max());
+        Duration::from_millis(left.unwrap_or(0).into())
+    }
+
     /// True if the node has an instance that stays.
     pub fn is_steady(&self) -> bool {
         let serves = self.residency.on_device().any(|name| self.residency.serves(name));
