@@ -52,7 +52,10 @@ impl Features {
     }
 
     pub fn salt_and_variant(&self, job: &Job) -> (Salt, Variant) {
-        let adapter = (self.has_adapters && job.tenant > 0).then_some(AdapterId([job.tenant as u8; 32]));
+        // A cluster with many models has more than 256 tenants, so the id depends on all bytes.
+        let mut id = [job.tenant as u8; 32];
+        id.iter_mut().zip((job.tenant >> 8).to_le_bytes()).for_each(|(byte, higher)| *byte ^= higher);
+        let adapter = (self.has_adapters && job.tenant > 0).then_some(AdapterId(id));
         (if adapter.is_some() { Salt::NONE } else { job.salt() }, Variant { adapter, weights: None })
     }
 
