@@ -339,8 +339,7 @@ impl PrefixCache {
         for (slot, index) in self.slots.iter().zip(0..) {
             let entry = self.table.entry(index).ok_or("the cache is larger than its table")?;
             let is_named = matches!(entry.state, State::Cached | State::Held { named: true, .. });
-            let indexed = slot.name.is_some_and(|name| self.by_hash.get(&name.hash) == Some(&index));
-            if is_named != slot.name.is_some() || is_named && !(indexed && slot.generation == entry.generation) {
+            if is_named != slot.name.is_some() || is_named && slot.generation != entry.generation {
                 return Err(Problem(format!("block {index} is {:?}, but its name is {:?}", entry.state, slot.name)));
             }
             if (entry.state == State::Cached) != slot.queue.is_some() {
@@ -350,7 +349,17 @@ impl PrefixCache {
                 )));
             }
             named += usize::from(is_named);
-            slot.queue.into_iter().for_each(|queue| queued[queue as usize] += 1);
+            if let Some(queue) = slot.queue {
+                queued[queue as usize] += 1;
+            }
+        }
+        // Together with the count below, this shows that the index has every named block. Looking each one up would
+        // take much of a simulation's time.
+        for (hash, &index) in &self.by_hash {
+            let name = self.slots.get(index as usize).and_then(|slot| slot.name);
+            if name.is_none_or(|name| name.hash != *hash) {
+                return Err(Problem(format!("the index has block {index} under {hash:?}, but its name is {name:?}")));
+            }
         }
         let lens = self.lists.map(|list| list.len);
         if named != self.len() || queued != lens || self.dirty().count() != lens[Queue::Dirty as usize] {
@@ -431,5 +440,33 @@ impl PrefixCache {
         *self.slots.get_mut(older as usize).map_or(&mut list.oldest, |slot| &mut slot.newer) = index;
         *self.slots.get_mut(newer as usize).map_or(&mut list.newest, |slot| &mut slot.older) = index;
         list.len += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_check_finds_every_kind_of_damage_to_the_index() {
+        let hash = |byte| BlockHash([byte; 16]);
+        // Of three blocks, the first two have names. `entries` replace the index.
+        let check = |entries: &[(u8, usize)]| {
+            let mut cache = PrefixCache::new(Arc::new(RBlockTable::new(3)));
+            let blocks = [(); 3].map(|()| cache.allocate().unwrap());
+            for (byte, block) in (0..2).zip(blocks) {
+                assert!(cache.insert(BlockName { hash: hash(byte), segment: Segment(0) }, block));
+            }
+            let index = |block: usize| blocks.get(block).map_or(NIL, |block| block.index);
+            cache.by_hash = entries.iter().map(|&(byte, block)| (hash(byte), index(block))).collect();
+            cache.check_invariants()
+        };
+        assert!(check(&[(0, 0), (1, 1)]).is_ok());
+        assert!(check(&[(0, 0)]).is_err(), "a name is missing");
+        assert!(check(&[(0, 1), (1, 0)]).is_err(), "the blocks are swapped");
+        assert!(check(&[(0, 0), (1, 0)]).is_err(), "a block is listed twice");
+        assert!(check(&[(0, 0), (2, 1)]).is_err(), "a block is listed under another hash");
+        assert!(check(&[(0, 0), (1, 2)]).is_err(), "a block without a name is listed");
+        assert!(check(&[(0, 0), (1, 3)]).is_err(), "a block is outside the pool");
     }
 }

@@ -1,6 +1,6 @@
 //! Invariants of a simulation: per instance after every event, and cluster-wide once it is quiescent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use distkv_cluster::control::rmanager::RManager;
@@ -43,10 +43,6 @@ fn pool(manager: &RManager, (pool, counted): (&KvPool, u32), mut references: Vec
     let (table, loans) = (pool.table(), || manager.loans().filter(|record| record.pool.shape() == pool.shape()));
     table.check_invariants()?;
     pool.cache().check_invariants()?;
-    let lent = loans().flat_map(|record| &record.blocks).collect::<BTreeSet<_>>().len() as u32;
-    if lent != counted {
-        return Err(Problem(format!("loans reference {lent} blocks, but the rManager counts {counted}")));
-    }
     for record in loans() {
         let is_foreign = |block: &&BlockRef| table.writer(block.index).is_some_and(|loan| loan != record.loan);
         if let Some(block) = record.blocks.iter().find(is_foreign) {
@@ -63,6 +59,13 @@ fn pool(manager: &RManager, (pool, counted): (&KvPool, u32), mut references: Vec
             return Err(Problem(format!("block {} was freed while it is in use", block.index)));
         }
         expected[block.index as usize] += 1;
+    }
+    let (mut lent, mut is_lent) = (0, vec![false; table.len() as usize]);
+    for block in loans().flat_map(|record| &record.blocks) {
+        lent += u32::from(!std::mem::replace(&mut is_lent[block.index as usize], true));
+    }
+    if lent != counted {
+        return Err(Problem(format!("loans reference {lent} blocks, but the rManager counts {counted}")));
     }
     for (index, expected) in (0..).zip(expected) {
         let state = table.entry(index).map_or(State::Free, |entry| entry.state);
