@@ -151,6 +151,7 @@ def long_only() -> list[Step]:
         script("real-weights", "published models by name", "real-weights"),
         script("real-experts", "a mixture of experts with real weights", "real-experts", unittest),
         script("real-swaps", "three published models on two nodes", "real-swaps", unittest),
+        script("deaths", "a lender that fails under 20 streams", "deaths --victims 1"),
         script("many-swaps", "200 swaps", "swaps"),
         on_software_gpu(script("many-gpu-swaps", "200 swaps on the software GPU", "swaps --software-gpu")),
         script("scores", "embeddings and scores against transformers", "scores", unittest),

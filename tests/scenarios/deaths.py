@@ -264,7 +264,8 @@ def run(args, faults, hosts, folder, nodes):
         engine = Node(hosts, 0, folder, args.bin, [*model(256), "--lend", "0"])
         other, kind = [*model(4096), "--lend", "0"], Runners
     else:
-        engine = Node(hosts, 0, folder, args.bin, [*model(1024), "--kv-replicas", args.replicas])
+        # No request fits this pool. One that did would wait for it rather than borrow from nodes on the same cores.
+        engine = Node(hosts, 0, folder, args.bin, [*model(256), "--kv-replicas", args.replicas])
         other, kind = ["--no-model", "--kv-memory", str(3072 * TOKEN_BYTES)], Lenders
     nodes.append(engine)
     for i in range(1, LENDERS + 1):
