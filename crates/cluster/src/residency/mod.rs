@@ -20,6 +20,7 @@ mod group;
 mod interface;
 mod loans;
 pub mod price;
+mod progress;
 mod row;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ use distkv_schedule::planted::{Bug, planted};
 use distkv_schedule::tuning::swaps::{MEMORY, STAY};
 
 use self::group::{Group, Pinned};
+use self::progress::Progress;
 use crate::control::residency_row::LendableRow;
 
 pub use self::interface::{Grant, Input, Listed, Outlook, Refusal, Request, ResidencyAction, SeatOutlook, Ticket};
@@ -153,10 +155,8 @@ pub struct Residency {
     seats: Vec<Seat>,
     /// While a model loads, its turn is the first.
     turns: VecDeque<ModelQueue>,
-    /// When the latest unload or load has begun, or the load has read more.
-    progressed: Duration,
-    /// See [`Outlook::progress`].
-    progress: u8,
+    /// Of the latest unload or load.
+    progress: Progress,
     /// Each with its model.
     admitted: BTreeMap<Ticket, usize>,
     /// Set while the node is asleep: until when the residents may wait for their loans.
@@ -192,8 +192,7 @@ impl Residency {
             residents: Vec::new(),
             seats: vec![Seat::default()],
             turns: VecDeque::new(),
-            progressed: Duration::ZERO,
-            progress: 0,
+            progress: Progress::default(),
             admitted: BTreeMap::new(),
             asleep: None,
             is_half_awake: false,
@@ -303,7 +302,7 @@ impl Residency {
     pub fn hung_load(&self, now: Duration) -> Option<usize> {
         let (model, _) = self.loading()?;
         let patience = LOAD_PATIENCE.max(STAY * self.models[model].listed.load);
-        (self.has_started && self.has_load_deadline && now >= self.progressed + patience).then_some(model)
+        (self.has_started && self.has_load_deadline && now >= self.progress.advanced_at() + patience).then_some(model)
     }
 
     /// Why the node can serve none of its models, if that is so.
@@ -567,10 +566,9 @@ impl Residency {
     fn tick(&mut self, now: Duration, outlook: &Outlook) {
         let kept = (-(now - std::mem::replace(&mut self.ticked, now)).div_duration_f64(MEMORY)).exp();
         self.models.iter_mut().for_each(|model| model.rate *= kept);
-        if outlook.progress > self.progress && self.loading().is_some() {
-            self.progressed = now;
+        if self.loading().is_some() {
+            self.progress.observe(now, outlook.progress);
         }
-        self.progress = outlook.progress;
         for seen in &outlook.seats {
             self.seats.resize(self.seats.len().max(seen.seat + 1), Seat::default());
             self.seats[seen.seat].member = seen.member;

@@ -14,8 +14,7 @@ const RATE_BITS: u32 = 4;
 impl Residency {
     /// By the model's latest load, unless the progress of this one shows that it takes longer.
     fn end_of_load(&self, model: usize, since: Duration) -> Duration {
-        let by_progress = ((self.progressed - since) * 100).checked_div(self.progress.into());
-        since + self.models[model].listed.load.max(by_progress.unwrap_or_default())
+        self.progress.earliest_end().max(since + self.models[model].listed.load)
     }
 
     pub fn row(&self, now: Duration) -> ResidencyRow {
@@ -47,8 +46,10 @@ impl Residency {
             })
         };
         let due = match self.loading() {
-            Some((model, since)) => self.end_of_load(model, since).max(self.progressed),
-            None if self.residents.iter().any(|resident| resident.phase == Phase::Unloading) => self.progressed,
+            Some((model, since)) => self.end_of_load(model, since),
+            None if self.residents.iter().any(|resident| resident.phase == Phase::Unloading) => {
+                self.progress.advanced_at()
+            }
             None => now,
         };
         let footprints = self.listed().map(|listed| listed.footprint).collect();
@@ -65,7 +66,7 @@ impl Residency {
             residents: self.residents.iter().filter_map(resident).collect(),
             overdue_ms: ms(now.saturating_sub(due)),
             turns: self.turns.iter().map(turn).collect(),
-            progress: if self.loading().is_some() { self.progress } else { 0 },
+            progress: if self.loading().is_some() { self.progress.percent() } else { 0 },
         }
     }
 

@@ -193,6 +193,38 @@ fn a_load_that_exceeds_its_deadline_refuses_all_requests() {
     assert_eq!((node.feed(request(3, 1)), node.residency.failure(node.now)), (vec![Admit(3)], None));
 }
 
+/// The waits in seconds that a node predicts during a load, which reads for `reading` after a `delay`.
+fn waits_during_load(delay: Duration, reading: Duration) -> Vec<f64> {
+    const TICK: Duration = Duration::from_millis(70);
+    let mut node = Node::serving(0);
+    for input in [request(1, 1), opened(1), Input::Unloaded(LOAD)] {
+        node.feed(input);
+    }
+    let times = (1..).map(|tick| tick * TICK).take_while(|time| *time < delay + reading);
+    let wait = |time: Duration| {
+        let progress = (100.0 * time.saturating_sub(delay).div_duration_f64(reading)) as u8;
+        node.after(TICK, Input::Tick(Outlook { progress, ..Outlook::default() }));
+        node.site(1).wait(id(1)).unwrap()
+    };
+    times.map(wait).collect()
+}
+
+/// A longer wait would move the request to another node, which would then load the same model.
+#[test]
+fn a_load_of_the_usual_duration_never_looks_longer_than_a_new_one() {
+    for delay in [Duration::ZERO, LOAD / 5] {
+        let longest = waits_during_load(delay, LOAD - delay).into_iter().fold(0.0, f64::max);
+        assert!(longest <= LOAD.as_secs_f64(), "{longest} s after a delay of {delay:?}");
+    }
+}
+
+#[test]
+fn a_slow_load_looks_slow_before_its_usual_duration_has_passed() {
+    let waits = waits_during_load(Duration::ZERO, 10 * LOAD);
+    let after_a_twentieth = waits[waits.len() / 20];
+    assert!((60.0..=95.0).contains(&after_a_twentieth), "{after_a_twentieth} s");
+}
+
 #[test]
 fn the_model_that_has_made_room_for_a_failed_load_returns_and_is_not_charged_for_it() {
     let mut node = Node::serving(0);
