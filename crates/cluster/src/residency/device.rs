@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::group::{Change, Group, Member};
-use super::progress::Progress;
+use super::readings::Readings;
 use super::{Files, Grant, LOAN_PATIENCE, ModelQueue, Phase, Refusal, Residency, ResidencyAction, Resident};
 
 impl Residency {
@@ -135,7 +135,7 @@ impl Residency {
     fn unload_or_load(&mut self, now: Duration) {
         let is_done = |it: &&mut Resident| it.is_leaving() && self.admitted.values().all(|model| *model != it.model);
         if let Some(resident) = self.residents.iter_mut().find(is_done) {
-            (resident.phase, self.progress) = (Phase::Unloading, Progress::start(now));
+            (resident.phase, self.readings) = (Phase::Unloading, Readings::start(now));
             return self.outputs.push_back(ResidencyAction::Unload(resident.model));
         }
         let Some((next, files)) = self.next_turn(now).filter(|_| !self.residents.iter().any(Resident::is_leaving))
@@ -181,7 +181,7 @@ impl Residency {
             is_needed_with_neighbors: false,
             occupancy: 0.0,
         });
-        self.progress = Progress::start(now);
+        self.readings = Readings::start(now);
         let grant = Grant { seat, bytes, unclaimed, neighbors, has_only_weights };
         self.outputs.push_back(ResidencyAction::Load(model, grant));
     }

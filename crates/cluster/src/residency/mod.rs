@@ -20,7 +20,7 @@ mod group;
 mod interface;
 mod loans;
 pub mod price;
-mod progress;
+mod readings;
 mod row;
 #[cfg(test)]
 mod tests;
@@ -35,7 +35,7 @@ use distkv_schedule::planted::{Bug, planted};
 use distkv_schedule::tuning::swaps::{MEMORY, STAY};
 
 use self::group::{Group, Pinned};
-use self::progress::Progress;
+use self::readings::Readings;
 use crate::control::residency_row::LendableRow;
 
 pub use self::interface::{Grant, Input, Listed, Outlook, Refusal, Request, ResidencyAction, SeatOutlook, Ticket};
@@ -156,7 +156,7 @@ pub struct Residency {
     /// While a model loads, its turn is the first.
     turns: VecDeque<ModelQueue>,
     /// Of the latest unload or load.
-    progress: Progress,
+    readings: Readings,
     /// Each with its model.
     admitted: BTreeMap<Ticket, usize>,
     /// Set while the node is asleep: until when the residents may wait for their loans.
@@ -192,7 +192,7 @@ impl Residency {
             residents: Vec::new(),
             seats: vec![Seat::default()],
             turns: VecDeque::new(),
-            progress: Progress::default(),
+            readings: Readings::default(),
             admitted: BTreeMap::new(),
             asleep: None,
             is_half_awake: false,
@@ -302,7 +302,7 @@ impl Residency {
     pub fn hung_load(&self, now: Duration) -> Option<usize> {
         let (model, _) = self.loading()?;
         let patience = LOAD_PATIENCE.max(STAY * self.models[model].listed.load);
-        (self.has_started && self.has_load_deadline && now >= self.progress.advanced_at() + patience).then_some(model)
+        (self.has_started && self.has_load_deadline && now >= self.readings.advanced_at() + patience).then_some(model)
     }
 
     /// Why the node can serve none of its models, if that is so.
@@ -567,7 +567,7 @@ impl Residency {
         let kept = (-(now - std::mem::replace(&mut self.ticked, now)).div_duration_f64(MEMORY)).exp();
         self.models.iter_mut().for_each(|model| model.rate *= kept);
         if self.loading().is_some() {
-            self.progress.observe(now, outlook.progress);
+            self.readings.observe(now, outlook.progress);
         }
         for seen in &outlook.seats {
             self.seats.resize(self.seats.len().max(seen.seat + 1), Seat::default());

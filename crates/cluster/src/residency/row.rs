@@ -14,7 +14,7 @@ const RATE_BITS: u32 = 4;
 impl Residency {
     /// By the model's latest load, unless the progress of this one shows that it takes longer.
     fn end_of_load(&self, model: usize, since: Duration) -> Duration {
-        self.progress.earliest_end().max(since + self.models[model].listed.load)
+        self.readings.earliest_end().unwrap_or_default().max(since + self.models[model].listed.load)
     }
 
     pub fn row(&self, now: Duration) -> ResidencyRow {
@@ -48,7 +48,7 @@ impl Residency {
         let due = match self.loading() {
             Some((model, since)) => self.end_of_load(model, since),
             None if self.residents.iter().any(|resident| resident.phase == Phase::Unloading) => {
-                self.progress.advanced_at()
+                self.readings.advanced_at()
             }
             None => now,
         };
@@ -66,7 +66,7 @@ impl Residency {
             residents: self.residents.iter().filter_map(resident).collect(),
             overdue_ms: ms(now.saturating_sub(due)),
             turns: self.turns.iter().map(turn).collect(),
-            progress: if self.loading().is_some() { self.progress.percent() } else { 0 },
+            progress: if self.loading().is_some() { self.readings.percent() } else { 0 },
         }
     }
 

@@ -193,13 +193,19 @@ fn a_load_that_exceeds_its_deadline_refuses_all_requests() {
     assert_eq!((node.feed(request(3, 1)), node.residency.failure(node.now)), (vec![Admit(3)], None));
 }
 
-/// The waits in seconds that a node predicts during a load, which reads for `reading` after a `delay`.
-fn waits_during_load(delay: Duration, reading: Duration) -> Vec<f64> {
-    const TICK: Duration = Duration::from_millis(70);
+/// A node that has just begun to load model 1.
+fn loading_node() -> Node {
     let mut node = Node::serving(0);
     for input in [request(1, 1), opened(1), Input::Unloaded(LOAD)] {
         node.feed(input);
     }
+    node
+}
+
+/// The waits in seconds that a node predicts during a load, which reads for `reading` after a `delay`.
+fn waits_during_load(delay: Duration, reading: Duration) -> Vec<f64> {
+    const TICK: Duration = Duration::from_millis(70);
+    let mut node = loading_node();
     let times = (1..).map(|tick| tick * TICK).take_while(|time| *time < delay + reading);
     let wait = |time: Duration| {
         let progress = (100.0 * time.saturating_sub(delay).div_duration_f64(reading)) as u8;
@@ -223,6 +229,13 @@ fn a_slow_load_looks_slow_before_its_usual_duration_has_passed() {
     let waits = waits_during_load(Duration::ZERO, 10 * LOAD);
     let after_a_twentieth = waits[waits.len() / 20];
     assert!((60.0..=95.0).contains(&after_a_twentieth), "{after_a_twentieth} s");
+}
+
+#[test]
+fn a_load_that_is_overdue_stays_so_after_its_first_reading() {
+    let mut node = loading_node();
+    node.after(3 * LOAD, Input::Tick(Outlook { progress: 1, ..Outlook::default() }));
+    assert_eq!(u128::from(node.site(1).row.overdue_ms), (2 * LOAD).as_millis());
 }
 
 #[test]

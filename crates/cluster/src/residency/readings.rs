@@ -10,14 +10,14 @@ struct Reading {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct Readings {
     /// The first reading above zero. The speed counts from here, because a load prepares its device before it reads.
     first: Option<Reading>,
     /// The start, or the latest reading that was higher than the one before.
     latest: Reading,
 }
 
-impl Progress {
+impl Readings {
     pub fn start(now: Duration) -> Self {
         Self { first: None, latest: Reading { at: now, percent: 0 } }
     }
@@ -38,10 +38,10 @@ impl Progress {
     }
 
     /// The earliest time at which all weights can have been read, if the speed stays the same. Readings are rounded
-    /// down, so the load may have read almost one percent more than their difference.
-    pub fn earliest_end(&self) -> Duration {
-        let (first, latest) = (self.first.unwrap_or(self.latest), self.latest);
+    /// down, so the load may have read almost one percent more than their difference. A speed takes two readings.
+    pub fn earliest_end(&self) -> Option<Duration> {
+        let (first, latest) = (self.first.filter(|first| first.percent < self.latest.percent)?, self.latest);
         let per_percent = (latest.at - first.at) / (u32::from(latest.percent - first.percent) + 1);
-        latest.at + per_percent * 99u8.saturating_sub(latest.percent).into()
+        Some(latest.at + per_percent * 99u8.saturating_sub(latest.percent).into())
     }
 }
