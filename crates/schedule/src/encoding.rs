@@ -199,7 +199,7 @@ impl EncoderQueue {
     pub fn waiters(&self, now: Duration) -> Vec<Waiter> {
         let waiter = |(&seq, job): (&SeqId, &Job)| {
             let waited = Some(now.saturating_sub(job.since)).filter(|waited| *waited >= REPORTED_AFTER)?;
-            let (tokens, wait) = (work(&job.lengths).0 as usize, if job.next == 0 { Wait::Queue } else { Wait::Turn });
+            let (tokens, wait) = (work(&job.lengths).0 as usize, if job.next == 0 { Wait::Queue } else { Wait::Rows });
             Some(Waiter { seq, tokens, wait, borrowing: None, waited, is_stuck: false })
         };
         let mut waiters = Vec::from_iter(self.jobs.iter().filter_map(waiter));

@@ -103,7 +103,7 @@ fn long_waits_are_reported() {
     queue.next_step(at(2));
     let waits = |now| Vec::from_iter(queue.waiters(now).iter().map(|it| (it.seq, it.wait, it.waited)));
     assert_eq!(waits(at(2)), [(2, Wait::Queue, at(1))]);
-    assert_eq!(waits(at(4)), [(2, Wait::Queue, at(3)), (1, Wait::Turn, at(2))]);
+    assert_eq!(waits(at(4)), [(2, Wait::Queue, at(3)), (1, Wait::Rows, at(2))]);
     assert_eq!(queue.waiting_tenants().count(), 1);
 }
 

@@ -202,6 +202,32 @@ pub mod moves {
     pub const SETTLED: f64 = 50.0;
 }
 
+/// Where a cached prefix is loaded from.
+///
+/// No experiment is recorded for these values.
+pub mod sources {
+    /// Holders are listed until their hints cover a segment this many times, because hints may be stale or overlap.
+    pub const COVERAGE: f64 = 2.0;
+    /// A nominal rate weighs as much as loads that take this many seconds, so that small loads, whose time is mostly
+    /// latency, hardly change the estimate.
+    pub const PRIOR_S: f64 = 0.1;
+    /// Weight that earlier measurements of a source keep at each new one.
+    pub const FORGET: f64 = 0.8;
+}
+
+/// Which transport a lane uses.
+///
+/// No experiment is recorded for these values.
+pub mod transports {
+    use std::time::Duration;
+
+    /// How long a failure counts against a transport.
+    pub const PENALTY: Duration = Duration::from_secs(60);
+    /// A less preferred transport wins if its round trip is at most this fraction of the preferred one's. The margin
+    /// covers the noise of the measurements.
+    pub const FASTER: f64 = 0.75;
+}
+
 /// When other instances help with a long prompt.
 ///
 /// No experiment is recorded for these values.

@@ -24,7 +24,7 @@ pub enum Wait {
     /// Its step is on the device.
     Device,
     /// Other sequences get the rows of the steps.
-    Turn,
+    Rows,
     /// Sequences that go first in the queue have yet to be admitted.
     Queue,
     /// The batch is full.
@@ -64,7 +64,7 @@ impl Wait {
     fn names(self) -> (&'static str, String) {
         match self {
             Self::Device => ("device", "its step to finish".into()),
-            Self::Turn => ("turn", "a share of the next steps".into()),
+            Self::Rows => ("turn", "a share of the next steps".into()),
             Self::Queue => ("queue", "the requests before it in the queue".into()),
             Self::Batch => ("batch", "a place in the batch".into()),
             Self::Prefix(leader) => ("prefix", format!("request {leader} to compute a common prefix")),
@@ -121,7 +121,7 @@ fn of_admitted(scheduler: &Scheduler, s: &Sequence) -> Wait {
     } else if s.missing_next() > scheduler.memory.pool.obtainable() {
         Wait::LocalMemory
     } else {
-        Wait::Turn
+        Wait::Rows
     }
 }
 
@@ -152,7 +152,7 @@ fn is_live(scheduler: &Scheduler, wait: Wait) -> Option<bool> {
         }
         // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
         Wait::Loan | Wait::Helpers | Wait::WriteBack => Some(false),
-        Wait::Turn | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
+        Wait::Rows | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
         Wait::Pause | Wait::AdapterSlot => unreachable!("the scheduler has no held requests"),
     }
 }

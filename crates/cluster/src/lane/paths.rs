@@ -9,12 +9,7 @@ use std::time::Duration;
 
 use distkv_fabric::Address;
 use distkv_kv::rblock::InstanceId;
-
-/// How long a failure counts against a transport.
-const PENALTY: Duration = Duration::from_secs(60);
-/// A less preferred transport wins if its round trip is at most this fraction of the preferred one's. The margin
-/// covers the noise of the measurements.
-const FASTER: f64 = 0.75;
+use distkv_schedule::tuning::transports::{FASTER, PENALTY};
 
 /// How a lane reaches its creditor.
 #[derive(Clone)]

@@ -19,16 +19,10 @@ use crate::control::ledger::Ledger;
 use crate::control::row::Row;
 use distkv_schedule::locate::{HalfWork, Locations, Locator, Query, Team, TeamQuery, ranges};
 use distkv_schedule::tuning::routing::RESOLUTION;
+use distkv_schedule::tuning::sources::{COVERAGE, FORGET, PRIOR_S};
 
 /// Most peers to load from, and most creditors to pin at, for one request.
 const MAX_HOLDERS: usize = 8;
-/// Holders are listed until their hints cover a segment this many times, because hints may be stale or overlap.
-const COVERAGE: f64 = 2.0;
-/// A nominal rate weighs as much as loads that take this many seconds, so that small loads, whose time is mostly
-/// latency, hardly change the estimate.
-const PRIOR_S: f64 = 0.1;
-/// Weight that earlier measurements of a source keep at each new one.
-const FORGET: f64 = 0.8;
 
 /// Exponentially weighted totals of the loads from one source.
 #[derive(Clone, Copy, Debug, Default)]

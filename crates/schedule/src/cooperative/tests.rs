@@ -225,7 +225,9 @@ fn a_runner_waits_for_each_rounds_logprobs_and_computes_those_that_do_not_arrive
     scheduler.add(NewSequence { id: 1, prompt, limit: 401, prompt_logprobs: Some(0), ..NewSequence::default() });
     // Returns the positions that the step scores.
     let mut step = |seconds, body: Option<Body>| {
-        body.into_iter().for_each(|body| scheduler.handle(Event::Ring(Message { ring: RING, body })));
+        if let Some(body) = body {
+            scheduler.handle(Event::Ring(Message { ring: RING, body }));
+        }
         let mut batch = Batch::default();
         scheduler.poll_batch(Duration::from_secs(seconds), &mut batch);
         scheduler.complete(&mut batch);
@@ -270,7 +272,9 @@ fn after_an_image_the_runner_invites_the_same_helper_at_once_and_waits_for_it() 
     let mut run_after = |serial: Option<u64>| {
         let reply =
             |serial| Message { ring: RingId { serial, ..RING }, body: Body::Reply { candidate: 0, max_rows: 64 } };
-        serial.into_iter().for_each(|serial| scheduler.handle(Event::Ring(reply(serial))));
+        if let Some(serial) = serial {
+            scheduler.handle(Event::Ring(reply(serial)));
+        }
         let mut end = 0;
         for _ in 0..20 {
             let mut batch = Batch::default();

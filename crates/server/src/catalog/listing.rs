@@ -76,8 +76,8 @@ pub struct ListedAdapter {
 
 impl ListedAdapter {
     /// One of `--lora-modules`, whose model has not been loaded yet.
-    fn initial((name, path): &(String, String)) -> Self {
-        Self { name: name.clone(), order: Order::default(), path: Some(path.clone()), loaded: None }
+    fn initial(name: &str, path: &str) -> Self {
+        Self { name: name.into(), order: Order::default(), path: Some(path.into()), loaded: None }
     }
 
     /// The adapters of `state`, and the `initial` ones whose names it lacks.
@@ -91,7 +91,7 @@ impl ListedAdapter {
             Some(Self { name: name.clone(), order: entry.order, path, loaded })
         });
         let initial = initial.iter().filter(|(name, _)| !state.0.contains_key(&Key::Adapter(name.clone())));
-        listed.chain(initial.map(Self::initial)).collect()
+        listed.chain(initial.map(|(name, path)| Self::initial(name, path))).collect()
     }
 }
 
