@@ -24,6 +24,8 @@ use distkv_tools::bench::report::Report;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
+use super::output::outln;
+
 /// How long the nodes of an in-process cluster wait for each other. Only a hang reaches it.
 const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -156,10 +158,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 "accepted_tokens": stats.speculation.accepted.iter().sum::<u64>(),
             },
         });
-        println!("{object}");
+        outln!("{object}");
         return Ok(());
     }
-    println!();
+    outln!();
     eprintln!(
         "{prompt_len} prompt tokens in {:.2} s ({prefill:.0}/s), {} generated ({decode:.1}/s), {} local rBlocks of {} tokens, {} node(s)",
         ttft.as_secs_f64(),

@@ -10,6 +10,7 @@ pub mod keygen;
 pub mod launch;
 mod media;
 pub mod model;
+mod output;
 pub mod run;
 pub mod serve;
 pub mod sim;

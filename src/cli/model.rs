@@ -24,6 +24,8 @@ use distkv_support::Bytes;
 use distkv_support::text_file;
 use serde_json::{Value, json};
 
+use super::output::outln;
+
 /// Download or inspect models, or create models with random weights.
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -109,7 +111,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             if let Some(assistant) = edition.hub_assistant() {
                 hub::download(&assistant).with_context(|| format!("--assistant-model {assistant}"))?;
             }
-            println!("{}", path.display());
+            outln!("{}", path.display());
             Ok(())
         }
         Command::Inspect { path, edition, json, plan } => {
@@ -124,7 +126,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 report.extend(plan);
             }
             if json {
-                println!("{report}");
+                outln!("{report}");
             } else if model.encoder.is_some() {
                 encoder::print_report(&report);
             } else {
@@ -155,7 +157,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 None if distkv_model::load::is_assistant(&out) => {}
                 None => synth::write_tokenizer(&out, hf::parse(&config, None)?.model.input_vocab())?,
             }
-            println!(
+            outln!(
                 "{}: {} parameters, {} of {dtype} in {} file(s), seed {seed}",
                 out.display(),
                 count(written.parameters),
@@ -269,7 +271,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
 }
 
 fn line(name: &str, text: String) {
-    println!("{name:<10} {text}");
+    outln!("{name:<10} {text}");
 }
 
 fn print_report(report: &Value) {

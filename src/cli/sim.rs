@@ -25,6 +25,8 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
+use super::output::outln;
+
 /// Random faults are injected within at most this span of virtual time.
 const FAULT_SPAN: Duration = Duration::from_secs(120);
 
@@ -264,8 +266,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let speed = ceiling.speed() * if trace.is_some() { args.speed } else { 1.0 };
         let (rate, cached) = (ceiling.requests_s(), ceiling.cached_share());
         match args.json {
-            true => println!("{:#}", json!({ "cost": cost, "ceiling_s": rate, "speed": speed, "cached": cached })),
-            false => println!("ceiling: {rate:.3} requests/s, speed {speed:.3}, {:.1}% cached", 100.0 * cached),
+            true => outln!("{:#}", json!({ "cost": cost, "ceiling_s": rate, "speed": speed, "cached": cached })),
+            false => outln!("ceiling: {rate:.3} requests/s, speed {speed:.3}, {:.1}% cached", 100.0 * cached),
         }
         return Ok(());
     }
@@ -292,11 +294,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let ratio = compares.then(|| compare(&reports, reports.len() / args.seeds as usize));
     if args.json {
         let cost = if args.small { None } else { Some(&cost) };
-        println!("{:#}", json!({ "cost": cost, "runs": reports, "throughput_ratio": ratio }));
+        outln!("{:#}", json!({ "cost": cost, "runs": reports, "throughput_ratio": ratio }));
     } else if reports.len() <= 4 || args.seeds == 1 {
         reports.iter().for_each(print);
         if let Some(ratio) = ratio {
-            println!("throughput ratio, pooled to baseline: {ratio:.3}");
+            outln!("throughput ratio, pooled to baseline: {ratio:.3}");
         }
     } else {
         summary(&reports);
@@ -328,18 +330,18 @@ fn capacities(args: &Args, pooled: Config) -> anyhow::Result<()> {
     let found: Vec<Capacity> = systems(args, pooled).into_iter().map(search).collect();
     let reports: Vec<_> = found.iter().map(|capacity| capacity.report.clone()).collect();
     if args.json {
-        println!("{:#}", json!({ "cost": cost, "runs": reports, "capacity": found }));
+        outln!("{:#}", json!({ "cost": cost, "runs": reports, "capacity": found }));
         return check_invariants(&reports);
     }
     reports.iter().for_each(print);
     for Capacity { mode, router, speed, failed_at, .. } in &found {
         let mode = label(mode, router.as_ref());
         match failed_at {
-            _ if *speed == 0.0 => println!("capacity, {mode}: no speed meets the objectives"),
-            None => println!("capacity, {mode}: speed {speed:.3} or more"),
-            Some(_) if args.no_pooled => println!("capacity, {mode}: speed {speed:.3}"),
+            _ if *speed == 0.0 => outln!("capacity, {mode}: no speed meets the objectives"),
+            None => outln!("capacity, {mode}: speed {speed:.3} or more"),
+            Some(_) if args.no_pooled => outln!("capacity, {mode}: speed {speed:.3}"),
             Some(_) => {
-                println!("capacity, {mode}: speed {speed:.3}; pooled has {:.2} times that", found[0].speed / speed)
+                outln!("capacity, {mode}: speed {speed:.3}; pooled has {:.2} times that", found[0].speed / speed)
             }
         }
     }
@@ -374,14 +376,14 @@ fn never_worse(args: &Args) -> anyhow::Result<()> {
         let [ratio, latency] = figures.map(|figure| sum(0, figure) / sum(1, figure));
         if !args.json {
             let (name, loans) = (Config::drawn(seed).setup.cost.name, sum(0, |it| it.loans as f64) / schedules);
-            println!("seed {seed:<5} {name:<9} {loans:>6.0} loans  throughput {ratio:.3}  mean latency {latency:.3}");
+            outln!("seed {seed:<5} {name:<9} {loans:>6.0} loans  throughput {ratio:.3}  mean latency {latency:.3}");
         }
         ratios.push((seed, ratio));
     }
     let mean = compare(&reports, 2);
     match args.json {
-        true => println!("{:#}", json!({ "runs": reports, "throughput_ratio": mean })),
-        false => println!("throughput ratio, with lending to without: {mean:.3} on average"),
+        true => outln!("{:#}", json!({ "runs": reports, "throughput_ratio": mean })),
+        false => outln!("throughput ratio, with lending to without: {mean:.3} on average"),
     }
     check_invariants(&reports)?;
     let slower: Vec<_> = ratios.iter().filter(|(_, ratio)| *ratio < NEVER_WORSE).map(|(seed, _)| seed).collect();
@@ -531,50 +533,49 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
     let (one, all) = (find(1)?, find(args.instances)?);
     let ratio = f64::from(all) / f64::from(one);
     if args.json {
-        println!("{:#}", json!({ "instances": args.instances, "alone": one, "pooled": all, "ratio": ratio }));
+        outln!("{:#}", json!({ "instances": args.instances, "alone": one, "pooled": all, "ratio": ratio }));
     } else {
         let n = args.instances;
-        println!("one instance {one} tokens, {n} pooled {all}: {ratio:.2} times ({:.3} of {n})", ratio / n as f64);
+        outln!("one instance {one} tokens, {n} pooled {all}: {ratio:.2} times ({:.3} of {n})", ratio / n as f64);
     }
     Ok(())
 }
 
 fn print(r: &Report) {
-    println!("{} of {} instances, seed {}", label(&r.mode, r.router.as_ref()), r.instances, r.seed);
-    println!("  requests     {} completed, {} too long, {} retried", r.finished, r.too_long, r.retries);
-    println!("  dispatch     {} forwarded, {} moved before their start, {} resumed", r.forwarded, r.moved, r.resumed);
-    println!("  throughput   {:.1} tokens/s ({:.1} generated) over {:.1} s", r.tokens_s, r.generated_s, r.seconds);
-    println!("  steady state {:.3} requests/s; the ceiling is {:.3}", r.steady.requests_s, r.steady.ceiling_s);
-    println!("  context      up to {} tokens", r.longest);
-    println!(
-        "  decode       up to {} requests in a step of {:.1} ms",
-        r.largest_batch.requests, r.largest_batch.step_ms
-    );
+    outln!("{} of {} instances, seed {}", label(&r.mode, r.router.as_ref()), r.instances, r.seed);
+    outln!("  requests     {} completed, {} too long, {} retried", r.finished, r.too_long, r.retries);
+    outln!("  dispatch     {} forwarded, {} moved before their start, {} resumed", r.forwarded, r.moved, r.resumed);
+    outln!("  throughput   {:.1} tokens/s ({:.1} generated) over {:.1} s", r.tokens_s, r.generated_s, r.seconds);
+    outln!("  steady state {:.3} requests/s; the ceiling is {:.3}", r.steady.requests_s, r.steady.ceiling_s);
+    outln!("  context      up to {} tokens", r.longest);
+    outln!("  decode       up to {} requests in a step of {:.1} ms", r.largest_batch.requests, r.largest_batch.step_ms);
     for (name, t) in [("TTFT", r.first_token_ms), ("end to end", r.whole_ms), ("TPOT", r.between_ms)] {
-        println!("  {name:<12} p50 {:.1}  p90 {:.1}  p99 {:.1}  max {:.1} ms", t.p50, t.p90, t.p99, t.max);
+        outln!("  {name:<12} p50 {:.1}  p90 {:.1}  p99 {:.1}  max {:.1} ms", t.p50, t.p90, t.p99, t.max);
     }
     let share = 100.0 * r.cached_tokens as f64 / r.prompt_tokens.max(1) as f64;
-    println!("  cached       {} of {} prompt tokens ({share:.1}%)", r.cached_tokens, r.prompt_tokens);
+    outln!("  cached       {} of {} prompt tokens ({share:.1}%)", r.cached_tokens, r.prompt_tokens);
     let [local, host, disk, peer, pinned] =
         [r.hits.local, r.hits.host, r.hits.disk, r.hits.peer, r.hits.pinned].map(|hits| hits.tokens);
-    println!("  hits         {local} local, {host} host, {disk} disk, {peer} fetched, {pinned} pinned");
-    println!("  loans        {} granted, {} refused, {} expired, {} lost", r.loans, r.refused, r.lapsed, r.lost);
-    println!("  data         {} rBlocks moved, {} exchanges, {} bytes", r.moves, r.exchanges, r.lane_bytes);
-    println!("  control      {} messages, {} bytes", r.control_messages, r.control_bytes);
-    println!(
+    outln!("  hits         {local} local, {host} host, {disk} disk, {peer} fetched, {pinned} pinned");
+    outln!("  loans        {} granted, {} refused, {} expired, {} lost", r.loans, r.refused, r.lapsed, r.lost);
+    outln!("  data         {} rBlocks moved, {} exchanges, {} bytes", r.moves, r.exchanges, r.lane_bytes);
+    outln!("  control      {} messages, {} bytes", r.control_messages, r.control_bytes);
+    outln!(
         "  recovery     {} sequences, {} tokens recomputed, {} preempted",
-        r.recoveries, r.recomputed, r.preemptions
+        r.recoveries,
+        r.recomputed,
+        r.preemptions
     );
-    println!("  simulation   {} events, {} faults, log hash {}", r.events, r.faults, r.log_hash);
+    outln!("  simulation   {} events, {} faults, log hash {}", r.events, r.faults, r.log_hash);
 }
 
 fn summary(reports: &[Report]) {
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     let broken = reports.iter().filter(|r| r.violation.is_some()).count();
-    println!("{} simulations, {broken} with a violated invariant, {} events", reports.len(), sum(|r| r.events));
-    println!("  requests     {} completed, {} too long", sum(|r| r.finished as u64), sum(|r| r.too_long as u64));
-    println!("  cached       {} of {} prompt tokens", sum(|r| r.cached_tokens), sum(|r| r.prompt_tokens));
-    println!("  loans        {} granted, {} expired, {} lost", sum(|r| r.loans), sum(|r| r.lapsed), sum(|r| r.lost));
-    println!("  data         {} rBlocks moved, {} exchanges", sum(|r| r.moves), sum(|r| r.exchanges));
-    println!("  failures     {} rejected operations, {} recoveries", sum(|r| r.failed_closed), sum(|r| r.recoveries));
+    outln!("{} simulations, {broken} with a violated invariant, {} events", reports.len(), sum(|r| r.events));
+    outln!("  requests     {} completed, {} too long", sum(|r| r.finished as u64), sum(|r| r.too_long as u64));
+    outln!("  cached       {} of {} prompt tokens", sum(|r| r.cached_tokens), sum(|r| r.prompt_tokens));
+    outln!("  loans        {} granted, {} expired, {} lost", sum(|r| r.loans), sum(|r| r.lapsed), sum(|r| r.lost));
+    outln!("  data         {} rBlocks moved, {} exchanges", sum(|r| r.moves), sum(|r| r.exchanges));
+    outln!("  failures     {} rejected operations, {} recoveries", sum(|r| r.failed_closed), sum(|r| r.recoveries));
 }

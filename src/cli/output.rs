@@ -1,0 +1,25 @@
+//! Prints a command's results. `println!` would panic once a reader such as `head` has closed the pipe.
+
+use std::fmt::Arguments;
+use std::io::{ErrorKind, Write};
+
+/// What a shell reports for a program that SIGPIPE has ended. A command whose output was cut short has no verdict.
+const BROKEN_PIPE: i32 = 128 + 13;
+
+/// Like `println!`, but ends the process if stdout cannot be written.
+macro_rules! outln {
+    () => { outln!("") };
+    ($($argument:tt)+) => { $crate::cli::output::line(format_args!($($argument)+)) };
+}
+pub(crate) use outln;
+
+pub(crate) fn line(text: Arguments<'_>) {
+    match writeln!(std::io::stdout(), "{text}") {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(BROKEN_PIPE),
+        Err(error) => {
+            super::fail(&anyhow::Error::from(error).context("cannot write to stdout"));
+            std::process::exit(1)
+        }
+    }
+}
