@@ -192,9 +192,9 @@ pub(super) const MIN_BLOCKS: usize = 4;
 pub(super) fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
     let (block, minimum) = (shape.block_bytes(), MIN_BLOCKS * shape.block_bytes());
     match u32::try_from(bytes / block) {
+        Ok(u32::MAX) | Err(_) => Err(NodeError::TooManyBlocks(bytes)),
         Ok(blocks) if blocks as usize >= MIN_BLOCKS => Ok(blocks),
         Ok(blocks) => Err(NodeError::Memory { given: bytes, blocks: blocks as usize, block, minimum }),
-        Err(_) => Ok(u32::MAX),
     }
 }
 
@@ -288,6 +288,17 @@ impl EngineDevice for CudaDevice {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pool_with_more_blocks_than_a_table_can_have_is_an_error() {
+        let dtype = distkv_kv::rblock::KvDtype::Bf16;
+        let shape = KvShape { layers: 2, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype };
+        let of = |count: usize| blocks(&shape, count * shape.block_bytes());
+        assert_eq!(of(u32::MAX as usize - 1).unwrap(), u32::MAX - 1);
+        for count in [u32::MAX as usize, 1 << 40] {
+            assert!(matches!(of(count), Err(NodeError::TooManyBlocks(_))), "{count}");
+        }
+    }
 
     #[test]
     fn ranks_of_a_host_take_a_gpu_each() {

@@ -91,6 +91,8 @@ pub enum NodeError {
     Disk(#[from] DiskError),
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
+    #[error("{0} bytes of KV memory would hold more rBlocks than a pool can have")]
+    TooManyBlocks(usize),
     /// The KV cache memory is too small.
     #[error("{given} bytes of KV memory hold {blocks} rBlocks of {block} bytes; at least {minimum} bytes are required")]
     Memory {
