@@ -161,7 +161,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         outln!("{object}");
         return Ok(());
     }
-    outln!();
+    outln!("");
     eprintln!(
         "{prompt_len} prompt tokens in {:.2} s ({prefill:.0}/s), {} generated ({decode:.1}/s), {} local rBlocks of {} tokens, {} node(s)",
         ttft.as_secs_f64(),

@@ -17,7 +17,6 @@ pub mod sim;
 pub mod vllm;
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -137,7 +136,8 @@ pub fn main(line: CommandLine) -> ExitCode {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "distkv", &mut script);
-            std::io::stdout().write_all(&script).context("cannot write the completion script")
+            output::outln!("{}", String::from_utf8_lossy(&script).trim_end());
+            Ok(())
         }
     };
     match result {

@@ -8,7 +8,6 @@ const BROKEN_PIPE: i32 = 128 + 13;
 
 /// Like `println!`, but ends the process if stdout cannot be written.
 macro_rules! outln {
-    () => { outln!("") };
     ($($argument:tt)+) => { $crate::cli::output::line(format_args!($($argument)+)) };
 }
 pub(crate) use outln;
