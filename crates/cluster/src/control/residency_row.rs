@@ -133,18 +133,27 @@ pub struct LendableRow {
     is_isolated: bool,
     /// An instance with several ranks holds only its own KV shape. This is then the size of its rBlocks.
     block_bytes: Option<u32>,
+    /// The [cuts](super::row::RankLayout::cuts) that a debtor must have too, as a mask. A host tier needs none.
+    cuts: u64,
 }
 
 impl LendableRow {
     pub fn of(instance: &Row) -> Self {
         let blocks: u64 = instance.pools().map(|pool| u64::from(pool.usage.lend_cap)).sum();
+        let has_host_tier = instance.pools().any(|pool| pool.id.is_host_tier() && pool.usage.lend_cap > 0);
         let bytes = blocks.saturating_mul(instance.shape.map_or(0, |shape| shape.block_bytes() as u64));
         Self {
             kib: u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX),
             model: Self::model_of(instance),
             is_isolated: instance.others.is_isolated,
             block_bytes: Self::block_bytes_of(instance).filter(|_| instance.profile.layout.has_ranks()),
+            cuts: if has_host_tier { 0 } else { Self::cuts_of(instance) },
         }
+    }
+
+    /// Cuts that are 64 layers apart share a bit, which can only overestimate the memory that is away.
+    fn cuts_of(instance: &Row) -> u64 {
+        instance.profile.layout.cuts.iter().fold(0, |mask, cut| mask | 1 << (cut % u64::BITS))
     }
 
     fn block_bytes_of(instance: &Row) -> Option<u32> {
@@ -160,7 +169,8 @@ impl LendableRow {
     pub fn bytes_for(&self, debtor: &Row) -> usize {
         let holds_shape = self.block_bytes.is_none() || self.block_bytes == Self::block_bytes_of(debtor);
         let is_open = holds_shape && !self.is_isolated && !debtor.others.is_isolated;
-        if is_open || self.model == Self::model_of(debtor) { (self.kib as usize) << 10 } else { 0 }
+        let suits_ranks = self.cuts & !Self::cuts_of(debtor) == 0;
+        if suits_ranks && (is_open || self.model == Self::model_of(debtor)) { (self.kib as usize) << 10 } else { 0 }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Control-plane tests, mostly of several controllers on a simulated network.
 
+mod away;
 mod cases;
 mod claims;
 mod creditors;

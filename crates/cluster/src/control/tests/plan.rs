@@ -19,7 +19,7 @@ const SHAPE: KvShape = KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_t
 const PERF: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 1e4, key_ns: 50.0 };
 
 /// An idle engine on a GPU.
-fn row(instance: u64, total: u32, free: u32) -> Row {
+pub(super) fn row(instance: u64, total: u32, free: u32) -> Row {
     let profile = Profile {
         cache: Vec::new(),
         role: Role::Engine,
