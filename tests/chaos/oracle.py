@@ -48,6 +48,8 @@ class Oracle:
                 journal.count("router ties")
             else:
                 journal.log(f"tokens of the wrong completion: {tokens_of(completion)}")
+                if completion.chat:
+                    journal.log(f"its request: {json.dumps(completion.chat)}")
                 first, worst = min(wrong), max(wrong.values())
                 journal.fail(
                     f"{len(wrong)} wrong logprobs from position {first}, by up to {worst:.4f}: {completion.about}"
