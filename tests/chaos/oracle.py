@@ -1,6 +1,7 @@
 """A plain node on a CPU, in f32 and without pooling, caching or speculation, that checks every logprob."""
 
 import collections
+import itertools
 import json
 import math
 import random
@@ -14,11 +15,14 @@ from clients import Completion, scored
 from plan import LORA_OPTIONS, MAX_CONTEXT, Json, Plan
 from processes import Broken, Journal, Node
 from updates import ADAPTERS
-from weights import rewrite_weights
+from weights import has_tensor, rewrite_weights
 
 # An indexer selects keys as a router selects experts. The weights of its heads cannot break a tie within one head.
 ROUTER = re.compile(r"\.(gate|router|weights_proj|wq_b|index_qk_proj)\.weight$")
-# Relative changes of the router weights, about as large as the rounding errors of f32 sums.
+INDEXER = re.compile(r"\.(wq_b|index_qk_proj)\.weight$")
+# A repeated text or image has almost equal keys. No change of a query separates them, but one of the layers below does.
+ATTENTION_OUTPUT = re.compile(r"\.o_proj\.weight$")
+# Relative changes of the weights, about as large as the rounding errors of f32 sums.
 TIE_BREAKS = [sign * size for size in (1e-6, 2e-6, 4e-6, 8e-6, 16e-6) for sign in (1, -1)]
 
 # For each position: the logprob of its token, and of the likeliest.
@@ -78,10 +82,11 @@ class Oracle:
 
     def scores_with_ties_broken(self, completion: Completion) -> Iterator[Scores]:
         """For a few tokens in a million, two experts' scores are equal up to rounding, and either choice is right."""
-        for change in TIE_BREAKS if self.plan.has_router_ties else []:
+        tensors = [ROUTER, ATTENTION_OUTPUT] if has_tensor(self.checkpoints[0], INDEXER) else [ROUTER]
+        for names, change in itertools.product(tensors, TIE_BREAKS if self.plan.has_router_ties else []):
             copies = [self.work / f"tie-break{index}" for index in range(len(self.checkpoints))]
             for model, copy in zip(self.checkpoints, copies, strict=True):
-                if not perturb_routers(Path(shutil.copytree(model, copy, dirs_exist_ok=True)), change):
+                if not perturb(Path(shutil.copytree(model, copy, dirs_exist_ok=True)), names, change):
                     return
             nodes = [self.plain_node(copy.name, copy) for copy in copies]
             try:
@@ -163,7 +168,7 @@ def repeat(node: Node, chat: Json, completion: Completion) -> Scores:
     return scores + [(logprob, logprob) for _, logprob in completion.scored[len(scores) - len(completion.known) :]]
 
 
-def perturb_routers(model: Path, change: float) -> bool:
-    """Changes each weight of the routers by a fraction up to `change`. False if there are none."""
+def perturb(model: Path, names: re.Pattern[str], change: float) -> bool:
+    """Changes each weight of the tensors that match by a fraction up to `change`. False if there are none."""
     rng = random.Random(abs(change))
-    return rewrite_weights(model, ROUTER, lambda weight: weight * (1 + change * rng.uniform(-1, 1)))
+    return rewrite_weights(model, names, lambda weight: weight * (1 + change * rng.uniform(-1, 1)))

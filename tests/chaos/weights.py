@@ -7,6 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 
+def has_tensor(model: Path, names: re.Pattern[str]) -> bool:
+    with (model / "model.safetensors").open("rb") as file:
+        return any(names.search(name) for name in json.loads(file.read(int.from_bytes(file.read(8), "little"))))
+
+
 def rewrite_weights(model: Path, names: re.Pattern[str], change: Callable[[float], float]) -> bool:
     """Applies `change` to each weight of the bf16 tensors that match, and stores them in f32. False if none matches."""
     path = model / "model.safetensors"
