@@ -349,18 +349,26 @@ fn a_trainer_pauses_asks_and_updates_while_the_nodes_sleep() {
 fn a_lender_with_only_its_weights_is_still_away_and_an_isolated_one_never_is() {
     let case = Case::new();
     let options = ["--enable-sleep-mode", "--enable-training-api"];
-    // An instance with several ranks lends only in its own KV shape.
+    // An instance with several ranks lends only in its own KV shape, and only to a debtor that is divided alike.
     let (isolated, ranks) = (&["--isolate-model"][..], &["-tp", "2"][..]);
-    for (model, more, status_code) in [("b", &[][..], 503), ("b", isolated, 400), ("b", ranks, 503), ("c", ranks, 400)]
-    {
+    let none = &[][..];
+    for (model, more, debtor_options, status_code) in [
+        ("b", none, none, 503),
+        ("b", isolated, none, 400),
+        ("b", ranks, ranks, 503),
+        ("b", ranks, none, 400),
+        ("c", ranks, ranks, 400),
+    ] {
         let lender = case.node(model, None, &[&options[..], more].concat());
-        let debtor = Node::start(case.path("a").as_ref(), &case.1, 64, Some(&lender), &[]);
+        let debtor = Node::start(case.path("a").as_ref(), &case.1, 64, Some(&lender), debtor_options);
+        let awake = debtor.post(&request("a", 1)).0;
+        assert_eq!(awake, if status_code == 503 { 200 } else { 400 }, "{model} {more:?} {debtor_options:?}");
         ["/sleep", "/wake_up?tags=weights"].into_iter().for_each(|route| drop(call(&lender, route, json!({}))));
         call(&lender, "/update_weights", json!({"weight_dir": case.path(model)}));
         until("the small pool", || {
             debtor.cluster()["instances"].as_array().unwrap().iter().any(|it| it["blocks_total"] == 64)
         });
-        assert_eq!(debtor.post(&request("a", 1)).0, status_code, "{model} {more:?}");
+        assert_eq!(debtor.post(&request("a", 1)).0, status_code, "{model} {more:?} {debtor_options:?}");
         complete(&lender, model);
     }
 }
