@@ -1,9 +1,9 @@
 //! Prints a command's results. `println!` would panic once a reader such as `head` has closed the pipe.
 
 use std::fmt::Arguments;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 
-/// What a shell reports for a program that SIGPIPE has ended. A command whose output was cut short has no verdict.
+/// What a shell reports for a program that SIGPIPE has ended. It is not 0, because the command has not finished.
 const BROKEN_PIPE: i32 = 128 + 13;
 
 /// Like `println!`, but ends the process if stdout cannot be written.
@@ -13,7 +13,7 @@ macro_rules! outln {
 pub(crate) use outln;
 
 pub(crate) fn line(text: Arguments<'_>) {
-    match writeln!(std::io::stdout(), "{text}") {
+    match distkv_support::write_stdout(&format!("{text}\n")) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(BROKEN_PIPE),
         Err(error) => {
