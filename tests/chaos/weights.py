@@ -13,7 +13,7 @@ def has_tensor(model: Path, names: re.Pattern[str]) -> bool:
 
 
 def rewrite_weights(model: Path, names: re.Pattern[str], change: Callable[[float], float]) -> bool:
-    """Applies `change` to each weight of the bf16 tensors that match, and stores them in f32. False if none matches."""
+    """Applies `change` to each weight of the tensors that match, and stores them in f32. False if none matches."""
     path = model / "model.safetensors"
     file = path.read_bytes()
     start = 8 + int.from_bytes(file[:8], "little")
@@ -22,8 +22,9 @@ def rewrite_weights(model: Path, names: re.Pattern[str], change: Callable[[float
     for name, tensor in header.items():
         stored = file[start + tensor["data_offsets"][0] : start + tensor["data_offsets"][1]]
         if names.search(name):
-            assert tensor["dtype"] == "BF16", f"{name} has been rewritten before"
-            weights = [struct.unpack("<f", b"\0\0" + stored[at : at + 2])[0] for at in range(0, len(stored), 2)]
+            size = {"BF16": 2, "F32": 4}[tensor["dtype"]]
+            elements = (stored[at : at + size].rjust(4, b"\0") for at in range(0, len(stored), size))
+            weights = [struct.unpack("<f", element)[0] for element in elements]
             stored = b"".join(struct.pack("<f", change(weight)) for weight in weights)
             tensor["dtype"] = "F32"
         tensor["data_offsets"] = [len(data), len(data) + len(stored)]
