@@ -499,6 +499,12 @@ impl Instance {
             .delivered
             .drain(..)
             .for_each(|message| self.steps.iteration.scheduler.handle(Event::Ring(message)));
+        // A real debtor reads the latest renewals within a step too, because a step may take longer than a lease.
+        for event in &self.worker.control.events {
+            if let &EngineEvent::Action(ControlAction::LeaseUntil { creditor, until }) = event {
+                self.worker.debtor.lanes.set_lease(creditor, until);
+            }
+        }
         self.inbox.append(&mut self.worker.control.events);
     }
 

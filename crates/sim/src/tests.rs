@@ -155,6 +155,16 @@ fn the_exchange_deadline_applies_to_a_layer_and_a_request_that_always_misses_it_
 }
 
 #[test]
+fn a_step_that_outlasts_a_lease_keeps_its_loans() {
+    let mut config = turns(2, 1, 408, 0, 0);
+    config.jobs.truncate(1);
+    config.setup.schedule.share_prompts = SharePrompts::Off;
+    config.setup.cost.row_ns = config.setup.lease.as_nanos() as f64 / 2.0;
+    let report = World::new(config).run().report;
+    assert_eq!((report.finished, report.avoidances, report.retries, report.violation), (1, 0, 0, None));
+}
+
+#[test]
 fn neither_a_long_prefill_nor_a_pause_between_requests_is_a_stall() {
     let mut config = turns(1, 1, 160, 0, 0);
     config.setup.cost.row_ns = 1e7;
