@@ -222,6 +222,18 @@ fn a_request_that_no_instance_can_hold_ends_after_one_attempt() {
 }
 
 #[test]
+fn a_pinned_request_whose_adapter_no_runner_has_is_not_told_that_its_model_does_not_exist() {
+    let (ingress, engine) = cluster(1, |mut runner, _| {
+        assert!(runner.offer.pin.is_some());
+        runner.send([Reply::Refused(Refusal::NoAdapter)]);
+    });
+    *engine.refuses.lock().unwrap() = Some(Rejected::Draining);
+    let response = ingress.post("/v1/completions", &body());
+    assert_eq!((response.status, &response.json()["error"]["code"]), (503, &json!("model_unavailable")));
+    assert!(response.body.contains("no node has the adapter"), "{}", response.body);
+}
+
+#[test]
 fn a_request_that_cannot_be_resumed_fails_with_the_reason() {
     let (ingress, engine) = cluster(1, |mut runner, _| match runner.offer.resume.is_empty() {
         true => runner.begin(5),

@@ -121,6 +121,8 @@ pub(crate) struct Choice {
     deliveries: mpsc::UnboundedReceiver<Delivery>,
     buffer: Arc<Buffer>,
     source: Option<Source>,
+    /// It was submitted with a source, so its model's name has been found before.
+    is_pinned: bool,
     /// The prompt's logprobs until they are complete, and their number then.
     prompt_logprobs: Option<(Vec<TokenLogprobs>, usize)>,
     /// What a runner records if the choice is dropped before its end. `None` after the end.
@@ -133,9 +135,10 @@ impl Choice {
         let (model, prompt_logprobs) =
             (model.clone(), work.prompt_logprobs.then(|| (Vec::new(), work.prompt.len() - 1)));
         let buffer = Arc::new(Buffer { bytes: AtomicUsize::new(0), limit, is_full: AtomicBool::new(false) });
+        let is_pinned = job.pin.is_some();
         let id = super::submit(state, job, Client { deliveries: sender, buffer: buffer.clone() });
         let ending = Some(FinishReason::Abort);
-        Self { state: state.clone(), id, model, deliveries, buffer, source: None, prompt_logprobs, ending }
+        Self { state: state.clone(), id, model, deliveries, buffer, source: None, is_pinned, prompt_logprobs, ending }
     }
 
     /// For a choice that its handler ends, as at a stop string.
@@ -210,7 +213,9 @@ impl Choice {
             Failure::NoHolder => Refusal::OtherModel,
         };
         match refusal {
-            Refusal::NoAdapter if self.source.is_none() => unknown_model(&self.state.catalog.table(), name),
+            Refusal::NoAdapter if self.source.is_none() && !self.is_pinned => {
+                unknown_model(&self.state.catalog.table(), name)
+            }
             Refusal::BrokenAdapter(problem) => ApiError::broken_adapter(name, &problem),
             Refusal::Engine(Rejected::Draining) if !self.state.is_draining() => {
                 ApiError::model_unavailable("the nodes that have the model are shutting down")
