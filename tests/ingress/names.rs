@@ -42,6 +42,30 @@ fn a_stream_that_is_held_for_its_client_outlives_its_adapter() {
 }
 
 #[test]
+fn a_choice_that_moves_before_its_start_outlives_its_adapter() {
+    let (case, options) = (Case::new(), ["--enable-lora", "--max-sequences", "1"]);
+    let first = case.node("a", None, &options);
+    assert_eq!(first.post_to("/v1/load_lora_adapter", &adapter("tuned")).0, 200);
+    let blocker = first.stream(request("a", 60_000));
+    blocker.wait_for_events(1);
+    // The first choice ends at this node, and the second is too long for it.
+    let short = case.node("a", Some(&first), &["--enable-lora", "--max-model-len", "200"]);
+    complete(&short, "tuned");
+    let front = case.front(&first, "a* tuned*");
+    until("both nodes", || front.cluster()["models"][0]["nodes"] == 2);
+    let body = json!({"model": "tuned", "prompt": [vec![70; 3], vec![71; 300]], "max_tokens": 1});
+    let (mut socket, mut text) = (front.open("POST", "/v1/completions", &body.to_string()), String::new());
+    until("the queue", || short.requests("taken_in") == 1 && short.busy() == 0 && first.busy() == 2);
+    let other = json!({"lora_name": "tuned", "lora_path": path(LLAMA, "b"), "load_inplace": true});
+    assert_eq!(first.post_to("/v1/load_lora_adapter", &other).0, 200);
+    let _idle = case.node("a", Some(&first), &options);
+    until("the idle node to decline", || front.requests("declined") > 0);
+    blocker.disconnect();
+    socket.read_to_string(&mut text).unwrap();
+    assert_eq!(text.matches(r#""finish_reason":"#).count(), 2, "{text}");
+}
+
+#[test]
 fn a_node_that_has_just_joined_denies_no_model_of_the_cluster() {
     let case = Case::new();
     let first = case.node("a", None, &[]);

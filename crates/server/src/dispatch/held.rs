@@ -1,4 +1,4 @@
-//! The adapters of requests that wait for their clients to read, or for memory that is away.
+//! The adapters of requests that move, or that wait for their clients to read or for memory that is away.
 //!
 //! Such a request is at no runner, so nothing else keeps its adapter once that has been replaced or unloaded.
 

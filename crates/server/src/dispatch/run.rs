@@ -54,7 +54,8 @@ impl Drop for Timed {
     }
 }
 
-/// Keeps the adapter of a request that has started and is withdrawn, which happens only if its client is slow.
+/// Keeps the adapter of a request that is withdrawn, because its client is slow or because it moves. Even before its
+/// start, a request may be pinned to that adapter, and comes back if no other runner has it.
 struct KeptIfHeld<'a>(&'a Run<'a>, Arc<Adapter>);
 
 impl Drop for KeptIfHeld<'_> {
@@ -201,7 +202,7 @@ impl Run<'_> {
         let timings =
             Timings::new(metrics, received.checked_sub(offer.age).unwrap_or(received), offer.request.prompt.len());
         let (mut timed, mut has_started) = (Timed(timings.resuming(offer.resume.len()), self.ending.clone()), false);
-        let mut _kept = None;
+        let _kept = adapter.clone().map(|adapter| KeptIfHeld(self, adapter));
         let pass_on = async {
             loop {
                 let stopped =
@@ -211,7 +212,6 @@ impl Run<'_> {
                 match &output {
                     Output::Started { .. } => {
                         has_started = true;
-                        _kept = adapter.clone().map(|adapter| KeptIfHeld(self, adapter));
                         timed.0.started();
                     }
                     Output::Token { .. } => timed.0.token(),
