@@ -156,17 +156,18 @@ fn creditors_are_killed_one_after_the_other() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     // Long enough to still be running when the second creditor is killed.
-    let expected = alone(&files, 4096, &[(1, 1_500)], 400).remove(0);
-    let setup = Setup { move_blocks: 0, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[1024, 1024, 1024, 1024]) };
+    let expected = alone(&files, 4096, &[(1, 1_500)], 1_200).remove(0);
+    let setup = Setup { move_blocks: 0, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[1024, 2048, 2048, 2048]) };
     let mut cluster = setup.start(&files);
-    let mut stream = cluster.submit(prompt(1, 1_500), 400, false);
-    let mut found = Vec::new();
-    while let Some(token) = next(&mut stream) {
-        found.push(token);
-        if found.len() == 20 || found.len() == 40 {
-            assert!(kill(&mut cluster) > 0);
-        }
-    }
+    let mut stream = cluster.submit(prompt(1, 1_500), 1_200, false);
+    let mut found = while_decoding(&cluster, &mut stream);
+    assert!(kill(&mut cluster) > 0);
+    // Tokens from before the kill may still be unread, so further tokens would not show that it has recovered.
+    until("the lost KV to reach another creditor", || {
+        cluster.node.stats().counters.recoveries == 1 && cluster.lenders.iter().any(|lender| held(lender) > 0)
+    });
+    assert!(kill(&mut cluster) > 0);
+    found.extend(std::iter::from_fn(|| next(&mut stream)));
     assert_eq!(found, expected);
     assert_eq!(cluster.node.stats().counters.recoveries, 2);
     cluster.assert_all_returned();
