@@ -241,9 +241,15 @@ impl Run<'_> {
                 }
             }
         };
-        if instance.activity.unless_stopped(pass_on).await.is_none() {
+        let run = async { instance.activity.unless_stopped(pass_on).await.ok_or(Refusal::Asleep) };
+        // At the end of a drain, this node's own requests are cut off by their handlers.
+        let ended = match self.is_local {
+            true => run.await,
+            false => self.state.activity.unless_stopped(run).await.unwrap_or(Err(Refusal::Engine(Rejected::Draining))),
+        };
+        if let Err(cause) = ended {
             timed.0.discard();
-            self.report(Progress::Evicted(Refusal::Asleep));
+            self.report(Progress::Evicted(cause));
         }
     }
 }
