@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from clients import Load
-from plan import DISK_BYTES, Json
+from plan import DISK_BYTES
 from processes import Broken, Journal, Node, until
 
 # Metrics that show which features a run has really used.
@@ -40,16 +40,10 @@ def watch(engines: list[Node], loads: list[Load], idle_limit: float, done: threa
             steps, since, was_reported = [view.get("steps") for view in views], time.monotonic(), False
         idle = now - max(since, oldest)
         longest = max(longest, idle)
-        if idle > idle_limit and not was_reported and idle > idle_limit + longest_turn(engines) + handover(views):
+        if idle > idle_limit and not was_reported and idle > idle_limit + longest_turn(engines):
             was_reported = True
             journal.fail(f"no node has computed for {idle:.1f} s; waits: {[view.get('waits') for view in views]}")
     return longest
-
-
-def handover(views: list[Json]) -> float:
-    """An unload that is under way is not in the logs yet, and may wait 2 s for a lender that is to take its cache."""
-    waits = [wait for view in views for wait in view.get("waits", [])]
-    return 2 if any(wait["for"] == "model" and wait["description"].endswith("has finished") for wait in waits) else 0
 
 
 def longest_turn(nodes: list[Node]) -> float:
