@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{InstanceId, NodeId};
+use distkv_kv::rblock::{InstanceId, KvShape, NodeId};
 use distkv_schedule::lendable::{Claim, Lendable};
 
 use super::borrowing::{Borrower, Loans};
@@ -545,10 +545,25 @@ impl Controller {
         self.creditors.announce(instance, incarnation, &mut self.peers);
         self.creditors.announce(instance.host_tier(), incarnation, &mut self.peers);
         self.caching.learn_of_clear(instance, cleared_at, clear_proof, &mut self.peers);
-        // The engine cannot borrow here before it has a row that lists its shape.
-        if engine_shape.is_some_and(|shape| may_be_hosted && self.lending.main.host(&shape, self.peers.config.tier)) {
+        if let Some(shape) = engine_shape.filter(|_| may_be_hosted) {
+            self.host_shape(instance.node(), &shape);
+        }
+    }
+
+    /// Answers the row of an `engine` at once, because it cannot borrow here before it has a row that lists its shape.
+    fn host_shape(&mut self, engine: NodeId, shape: &KvShape) {
+        // A drain takes the share of a lender's cache in that row as final. Equal shares need the shapes of all members,
+        // so a lender that lacks some rows leaves further shapes to the next gossip round.
+        let divides_cache = self.peers.config.profile.role == Role::Lender && self.lending.main.shape().is_some();
+        if self.lending.main.knows(shape) || divides_cache && !self.knows_all_members() {
+            return;
+        }
+        if self.lending.main.host(shape, self.peers.config.tier) {
+            if divides_cache {
+                self.maintain_hosting(self.last);
+            }
             self.publish();
-            self.peers.send_own_row(vec![instance.node()]);
+            self.peers.send_own_row(vec![engine]);
         }
     }
 

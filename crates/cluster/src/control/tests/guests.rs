@@ -197,6 +197,21 @@ fn a_memory_only_node_divides_its_cache_among_the_shapes_and_lends_to_all_at_onc
     }
 }
 
+/// A drain does not wait for a share once the row lists its shape.
+#[test]
+fn the_first_row_of_a_memory_only_node_that_lists_a_shape_has_a_share_for_it() {
+    let mut world = models(&[2], false);
+    let lender = world.start(NodeSpec { lender: true, lend: 1.0, ..NodeSpec::new("lender", &["node-0"], 900) });
+    world.run_for(Duration::from_secs(1));
+    let engine = world.start(NodeSpec { layers: 3, ..NodeSpec::new("other", &["node-0"], 80) });
+    let guest = (0..1000).find_map(|_| {
+        world.run_for(Duration::from_millis(1));
+        let row = world.nodes[engine].control.ledger().get(world.nodes[lender].instance)?;
+        row.others.guests.first().copied()
+    });
+    assert!(guest.unwrap().spare > 0, "{guest:?}");
+}
+
 #[test]
 fn a_refusal_while_the_owner_briefly_uses_its_pool_does_not_hide_that_memory_afterwards() {
     let ((mut manager, owner), guest) = (hosting(60, 1.0), shapes()[1]);

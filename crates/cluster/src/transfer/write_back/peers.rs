@@ -84,8 +84,7 @@ impl Peers {
             let is_compatible = has_shape && row.cleared_at == own.cleared_at && row.shares_memory_with(own);
             let is_open = row.service == Service::Serving && !row.profile.cache.is_empty();
             let is_undivided = row.shape.is_none() && row.others.shapeable_bytes > 0;
-            let awaits_share = guest.is_some_and(|it| it.spare == 0 && it.usage.free > 0 && it.usage.lent == 0);
-            if is_open && (is_undivided || awaits_share || row.profile.role == Role::Lender && row.will_answer(own)) {
+            if is_open && (is_undivided || row.profile.role == Role::Lender && row.will_answer(own)) {
                 self.new_lender_since = Some(new_lender_since);
             }
             if row.instance != own.instance && is_compatible && is_open && !recomputing_is_faster(own, row, pool) {

@@ -5,7 +5,7 @@ use super::*;
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
 use crate::control::perf::PerfModel;
-use crate::control::row::{HostTier, LinkRow, Profile, Row, Tier, TierRow};
+use crate::control::row::{GuestRow, HostTier, LinkRow, Profile, Row, Tier, TierRow};
 
 const SHAPE: KvShape = KvShape { layers: 1, kv_heads: 1, head_dim: 4, block_tokens: 1, dtype: KvDtype::F32 };
 const START: Duration = Duration::ZERO;
@@ -343,6 +343,18 @@ fn a_drain_waits_briefly_for_a_new_lender_to_divide_its_memory() {
         assert!(cluster.nodes[0].policy.is_drained());
         assert_eq!(held(&cluster.nodes[1].pool, &names), range(0..if divides { 4 } else { 0 }));
     }
+}
+
+#[test]
+fn a_drain_does_not_wait_for_a_lender_that_has_given_its_shape_no_share() {
+    let mut cluster = Cluster::new(&[(Role::Engine, 8, 0.5), (Role::Lender, 8, 1.0)]);
+    fill(&cluster.nodes[0].pool, 1, 4);
+    let usage = TierRow { tier: Tier::Host, total: 8, free: 8, cached: 0, lent: 0, lend_cap: 8 };
+    cluster.nodes[1].row.shape = Some(KvShape { layers: 2, ..SHAPE });
+    cluster.nodes[1].row.others.guests.push(GuestRow { shape: SHAPE, usage, spare: 0 });
+    cluster.nodes[0].policy.drain();
+    assert_eq!(cluster.next(0), None);
+    assert!(cluster.nodes[0].policy.is_drained());
 }
 
 #[test]
