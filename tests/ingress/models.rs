@@ -206,7 +206,6 @@ fn interrupted(route: &str, body: &Value, signal: Signal) -> (Vec<Value>, Node, 
     let first = case.runner("large", None, &options);
     let second = case.runner("large", Some(&first), &options);
     let front = case.front(&first, 2, &[]);
-    until("the front to list both runners", || front.cluster()["models"][0]["nodes"] == 2);
     let mut stream = events(&front, route, body.clone());
     let mut seen: Vec<_> = stream.by_ref().take(20).collect();
     let mut runners = vec![first, second];

@@ -1,5 +1,6 @@
 //! Tests of the protocol, in which the test plays the runners. The simulator tests the two state machines together.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -36,8 +37,14 @@ impl Payload for Text {
     }
 }
 
-/// The nodes that have the model, each with its weights if they are known.
-struct Nodes(Vec<(NodeId, Option<u8>)>);
+#[derive(Default)]
+struct Nodes {
+    /// The nodes that have the model, each with its weights if they are known.
+    holders: Vec<(NodeId, Option<u8>)>,
+    is_incomplete: bool,
+    /// The next call for the holders misses the last one, which becomes known just afterwards.
+    misses_last: Cell<bool>,
+}
 
 impl Cluster<Text> for Nodes {
     fn holders(&self, _: &Text) -> Vec<Holder> {
@@ -47,7 +54,11 @@ impl Cluster<Text> for Nodes {
             weights: weights.map(|it| [it; 32]),
             shares_names: true,
         };
-        self.0.iter().map(holder).collect()
+        self.holders[..self.holders.len() - usize::from(self.misses_last.take())].iter().map(holder).collect()
+    }
+
+    fn may_lack_holders(&self) -> bool {
+        self.is_incomplete
     }
 
     fn prompt<'a>(&self, _: &'a Text) -> Prompt<'a> {
@@ -100,11 +111,12 @@ impl Ingress {
         let (directory, mut ledger) = (Directory::new(NodeId(0).first_instance()), Ledger::default());
         [A, B].into_iter().for_each(|node| assert!(ledger.merge(row(node.0))));
         directory.set_ledger(ledger);
-        let (dispatcher, nodes) = (Dispatcher::new(directory), Nodes(vec![(A, Some(1))]));
+        let (dispatcher, nodes) =
+            (Dispatcher::new(directory), Nodes { holders: vec![(A, Some(1))], ..Nodes::default() });
         let mut ingress = Self { dispatcher, nodes, now: Duration::ZERO, queues: BTreeMap::new() };
         let job = Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
         assert_eq!(offers(ingress.feed(Event::Submit(ID, job)))[0].0, A);
-        ingress.nodes.0.push((B, weights_of_b));
+        ingress.nodes.holders.push((B, weights_of_b));
         ingress
     }
 
@@ -183,7 +195,7 @@ fn a_request_stays_where_moving_gains_nothing() {
 #[test]
 fn a_node_that_was_late_with_a_request_that_is_too_long_is_not_avoided() {
     let mut ingress = Ingress::new(Some(1));
-    ingress.nodes.0.pop();
+    ingress.nodes.holders.pop();
     let job = || Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
     // A second request keeps the link busy, and its client gives up when the node is long overdue.
     ingress.feed(Event::Submit(ID + 1, job()));
@@ -193,7 +205,7 @@ fn a_node_that_was_late_with_a_request_that_is_too_long_is_not_avoided() {
     }
     ingress.feed(Event::Cancel(ID + 1, FinishReason::Abort));
     ingress.reply(A, 1, [Reply::Refused(Refusal::Engine(Rejected::TooLong { tokens: 100, limit: 50 }))]);
-    ingress.nodes.0.push((B, Some(1)));
+    ingress.nodes.holders.push((B, Some(1)));
     let nodes = [2, 3].map(|n| offers(ingress.feed(Event::Submit(ID + n, job())))[0].0);
     assert!(nodes.contains(&A), "{nodes:?}");
 }
@@ -208,6 +220,30 @@ fn a_request_resumes_with_its_tokens_when_its_runner_is_silent() {
     let actions = ingress.reply(B, 2, [Reply::Accepted(source(1).into()), started(2), token(2, 7)]);
     let token = Action::Deliver(ID, Output::Token { id: 7, detail: None });
     assert_eq!(actions, [Action::Note(Note::Forwarded(B)), token], "the client sees one start");
+}
+
+#[test]
+fn a_request_that_has_lost_its_runner_waits_for_the_models_of_a_node_that_has_just_joined() {
+    let draining = Refusal::Engine(Rejected::Draining);
+    let interrupted = || {
+        let mut ingress = Ingress::running(Some(1), &[5]);
+        ingress.nodes = Nodes { holders: vec![(A, Some(1))], is_incomplete: true, ..Nodes::default() };
+        let actions = ingress.reply(A, 1, [Reply::Leaving(draining.clone())]);
+        assert!(matches!(actions[..], [Action::Note(Note::Interrupted(A, ..))]), "{actions:?}");
+        assert_eq!(ingress.wait(10 * TICK), []);
+        ingress
+    };
+    let mut ingress = interrupted();
+    ingress.nodes = Nodes { holders: vec![(A, Some(1)), (B, Some(1))], is_incomplete: false, misses_last: true.into() };
+    let [(B, offer)] = &offers(ingress.wait(2 * TICK))[..] else { panic!() };
+    assert_eq!(offer.resume, [5]);
+
+    // It fails with the original cause when all models are known, and also if they never are.
+    for (is_incomplete, time) in [(false, 2 * TICK), (true, Duration::from_secs(10))] {
+        let mut ingress = interrupted();
+        ingress.nodes.is_incomplete = is_incomplete;
+        assert_eq!(ingress.wait(time).last(), Some(&Action::Fail(ID, Failure::Leaving(draining.clone()))));
+    }
 }
 
 #[test]
@@ -274,9 +310,9 @@ fn two_nodes_that_queue_a_request_and_then_refuse_it_do_not_pass_it_back_and_for
 #[test]
 fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
     let (mut ingress, own) = (Ingress::new(Some(1)), NodeId(0));
-    ingress.nodes.0 = vec![(own, Some(1))];
+    ingress.nodes.holders = vec![(own, Some(1))];
     assert_eq!(offers(ingress.reply(A, 1, [Reply::Refused(Refusal::Asleep)]))[0].0, own);
-    ingress.nodes.0.push((B, Some(1)));
+    ingress.nodes.holders.push((B, Some(1)));
     assert_eq!(ingress.feed(Event::Closed(own, Loss::Down)), [Action::Fail(ID, Failure::Lost(Loss::Down))]);
 }
 
@@ -284,7 +320,7 @@ fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
 fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete() {
     let (mut ingress, away) =
         (Ingress::running(Some(1), &[5]), || Refusal::Engine(Rejected::MemoryAway("away".into())));
-    ingress.nodes.0.pop();
+    ingress.nodes.holders.pop();
     let failed = Reply::Output { position: 1, output: Output::Failed(RequestError::MemoryAway("away".into())) };
     let mut actions = ingress.reply(A, 1, [failed]);
     while !matches!(actions.last(), Some(Action::Fail(..))) {
@@ -300,14 +336,14 @@ fn a_request_that_has_exhausted_the_memory_ends_with_length_if_its_other_node_go
     let mut ingress = Ingress::running(Some(1), &[5]);
     let [(B, offer)] = &offers(ingress.reply(A, 1, [Reply::Exhausted]))[..] else { panic!("it is not offered to B") };
     ingress.reply(B, offer.id.attempt, [Reply::Refused(Refusal::Engine(Rejected::MemoryAway("away".into())))]);
-    ingress.nodes.0.pop();
+    ingress.nodes.holders.pop();
     assert_eq!(ingress.wait(4 * TICK).last(), Some(&Action::Deliver(ID, Output::Finished(FinishReason::Length))));
 }
 
 #[test]
 fn a_queue_is_no_longer_taken_to_be_full_once_a_request_has_left_it() {
     let mut ingress = Ingress::new(Some(1));
-    ingress.nodes.0.pop();
+    ingress.nodes.holders.pop();
     let job = || Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
     ingress.feed(Event::Submit(ID + 1, job()));
     let replies = vec![(OfferId { request: ID + 1, attempt: 1 }, Reply::Refused(Refusal::LoadQueueFull))];

@@ -123,14 +123,20 @@ pub(crate) fn current(state: &ServerState) -> Arc<Table> {
     state.catalog.table()
 }
 
-/// Brings the table up to date with the ledger, as far as the known listings allow. Returns the nodes to ask.
-fn survey(state: &ServerState, ask: Ask) -> Vec<NodeId> {
-    let (mut known, own, authority) = (state.catalog.known(), state.member.id(), state.member.authority());
+/// The other nodes that take this node's requests, each with the digest of its listing.
+fn announcements(state: &ServerState) -> BTreeMap<NodeId, Digest> {
+    let (own, authority) = (state.member.id(), state.member.authority());
     let announced = |row: &Row| {
         let listing = row.listing.filter(|listing| listing.authority == authority)?;
         (row.node() != own && !row.is_leaving()).then_some((row.node(), listing.digest))
     };
-    let rows = BTreeMap::from_iter(state.member.directory.read().ledger.rows().filter_map(announced));
+    state.member.directory.read().ledger.rows().filter_map(announced).collect()
+}
+
+/// Brings the table up to date with the ledger, as far as the known listings allow. Returns the nodes to ask.
+fn survey(state: &ServerState, ask: Ask) -> Vec<NodeId> {
+    let (mut known, own) = (state.catalog.known(), state.member.id());
+    let rows = announcements(state);
     let before = known.peers.len();
     known.peers.retain(|node, _| rows.contains_key(node));
     let mut has_changed = known.peers.len() < before;
@@ -205,6 +211,16 @@ pub(crate) async fn refresh(state: &Arc<ServerState>, ask: Ask) -> Arc<Table> {
 /// When this node can be expected to have all rows; `None` until it has joined.
 fn complete_at(state: &ServerState) -> Option<Instant> {
     state.check_joined().ok().map(|()| *state.catalog.joined.get_or_init(Instant::now) + JOINING)
+}
+
+/// True if this node may still lack rows, or if a node has yet to answer the first call for its listing.
+pub(crate) fn is_incomplete(state: &ServerState) -> bool {
+    if complete_at(state).is_some_and(|at| Instant::now() < at) {
+        return true;
+    }
+    let known = state.catalog.known();
+    let is_awaited = |node| known.peers.get(node).is_none_or(|peer| peer.listing.is_none() && peer.failed.is_none());
+    announcements(state).keys().any(is_awaited)
 }
 
 /// Call it before telling a client that something does not exist. True if it has waited, so that it pays to look again.

@@ -124,6 +124,10 @@ impl Cluster<Task> for ServerState {
         holders
     }
 
+    fn may_lack_holders(&self) -> bool {
+        catalog::is_incomplete(self)
+    }
+
     fn prompt<'a>(&self, task: &'a Task) -> Prompt<'a> {
         task.prompt()
     }

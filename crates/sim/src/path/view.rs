@@ -57,6 +57,10 @@ impl Cluster<Request> for View<'_> {
         instance.worker.control.controller().ledger().rows().filter_map(holder).collect()
     }
 
+    fn may_lack_holders(&self) -> bool {
+        !self.instance.worker.control.controller().knows_all_members()
+    }
+
     fn prompt<'a>(&self, request: &'a Request) -> Prompt<'a> {
         let job = &self.config.jobs[request.index];
         let sizes = self.config.setup_of_job(request.index).cost.of_stage().sizes();

@@ -25,6 +25,8 @@ pub trait Payload: Clone {
 pub trait Cluster<R> {
     /// The nodes that have the request's model or can load it, this one included.
     fn holders(&self, request: &R) -> Vec<Holder>;
+    /// True if the models of some node are not known yet, because that node or this one has just joined.
+    fn may_lack_holders(&self) -> bool;
     /// Called only if the request has a choice, because naming the blocks of a long prompt takes time.
     fn prompt<'a>(&self, request: &'a R) -> Prompt<'a>;
     /// The state of this node.

@@ -48,7 +48,7 @@ struct Binding {
 enum Wait {
     /// For the client to read.
     Client,
-    /// All nodes have refused, for a reason that passes. The next tick tries again.
+    /// All nodes have refused for a reason that passes, or some are not known yet. The next tick tries again.
     Retry,
 }
 

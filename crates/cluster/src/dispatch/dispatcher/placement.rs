@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
-use distkv_schedule::failure::{FinishReason, Rejected};
+use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::planted::{Bug, planted};
 
 use super::{Action, Binding, Cluster, Dispatcher, Failure, Holder, Payload, Request, RequestId, Stage, Wait};
@@ -25,7 +25,7 @@ const MAX_RUNNERS: u32 = 8;
 const MAX_TOO_LONG: u32 = 4;
 /// How often a request may go back to nodes that have refused it, without being accepted in between.
 const MAX_RETURNS: u32 = 4;
-/// How long a request that was accepted waits for a refusal to pass.
+/// How long a request that was accepted waits for a refusal to pass, and any request for the models of a new node.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The same for memory that is away, which a swap brings back within this time.
 const AWAY_PATIENCE: Duration = Duration::from_secs(120);
@@ -133,6 +133,20 @@ impl Search {
         }
         waits
     }
+
+    /// True if the request lacks nothing but a node with its model, and has not waited for one too long.
+    fn waits_for_holder(&mut self, now: Duration) -> bool {
+        let lacks_holder = matches!(
+            self.failure.as_ref().or(self.lasting.as_ref()),
+            None | Some(
+                Failure::Lost(_)
+                    | Failure::Leaving(_)
+                    | Failure::Failed(RequestError::NodeEnds(_))
+                    | Failure::Refused(Refusal::Engine(Rejected::Draining))
+            )
+        );
+        lacks_holder && now < *self.waits_since.get_or_insert(now) + PATIENCE
+    }
 }
 
 /// A request is offered to a node of a later class only if there is none of an earlier one.
@@ -163,7 +177,12 @@ impl<R: Payload> Dispatcher<R> {
             request.stage = Stage::Unplaced(Wait::Client);
             return;
         }
-        let (candidates, full) = self.candidates(now, &self.requests[&id], cluster);
+        let (mut candidates, mut full) = self.candidates(now, &self.requests[&id], cluster);
+        let may_lack_holders = candidates.is_empty() && cluster.may_lack_holders();
+        if candidates.is_empty() && !may_lack_holders {
+            // The last holder may have become known between the two calls.
+            (candidates, full) = self.candidates(now, &self.requests[&id], cluster);
+        }
         let (best, has_choice) = (candidates.iter().map(|(class, _)| *class).min(), candidates.len() > 1);
         let can_return = candidates.iter().any(|(_, it)| it.node == self.own && it.turn.is_none());
         let candidates = Vec::from_iter(candidates.into_iter().filter(|it| Some(it.0) == best).map(|it| it.1));
@@ -173,11 +192,11 @@ impl<R: Payload> Dispatcher<R> {
             request.search.note(Failure::Refused(refusal));
         }
         if candidates.is_empty() {
-            if request.search.waits(now, request.is_accepted) {
+            let search = &mut request.search;
+            if search.waits(now, request.is_accepted) || may_lack_holders && search.waits_for_holder(now) {
                 self.retries.insert(id);
             } else {
-                let failure =
-                    request.search.failure.take().or(request.search.lasting.take()).unwrap_or(Failure::NoHolder);
+                let failure = search.failure.take().or(search.lasting.take()).unwrap_or(Failure::NoHolder);
                 self.give_up(id, failure);
             }
             return;
