@@ -213,6 +213,11 @@ fn interrupted(route: &str, body: &Value, signal: Signal) -> (Vec<Value>, Node, 
     runners[1].signal(signal);
     seen.extend(stream);
     assert!(front.requests("continued") >= 1, "the stream has ended before the fault");
+    if signal == Signal::TERM {
+        // At its drain limit, the runner hands the request back. The ingress does not have to notice a lost link.
+        let handed_back = counted(&front, r#"requests_continued_total{reason="leaving"}"#);
+        assert_eq!(handed_back as u64, front.requests("continued"));
+    }
     (seen, runners.remove(0), case)
 }
 
