@@ -235,9 +235,14 @@ class Load:
         """Whether the model could not be loaded, or had no node left that could load it."""
         if not self.swaps:
             return False
+        is_broken = self.broken_until > sent - FAILED_LOAD_S
         if "model_load_failed" in error:
-            return self.broken_until > sent - FAILED_LOAD_S and f"cannot load `{self.name}`" in error
+            return is_broken and f"cannot load `{self.name}`" in error
         runners = self.engines if self.swaps.place == "ledger" else [node]
+        # A node that has failed to load the model cannot take the place of one that is lost.
+        was_lost = any(it.hurt_until > sent - RECOVERY_S for it in runners)
+        if is_broken and was_lost and "no other could take its place" in error:
+            return True
         left = sum(it.hurt_until < sent - RECOVERY_S and it.asleep_until < sent - WAKE_S for it in runners)
         # The always-resident model keeps one node to itself. A stream is not continued with another adapter.
         has_no_runner = left <= (self.swaps.pinned and self.name != MAIN) or (has_new_adapter and left < len(runners))
