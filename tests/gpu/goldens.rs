@@ -73,11 +73,12 @@ fn has_state_and_index(files: &ModelFiles) -> bool {
     files.config.has_state() && files.config.index_shape().is_some()
 }
 
-fn request(settings: &Settings, model: &Model, files: &ModelFiles) -> Request {
+fn request(settings: &Settings, model: &Model, files: &ModelFiles, placement: Placement) -> Request {
     let outputs = OUTPUT_TOKENS[usize::from(settings.is_short())];
     // A sparse model's pool grows with its context, and only a prefill sends queries to creditors. With the room for a
     // state too, the pool would hold the whole prompt.
-    let longer = if has_state_and_index(files) { outputs - OUTPUT_TOKENS[1] } else { 0 };
+    let must_borrow = placement != Placement::Local;
+    let longer = if must_borrow && has_state_and_index(files) { outputs - OUTPUT_TOKENS[1] } else { 0 };
     greedy(prompt(model.seed, PROMPT_TOKENS + longer), outputs)
 }
 
@@ -90,17 +91,20 @@ fn limit_context(files: &mut ModelFiles, tokens: usize) {
 
 fn run_model(settings: &Settings, model: &Model, format: Format, placement: Placement) -> Result<Margins, String> {
     let mut checkpoint = model.write_conditioned(format)?;
-    let request = request(settings, model, &checkpoint.files);
+    let request = request(settings, model, &checkpoint.files, placement);
     limit_context(&mut checkpoint.files, request.prompt.len() + request.max_tokens);
     let mut reference = Reference::new(&checkpoint.files, format.kv)?;
     let cluster = placement.setup(settings, format).start(&checkpoint.files);
     // The first prefill may finish before the lane to the host tier has GPU memory.
-    for _ in 0..if placement == Placement::HostTier { 2 } else { 1 } {
+    let runs = if placement == Placement::HostTier { 2 } else { 1 };
+    let compared = (0..runs).try_for_each(|_| {
         let (completion, logits) = complete(&cluster, request.clone())?;
-        reference.compare_with_logits(&completion, &logits)?;
-    }
+        reference.compare_with_logits(&completion, &logits)
+    });
     let (lanes, gathers) = (cluster.node.exchange().paths.lanes(), cluster.node.exchange().gathers());
+    // Also after a failure, because the later checks need the GPU's memory.
     cluster.stop();
+    compared?;
     let is_sparse = checkpoint.files.config.index_shape().is_some();
     if is_sparse && placement == Placement::CpuCreditors && gathers == 0 {
         return Err("the GPU never tried to gather its selected keys".into());
@@ -222,13 +226,13 @@ pub fn repeat(settings: &Settings) -> Result<String, String> {
     let models = Model::selected(settings);
     for model in &models {
         let checkpoint = model.write(Format::BF16)?;
-        for pools in [&[256][..], &[64, 192]] {
+        for (pools, placement) in [(&[256][..], Placement::Local), (&[64, 192], Placement::CpuCreditors)] {
             // Migration depends on timing, and changes the order of summation.
             let setup =
                 Setup { tokens: pools.to_vec(), move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
             let run = || {
                 let cluster = setup.start(&checkpoint.files);
-                let result = complete(&cluster, request(settings, model, &checkpoint.files));
+                let result = complete(&cluster, request(settings, model, &checkpoint.files, placement));
                 cluster.stop();
                 result.map(|(completion, logits)| (completion.tokens, logits))
             };
