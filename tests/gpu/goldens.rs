@@ -220,13 +220,17 @@ pub fn f16(settings: &Settings) -> Result<String, String> {
     Ok(format!("{local}; {}", end_to_end(settings, &dense, Format::F16, Placement::CpuCreditors)?))
 }
 
-/// The same request gives bit-identical logits twice, with and without creditors. Requests match the reference both
-/// alone and in a batch.
+/// The same request gives bit-identical logits twice, and with dense attention also if it has creditors. Requests match
+/// the reference both alone and in a batch.
 pub fn repeat(settings: &Settings) -> Result<String, String> {
     let models = Model::selected(settings);
     for model in &models {
         let checkpoint = model.write(Format::BF16)?;
         for (pools, placement) in [(&[256][..], Placement::Local), (&[64, 192], Placement::CpuCreditors)] {
+            // Timing decides whether the CPU or the GPU attends to the selected keys, and they round differently.
+            if placement == Placement::CpuCreditors && checkpoint.files.config.index_shape().is_some() {
+                continue;
+            }
             // Migration depends on timing, and changes the order of summation.
             let setup =
                 Setup { tokens: pools.to_vec(), move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
