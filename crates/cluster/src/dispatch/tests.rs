@@ -332,6 +332,19 @@ fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete
 }
 
 #[test]
+fn a_request_that_has_lost_too_many_runners_names_the_loss_after_a_wait_for_memory() {
+    let mut ingress = Ingress::running(Some(1), &[5]);
+    let failed = Reply::Output { position: 1, output: Output::Failed(RequestError::MemoryAway("away".into())) };
+    let mut actions = ingress.reply(A, 1, [failed]);
+    for _ in 0..4 {
+        let [(B, _)] = offers(actions)[..] else { panic!("it is not offered to B") };
+        actions = ingress.feed(Event::Closed(B, Loss::Down));
+    }
+    actions.extend(ingress.wait(4 * TICK));
+    assert!(actions.contains(&Action::Fail(ID, Failure::Lost(Loss::Down))), "{actions:?}");
+}
+
+#[test]
 fn a_request_that_has_exhausted_the_memory_ends_with_length_if_its_other_node_goes() {
     let mut ingress = Ingress::running(Some(1), &[5]);
     let [(B, offer)] = &offers(ingress.reply(A, 1, [Reply::Exhausted]))[..] else { panic!("it is not offered to B") };

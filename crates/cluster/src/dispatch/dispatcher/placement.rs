@@ -45,6 +45,8 @@ pub(super) struct Search {
     failure: Option<Failure>,
     /// The same from only the `unfit` nodes, which stands when the others' failures have been forgotten.
     lasting: Option<Failure>,
+    /// The last loss of a runner, which is the reason if the search ends because there were too many.
+    last_loss: Option<Failure>,
     losses: u32,
     runners: u32,
     too_long: u32,
@@ -73,7 +75,7 @@ impl Search {
             failure.is_lack_of_memory() || matches!(failure, Failure::Refused(NoAdapter)) && self.runners == 0;
         match &failure {
             // It may have been only the link.
-            Failure::Lost(_) => {}
+            Failure::Lost(_) => self.last_loss = Some(failure.clone()),
             Failure::Refused(
                 LoadQueueFull | Engine(Rejected::Overloaded { .. }) | Pinned(_) | NotReady(_) | Asleep,
             )
@@ -132,6 +134,12 @@ impl Search {
             self.failure = None;
         }
         waits
+    }
+
+    /// Why no node is left.
+    fn take_failure(&mut self) -> Failure {
+        let loss = self.last_loss.take().filter(|_| self.losses >= MAX_LOSSES);
+        self.failure.take().or(self.lasting.take()).or(loss).unwrap_or(Failure::NoHolder)
     }
 
     /// True if the request lacks nothing but a node with its model, and has not waited for one too long.
@@ -196,7 +204,7 @@ impl<R: Payload> Dispatcher<R> {
             if search.waits(now, request.is_accepted) || may_lack_holders && search.waits_for_holder(now) {
                 self.retries.insert(id);
             } else {
-                let failure = search.failure.take().or(search.lasting.take()).unwrap_or(Failure::NoHolder);
+                let failure = search.take_failure();
                 self.give_up(id, failure);
             }
             return;
