@@ -18,7 +18,7 @@ use super::wire::CHUNK_BYTES;
 pub(super) struct Staging {
     slots: Mutex<BTreeMap<Slot, Arc<Memory>>>,
     /// Keeps the slots that were allocated at startup pinned.
-    _pinner: Mutex<Option<Box<dyn BlockCopier>>>,
+    pinner: Mutex<Option<Box<dyn BlockCopier>>>,
 }
 
 impl Staging {
@@ -34,7 +34,7 @@ impl Staging {
             for slot in slots {
                 pinner.register(&staging.memory(slot, pool.shape())?)?;
             }
-            Ok(Self { _pinner: Mutex::new(Some(pinner)), ..staging })
+            Ok(Self { pinner: Mutex::new(Some(pinner)), ..staging })
         };
         pin().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot pin staging buffers; copies of cached blocks to and from peers will be slow");
@@ -60,7 +60,16 @@ impl Staging {
         })
     }
 
-    /// Abandons the memory of a slot that a peer may still write to. Its replacement is not pinned.
+    pub fn is_pinned(&self) -> bool {
+        lock(&self.pinner).is_some()
+    }
+
+    /// True unless `memory` has been discarded or replaced.
+    pub fn holds(&self, slot: Slot, memory: &Arc<Memory>) -> bool {
+        lock(&self.slots).get(&slot).is_some_and(|current| Arc::ptr_eq(current, memory))
+    }
+
+    /// Abandons the memory of a slot. Its replacement is not pinned.
     pub fn discard(&self, slot: Slot) {
         lock(&self.slots).remove(&slot);
     }

@@ -227,6 +227,30 @@ fn a_load_from_a_silent_peer_ends_when_the_peer_is_declared_dead() {
 }
 
 #[test]
+fn the_slots_of_lost_connections_hold_no_memory() {
+    for kind in KINDS {
+        let mut cluster = Cluster::new();
+        let node = cluster.node(&[kind], &[pool(LARGE, 8)]);
+        let mut used = Vec::new();
+        // A released slot is used last, so each load takes the next one.
+        for slot in (0..4).map(distkv_cluster::transfer::Slot::Receive) {
+            let mut peer = Scripted::new(kind);
+            let load = node.load(Source::Peer(cluster.member(&[peer.transport.address()])), &names(1, 8));
+            peer.next_get();
+            used.push(Arc::downgrade(&node.service.0.shared.staging.memory(slot, &LARGE).unwrap()));
+            let is_allocated = Vec::from_iter(used.iter().map(|memory| memory.strong_count() > 0));
+            assert_eq!(is_allocated, flags(&[(false, used.len() - 1), (true, 1)]), "{kind}");
+            drop(peer);
+            assert_eq!(load.finish(), [false; 8]);
+            wait_for("the slot's release", || {
+                let memory = node.service.0.shared.staging.memory(slot, &LARGE).unwrap();
+                !std::ptr::eq(Arc::as_ptr(&memory), used.last().unwrap().as_ptr())
+            });
+        }
+    }
+}
+
+#[test]
 fn a_late_write_does_not_reach_a_later_transfer() {
     let (mut cluster, mut late, mut next) = (Cluster::new(), Scripted::new(Kind::Shm), Scripted::new(Kind::Shm));
     cluster.deadline = SHORT;

@@ -168,7 +168,10 @@ impl Worker {
             return Ok(*region);
         }
         // A memory-only node's pools all use the same memory, so only a slot's memory is ever replaced.
-        for (.., replaced) in self.regions.extract_if(.., |(known, ..)| slot.is_some() && *known == slot) {
+        let staging = &self.shared.staging;
+        let abandoned =
+            self.regions.extract_if(.., |(slot, memory, _)| slot.is_some_and(|it| !staging.holds(it, memory)));
+        for (.., replaced) in abandoned {
             self.transport.deregister(replaced)?;
         }
         let access = if matches!(slot, Some(Slot::Receive(_))) { Access::RemoteWrite } else { Access::LocalOnly };
@@ -195,7 +198,9 @@ impl Worker {
         self.disconnect(link);
         // Closing a TCP socket or an RDMA queue pair stops the peer's writes. On other transports a peer that has timed
         // out may still write to a slot, so the slot gets new memory.
-        if !matches!(self.transport.name(), "tcp" | "verbs") {
+        let may_be_written = !matches!(self.transport.name(), "tcp" | "verbs");
+        // A released slot is used last, so its memory is worth keeping only if it is pinned.
+        if may_be_written || !self.shared.staging.is_pinned() {
             slots
                 .iter()
                 .filter(|slot| matches!(slot, Slot::Receive(_)))
