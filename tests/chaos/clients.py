@@ -114,8 +114,10 @@ class Load:
             "return_tokens_as_token_ids": True,
         }
         if rng.random() < 0.4:
-            # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
-            body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}
+            # A few favored tokens make any model repeat itself, so a model whose texts must not repeat has them banned.
+            # Logprobs are those before the bias.
+            bias = 50 if self.repeats_phrases else -50
+            body["logit_bias"] = {str(token): bias for token in prompt[-rng.randint(1, 3) :]}
         if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest - self.chats.reserve)):
             # The oracle checks these by repeating them.
             body |= {"messages": chat[0], "prompt": chat[1], "temperature": 0, "echo": False, "logprobs": True}

@@ -243,8 +243,8 @@ class Plan:
 
     @property
     def repeats_phrases(self) -> bool:
-        """Whether prompts may be periodic. The indexers of Mistral Large 4 that use no positions then have many keys
-        that are equal up to rounding, and a choice among them changes logprobs by 0.1 or more."""
+        """Whether texts may repeat themselves. The indexers of Mistral Large 4 that use no positions then have many
+        keys that are equal up to rounding, and a choice among them changes logprobs by 0.1 or more."""
         return self.family != MISTRAL_LARGE4
 
     def expected_warnings(self) -> list[str]:
