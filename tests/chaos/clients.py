@@ -61,7 +61,7 @@ class Load:
         journal: Journal,
     ) -> None:
         """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
-        self.divisors, self.repeats_phrases = plan.divisors, plan.repeats_phrases
+        self.divisors = plan.divisors
         self.chats: Chats | None = None
         self.updater: Updater | None = None
         self.engines, self.nodes, self.vocab, self.journal = engines, nodes, vocab, journal
@@ -84,7 +84,7 @@ class Load:
     def text(self, rng: random.Random, length: int) -> list[int]:
         """Random tokens. Half of the texts repeat a phrase, so that speculation has something to propose."""
         period = rng.choice([length, rng.randint(2, 12)])
-        phrase = [rng.randrange(3, self.vocab) for _ in range(period if self.repeats_phrases else length)]
+        phrase = [rng.randrange(3, self.vocab) for _ in range(period)]
         return (phrase * length)[:length]
 
     def body(self, rng: random.Random) -> Json:
@@ -114,10 +114,8 @@ class Load:
             "return_tokens_as_token_ids": True,
         }
         if rng.random() < 0.4:
-            # A few favored tokens make any model repeat itself, so a model whose texts must not repeat has them banned.
-            # Logprobs are those before the bias.
-            bias = 50 if self.repeats_phrases else -50
-            body["logit_bias"] = {str(token): bias for token in prompt[-rng.randint(1, 3) :]}
+            # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
+            body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}
         if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest - self.chats.reserve)):
             # The oracle checks these by repeating them.
             body |= {"messages": chat[0], "prompt": chat[1], "temperature": 0, "echo": False, "logprobs": True}

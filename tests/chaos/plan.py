@@ -241,12 +241,6 @@ class Plan:
         """The further environment variables of all nodes."""
         return {}
 
-    @property
-    def repeats_phrases(self) -> bool:
-        """Whether texts may repeat themselves. The indexers of Mistral Large 4 that use no positions then have many
-        keys that are equal up to rounding, and a choice among them changes logprobs by 0.1 or more."""
-        return self.family != MISTRAL_LARGE4
-
     def expected_warnings(self) -> list[str]:
         """What a cluster without faults may warn of: the layouts that its seed has mixed, and too small a pool."""
         # As an instance ends, a peer may be fetching its cached blocks, or a waiting prompt may count on its memory.
@@ -310,7 +304,13 @@ class Plan:
         return of_first // (1 if len(set(self.layouts)) == 1 else 3)
 
     def config(self) -> Json:
-        return self.with_choices(golden_config(self.family))
+        config = golden_config(self.family)
+        if self.family == MISTRAL_LARGE4:
+            # In a repeated text or image, an indexer without RoPE has many keys that are equal up to rounding, so the
+            # oracle could not tell which logprobs are right. Such layers use the selection of the layer below instead.
+            text = text_config(config)
+            text["indexer_types"] = ["full" if has_rope else "shared" for has_rope in text["no_rope_layers"]]
+        return self.with_choices(config)
 
     def with_choices(self, config: Json) -> Json:
         if self.divides_tokens:
