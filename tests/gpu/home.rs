@@ -48,7 +48,7 @@ pub fn nccl(settings: &Settings) -> Result<String, String> {
     }
     let gpu = Context::open(0).map_err(text)?;
     if !gpu.properties().name.starts_with("Fake") {
-        return Ok(format!("{SKIPPED}NCCL refuses two ranks of one process on one GPU; use scripts/nccl-check"));
+        return Ok(format!("{SKIPPED}NCCL refuses two ranks of one process on one GPU; use tests/scenarios/nccl-check"));
     }
     let crossed = format!("{}; {}", crossing(&gpu)?, closing(&gpu)?);
     let circle = circle_over(settings, FabricChoice::Nccl)?;
