@@ -1,7 +1,8 @@
 //! `distkv bench serve`: load generator for any OpenAI-compatible server, measuring client-side latency.
 //!
 //! `--clients` runs a closed loop: each client waits for its response before sending again. `--rate` and `--trace` run
-//! an open loop and measure latency from the scheduled arrival time, which avoids coordinated omission.
+//! an open loop and measure latency from the scheduled arrival time, which avoids coordinated omission. In a trace, a
+//! turn of a session that has no timestamp is scheduled when the session's previous request ends.
 //!
 //! TTFT ends at the first event with text, and inter-token latency is the time between two such events. Time per output
 //! token is a request's mean after its first token. Token counts come from the server's `usage`. Prompts are random
@@ -43,9 +44,9 @@ use template::{RequestTemplate, Route};
   distkv bench serve http://127.0.0.1:8000 --rate 2 --limit-ttft-ms 500 --limit-itl-ms 50
   distkv bench serve http://127.0.0.1:8000 --trace conversation.jsonl --speed 2 --plot latency.svg")]
 pub struct Args {
-    /// Base URL of the server.
+    /// Base URL of the server. Several servers of the same model get the requests round-robin.
     #[arg(env = "DISTKV_URL", default_value = "http://127.0.0.1:8000")]
-    url: String,
+    url: Vec<String>,
     /// Model name to request [default: the first that the server lists].
     #[arg(short, long, value_name = "NAME")]
     model: Option<String>,
@@ -61,7 +62,8 @@ pub struct Args {
     /// Send requests at this rate per second (Poisson arrivals) instead, whether or not the server keeps up.
     #[arg(long, value_delimiter = ',', conflicts_with = "clients", help_heading = "Load")]
     rate: Vec<f64>,
-    /// Replay the arrival times and lengths of a trace file instead.
+    /// Replay the arrival times and lengths of a trace file instead. In Mooncake's format, a request without a
+    /// `timestamp` follows the end of the previous one with its `session_id`, after `delay` ms.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["clients", "rate"], help_heading = "Load")]
     trace: Option<PathBuf>,
     /// Trace format [default: detected from the first line].
@@ -156,9 +158,6 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     let time = args.seconds.map(Duration::from_secs_f64);
     if let Some(path) = &args.trace {
         let mut jobs = read_trace(path, args.format, args.requests.unwrap_or(usize::MAX), args.speed)?;
-        if jobs.iter().any(|job| job.pause.is_some()) {
-            anyhow::bail!("--trace {}: every request needs a timestamp", path.display());
-        }
         jobs.retain(|job| time.is_none_or(|time| job.at < time));
         return Ok(vec![Load {
             name: String::new(),
@@ -198,37 +197,42 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     Ok(args.clients.iter().map(load).collect())
 }
 
-/// Probes the server's supported fields and tokenizer. Also returns notes for the report.
+/// Probes the first server's supported fields and tokenizer. Also returns notes for the report.
 async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<&'static str>)> {
     let keys = [args.api_key.clone(), std::env::var("OPENAI_API_KEY").ok()];
     let key = keys.into_iter().flatten().find(|key| !key.is_empty());
     let timeout = Duration::from_secs_f64(args.timeout);
-    let client = Client::new(&api_base(&args.url), key.as_deref(), timeout).await?;
+    let mut clients = Vec::new();
+    for url in &args.url {
+        clients.push(Client::new(&api_base(url), key.as_deref(), timeout).await?);
+    }
     let extra = args.fields.clone().unwrap_or_default();
-    let template = RequestTemplate::probe(&client, args.route, args.model.as_deref(), extra, args.natural_end).await?;
+    let model = args.model.as_deref();
+    let template = RequestTemplate::probe(&clients[0], args.route, model, extra, args.natural_end).await?;
     let mut notes = Vec::new();
     if !args.natural_end && !template.optional.ignore_eos {
         notes.push("the server accepts neither ignore_eos nor min_tokens: responses may end early");
     }
     if let Some(path) = &args.prompts {
         let source = PromptSource::File(prompts::from_file(path)?);
-        return Ok((Requester { client, template, source }, notes));
+        return Ok((Requester { clients, template, source }, notes));
     }
     let mut lengths: Vec<_> = loads.iter().flat_map(|load| &load.jobs).map(|job| job.prompt).collect();
     lengths.sort_unstable();
     let median = lengths.get(lengths.len() / 2).copied().unwrap_or(1);
-    let scale = template.scale(&client, median).await?;
+    let scale = template.scale(&clients[0], median).await?;
     if scale.is_none() {
         notes.push("the server does not report prompt tokens: assuming one token per word");
     }
     let source = PromptSource::Random { scale: scale.unwrap_or(Scale { fixed: 0.0, each: 1.0 }), salt: rand::random() };
-    Ok((Requester { client, template, source }, notes))
+    Ok((Requester { clients, template, source }, notes))
 }
 
 /// Runs the measurements in order. Also returns an error if every request of the last one failed.
 async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Option<client::RequestError>)> {
     let (asker, notes) = prepare(args, &loads).await?;
-    let mut report = Report::new(format!("{} at {}: {}", asker.template.model, args.url, describe(args)));
+    let urls = args.url.join(", ");
+    let mut report = Report::new(format!("{} at {urls}: {}", asker.template.model, describe(args)));
     notes.into_iter().for_each(|note| report.note(note));
     let asker = Arc::new(asker);
     let mut interrupt = std::pin::pin!(async { drop(tokio::signal::ctrl_c().await) });
@@ -249,7 +253,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
             let mut warm = Metrics::new(args.limits, begin);
             let stopped = drive(&asker, jobs, pace, None, &mut warm, begin, &mut interrupt, |_| {}).await;
             if let Some(error) = warm.all_failed() {
-                bail!("warmup requests to {} failed: {error}", args.url);
+                bail!("warmup requests to {urls} failed: {error}");
             }
             if stopped {
                 report.note("stopped by Ctrl-C during the warm-up");

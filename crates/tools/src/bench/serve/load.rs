@@ -1,13 +1,14 @@
 //! Sends requests on schedule and collects their outcomes.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use distkv_workload::Job;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use super::client::Client;
 use super::metrics::{Metrics, Outcome};
@@ -23,18 +24,20 @@ pub enum Pace {
     Timed,
 }
 
-/// Everything needed to build and send requests to one server.
+/// Everything needed to build and send requests.
 pub struct Requester {
-    pub client: Client,
+    /// One for each server. They get the requests in turn.
+    pub clients: Vec<Client>,
     pub template: RequestTemplate,
     pub source: PromptSource,
 }
 
 /// A request that is ready to be sent.
 struct PreparedRequest {
+    number: u64,
     due: Option<Instant>,
     body: Bytes,
-    max_tokens: u32,
+    job: Job,
 }
 
 /// Number of requests built ahead of sending.
@@ -107,7 +110,7 @@ fn build_requests(
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
         }
         // Sending fails once the measurement has ended.
-        if requests.blocking_send(PreparedRequest { due, body, max_tokens: job.output }).is_err() {
+        if requests.blocking_send(PreparedRequest { number, due, body, job }).is_err() {
             return;
         }
     }
@@ -129,12 +132,26 @@ async fn closed_loop(
     }
 }
 
-/// The open loop: sends each request concurrently as soon as it is queued.
+/// The open loop: sends each request concurrently as soon as it is queued, unless it waits for its session.
 async fn open_loop(requester: Arc<Requester>, mut requests: mpsc::Receiver<PreparedRequest>, outcomes: Outcomes) {
     let mut in_flight = JoinSet::new();
-    while let Some(request) = requests.recv().await {
+    // For each session, the time at which its latest request ends.
+    let mut ends = HashMap::new();
+    while let Some(mut request) = requests.recv().await {
         let (requester, outcomes) = (requester.clone(), outcomes.clone());
-        in_flight.spawn(async move { send(&requester, request, &outcomes).await });
+        let (ended, end) = oneshot::channel::<Instant>();
+        let previous = request.job.session.and_then(|session| ends.insert(session, end));
+        in_flight.spawn(async move {
+            if let Some((previous, pause)) = previous.zip(request.job.pause) {
+                // The sender is dropped only if the measurement was stopped.
+                let Ok(previous_end) = previous.await else { return };
+                request.due = Some(previous_end + pause);
+                sleep_until((previous_end + pause).into()).await;
+            }
+            send(&requester, request, &outcomes).await;
+            // Nothing waits for the last request of a session.
+            let _ = ended.send(Instant::now());
+        });
         while in_flight.try_join_next().is_some() {}
     }
     in_flight.join_all().await;
@@ -142,9 +159,10 @@ async fn open_loop(requester: Arc<Requester>, mut requests: mpsc::Receiver<Prepa
 
 async fn send(requester: &Requester, request: PreparedRequest, outcomes: &Outcomes) {
     let due = request.due.unwrap_or_else(Instant::now);
-    let completion = requester.client.stream(requester.template.route.path(), request.body).await;
+    let client = &requester.clients[request.number as usize % requester.clients.len()];
+    let completion = client.stream(requester.template.route.path(), request.body).await;
     // The receiver is gone if the measurement was stopped.
-    let _ = outcomes.send(Outcome { due, max_tokens: request.max_tokens, completion });
+    let _ = outcomes.send(Outcome { due, max_tokens: request.job.output, completion });
 }
 
 #[cfg(test)]
@@ -165,10 +183,8 @@ mod tests {
         let (client, seen) = server(respond).await;
         let optional = OptionalFields { ignore_eos: false, min_tokens: false, usage: true };
         let template = RequestTemplate { route: Route::Completions, model: "toy".into(), extra: Map::new(), optional };
-        (
-            Arc::new(Requester { client, template, source: PromptSource::File(vec![Prompt::Text("a".into()).into()]) }),
-            seen,
-        )
+        let source = PromptSource::File(vec![Prompt::Text("a".into()).into()]);
+        (Arc::new(Requester { clients: vec![client], template, source }), seen)
     }
 
     fn jobs(count: u64) -> impl Iterator<Item = (u64, Job)> + Send {
@@ -207,6 +223,45 @@ mod tests {
         let first = &report.to_json()["latencies"][0];
         assert_eq!(first["count"], 5);
         assert!(first["min"].as_f64().unwrap() / 1e9 > 99.9, "{first}");
+    }
+
+    #[tokio::test]
+    async fn a_turn_follows_the_end_of_its_sessions_previous_request() {
+        let (service, pause) = (Duration::from_millis(30), Duration::from_millis(20));
+        let arrivals = Arc::new(std::sync::Mutex::new(HashMap::new()));
+        let recorded = arrivals.clone();
+        let (requester, _) = requester(move |request| {
+            recorded.lock().unwrap().insert(request["max_tokens"].as_u64().unwrap(), Instant::now());
+            std::thread::sleep(service);
+            stream(&["a"])
+        })
+        .await;
+        // The output length identifies a request. The turns of two sessions alternate.
+        let turn = move |number: u64| {
+            let pause = (number >= 2).then_some(pause);
+            (number, Job { prompt: 1, output: number as u32, session: Some(number % 2), pause, ..Job::default() })
+        };
+        let begin = Instant::now();
+        let mut metrics = Metrics::new(Limits::default(), begin);
+        drive(&requester, (0..6).map(turn), Pace::Timed, None, &mut metrics, begin, pending(), |_| {}).await;
+        let arrivals = arrivals.lock().unwrap();
+        assert!((2..6).all(|number| arrivals[&number] >= arrivals[&(number - 2)] + service + pause), "{arrivals:?}");
+        let mut report = Report::new("");
+        metrics.add_to_report("", &mut report);
+        // A session's latencies and pauses do not overlap.
+        let total = 6.0 * report.to_json()["latencies"][3]["mean"].as_f64().unwrap() / 1e9;
+        assert!(total <= 2.0 * begin.elapsed().as_secs_f64(), "the latencies include the earlier turns");
+    }
+
+    #[tokio::test]
+    async fn several_servers_take_turns() {
+        let (mut requester, first) = requester(|_| stream(&["a"])).await;
+        let (client, second) = server(|_| stream(&["a"])).await;
+        Arc::get_mut(&mut requester).unwrap().clients.push(client);
+        let begin = Instant::now();
+        let mut metrics = Metrics::new(Limits::default(), begin);
+        drive(&requester, jobs(7), Pace::Clients(2), None, &mut metrics, begin, pending(), |_| {}).await;
+        assert_eq!([first, second].map(|seen| seen.lock().unwrap().len()), [4, 3]);
     }
 
     #[tokio::test]
