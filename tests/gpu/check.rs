@@ -3,8 +3,16 @@
 //!     gpu_check [--device cuda:0] [--seconds 60] [--models qwen2,qwen3] [NAME...]
 //!
 //! `--models` limits the whole-model checks to these models (`tests/golden/models`, or `fused`) and shortens the
-//! other checks. Each check prints what it measured; the exit code is 0 only if none failed.
+//! other checks. Each check prints what it measured; the exit code is 0 only if none failed. `GPU_CHECK_ROOT` names
+//! the folder that holds `tests/golden`, on a machine that lacks the tree in which the program was built.
 #![allow(unsafe_code)]
+
+/// Shadows `std::env!` in the modules below, which the integration tests share.
+macro_rules! env {
+    ("CARGO_MANIFEST_DIR") => {
+        &std::env::var_os("GPU_CHECK_ROOT").unwrap_or_else(|| std::env!("CARGO_MANIFEST_DIR").into())
+    };
+}
 
 #[path = "../common/cluster.rs"]
 mod cluster;
