@@ -156,21 +156,16 @@ fn run_chats_with_a_local_model() {
 }
 
 #[test]
-fn the_encoding_of_a_prompt_is_detected() {
+fn a_prompt_is_utf8_or_utf16() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());
     let model = folder.path().to_str().unwrap();
-    let generate = |prompt: &[u8]| {
-        let output = run_with_input(&mut distkv(&["generate", model, "--json", "--max-tokens", "1"]), prompt);
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{stderr}");
-        (serde_json::from_slice::<Value>(&output.stdout).unwrap()["prompt_tokens"].clone(), stderr)
-    };
-    let (tokens, stderr) = generate("grüße\n".as_bytes());
-    assert!(!stderr.contains("UTF-8"), "{stderr}");
-    let (same, stderr) = generate(b"gr\xfc\xdfe\r\n");
-    assert_eq!(same, tokens);
-    assert!(stderr.contains("stdin is not UTF-8: read as windows-1252"), "{stderr}");
+    let generate = |prompt| run_with_input(&mut distkv(&["generate", model, "--json", "--max-tokens", "1"]), prompt);
+    let tokens = |prompt| serde_json::from_slice::<Value>(&generate(prompt).stdout).unwrap()["prompt_tokens"].clone();
+    assert_eq!(tokens(b"\xff\xfeg\0r\0\xfc\0\r\0\n\0"), tokens("grü\n".as_bytes()));
+    let refused = generate(b"gr\xfc\n");
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && stderr.contains("stdin: line 1 is not UTF-8 text"), "{stderr}");
 }
 
 #[test]

@@ -125,6 +125,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     (
         "server",
         &[
+            "support",
             "codec",
             "kv",
             "watchdog",

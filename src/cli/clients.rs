@@ -80,7 +80,9 @@ impl ClientOptions {
         // Jinja tags distinguish a template from a path.
         let text = match given.contains("{{") || given.contains("{%") {
             true => given.clone(),
-            false => std::fs::read_to_string(given).with_context(|| format!("--chat-template {given}"))?,
+            false => {
+                distkv_support::text_file::read(given.as_ref()).with_context(|| format!("--chat-template {given}"))?
+            }
         };
         let template = match (&files.chat, &files.tokenizer) {
             (Some(own), _) => own.replaced_by(&text),

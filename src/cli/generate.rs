@@ -330,7 +330,7 @@ fn prompt_text(args: &Args) -> anyhow::Result<String> {
     }
     let mut text = Vec::new();
     std::io::stdin().read_to_end(&mut text).context("cannot read the prompt from stdin")?;
-    text_file::decode("stdin", &text).context("cannot read the prompt from stdin")
+    text_file::decode(&text).context("cannot read the prompt from stdin")
 }
 
 fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {

@@ -109,7 +109,8 @@ struct Agent {
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let hosts = match &args.hostfile {
         Some(path) => {
-            let text = std::fs::read_to_string(path).with_context(|| format!("--hostfile {}", path.display()))?;
+            let text =
+                distkv_support::text_file::read(path).with_context(|| format!("--hostfile {}", path.display()))?;
             hostfile::read(&text).with_context(|| format!("--hostfile {}", path.display()))?
         }
         None => vec![Host { name: String::new(), slots: args.ranks.unwrap_or(1) }],

@@ -6,16 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use distkv_support::web::Trust;
+use distkv_support::web::{self, Trust};
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use percent_encoding::percent_decode_str;
 use ureq::Body;
-use ureq::http::{Response, Uri};
+use ureq::http::Response;
 
 const MAX_REDIRECTS: usize = 5;
-/// What people write in a URL, and browsers escape for them.
-const ESCAPED: &AsciiSet =
-    &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct MediaOptions {
@@ -58,27 +55,19 @@ impl MediaOptions {
     }
 
     fn get(&self, url: &str, deadline: Instant) -> Result<Response<Body>> {
-        let mut uri: Uri = escaped(url.as_bytes()).parse().context("the URL is not valid")?;
-        for _ in 0..=MAX_REDIRECTS {
+        web::follow(url, MAX_REDIRECTS, |uri| {
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
             let is_allowed = self.allowed_media_domains.iter().any(|allowed| allowed.eq_ignore_ascii_case(host));
             ensure!(is_allowed, "{host:?} is not among the server's --allowed-media-domains; send the image as base64");
             let left = deadline.checked_duration_since(Instant::now()).context("fetching the images took too long")?;
             let config = Trust::default().config(&uri.to_string())?.max_redirects(0).timeout_global(Some(left));
             let agent = ureq::Agent::from(config.build());
-            let response = agent.get(&uri).call().map_err(|error| anyhow!("cannot fetch it from {host}: {error}"))?;
-            match response.headers().get("location").map(|location| escaped(location.as_bytes())) {
-                _ if response.status().is_success() => return Ok(response),
-                Some(location) if response.status().is_redirection() => uri = resolve(&uri, &location)?,
-                _ => bail!("{host} responded with {}", response.status()),
-            }
-        }
-        bail!("the URL has more than {MAX_REDIRECTS} redirects")
+            let response = agent.get(uri).call().map_err(|error| anyhow!("cannot fetch it from {host}: {error}"))?;
+            let is_redirect = response.status().is_redirection() && response.headers().contains_key("location");
+            ensure!(response.status().is_success() || is_redirect, "{host} responded with {}", response.status());
+            Ok(response)
+        })
     }
-}
-
-fn escaped(url: &[u8]) -> String {
-    percent_encode(url, ESCAPED).to_string()
 }
 
 /// An object that is stored compressed is sent so, whatever the request accepts. The caller limits what it reads.
@@ -93,52 +82,4 @@ fn decompressed(response: Response<Body>) -> Result<(Box<dyn Read + Send>, Optio
         // Object stores pass on any label, such as `UTF-8`.
         _ => (Box::new(reader), size),
     })
-}
-
-/// The target of a redirect from `base`.
-fn resolve(base: &Uri, location: &str) -> Result<Uri> {
-    let (scheme, authority) = (base.scheme_str().unwrap_or_default(), base.authority().map_or("", |it| it.as_str()));
-    let (path, query) = location.split_at(location.find(['?', '#']).unwrap_or(location.len()));
-    let within = |path: &str| format!("{scheme}://{authority}{}{query}", without_dots(path));
-    let target = match path {
-        _ if ["http://", "https://"].iter().any(|it| path.to_ascii_lowercase().starts_with(it)) => location.to_owned(),
-        _ if path.starts_with("//") => format!("{scheme}:{location}"),
-        _ if path.starts_with('/') => within(path),
-        "" => within(base.path()),
-        _ => within(&format!("{}/{path}", base.path().rsplit_once('/').unwrap_or_default().0)),
-    };
-    target.parse().context("a redirect has an invalid URL")
-}
-
-/// Resolves the `.` and `..` in an absolute path.
-fn without_dots(path: &str) -> String {
-    let mut segments = Vec::new();
-    for segment in path.split('/').skip(1) {
-        match segment {
-            "." => {}
-            ".." => _ = segments.pop(),
-            _ => segments.push(segment),
-        }
-    }
-    format!("/{}", segments.join("/"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn redirects_are_resolved_as_in_a_browser() {
-        let base = "https://host:1/a/b/c.png?old".parse().unwrap();
-        for (location, expected) in [
-            ("d e.png", "https://host:1/a/b/d%20e.png"),
-            ("../caf\u{e9}.png?to=../x", "https://host:1/a/caf%C3%A9.png?to=../x"),
-            ("?new", "https://host:1/a/b/c.png?new"),
-            ("/../d%20e.png#part", "https://host:1/d%20e.png"),
-            ("//other/d", "https://other/d"),
-            ("HTTP://other/d", "http://other/d"),
-        ] {
-            assert_eq!(resolve(&base, &escaped(location.as_bytes())).unwrap().to_string(), expected);
-        }
-    }
 }

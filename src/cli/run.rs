@@ -147,7 +147,7 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Opti
             }
             return Ok(());
         }
-        let input = text_file::decode("stdin", &line)?;
+        let input = text_file::decode(&line).context("cannot read stdin")?;
         match input.trim() {
             "" => continue,
             "/clear" => {

@@ -20,7 +20,7 @@ fn on_blackwell(subcommand: &str, model: &Path) -> Command {
         "graphs,speculation,shared-prefixes,copies,direct-exchanges,overlapped-transfers,split-steps,reserved-sms";
     command.args([
         "--log",
-        "info,distkv::qualify=debug",
+        "info,distkv_engine::qualify=debug",
         "--gpu-check-seconds",
         "600",
         "--disable-gpu-features",

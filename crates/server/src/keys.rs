@@ -156,7 +156,7 @@ impl Presented {
 impl KeyFile {
     fn load(&self) -> std::io::Result<((SystemTime, u64), Hashes)> {
         let meta = std::fs::metadata(&self.path)?;
-        let text = std::fs::read_to_string(&self.path)?;
+        let text = distkv_support::text_file::read(&self.path)?;
         let keys = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         Ok(((meta.modified()?, meta.len()), keys.map(|key| blake3::hash(key.as_bytes())).collect()))
     }
@@ -207,7 +207,7 @@ mod tests {
         );
         assert!(!accepts("authorization", "Bearer gamma") && !accepts("authorization", "alpha"));
         assert!(keys.caller(Presented::Nothing).is_none());
-        std::fs::write(&path, "gamma delta\n").unwrap();
+        std::fs::write(&path, "\u{feff}gamma delta\r\n").unwrap();
         assert!(accepts("x-api-key", "gamma delta") && !accepts("x-api-key", "alpha"));
         std::fs::remove_file(&path).unwrap();
         assert!(accepts("x-api-key", "gamma delta"));

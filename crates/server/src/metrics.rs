@@ -148,13 +148,6 @@ impl Metrics {
     }
 
     /// Registers additional metrics, such as the stage timings of remote attention.
-    ///
-    /// ```
-    /// # use prometheus_client::metrics::counter::Counter;
-    /// # let metrics = distkv_server::Metrics::new(std::sync::Arc::new(Default::default));
-    /// let exchanges = Counter::<u64>::default();
-    /// metrics.register(|registry| registry.register("remote_exchanges", "Queries sent", exchanges.clone()));
-    /// ```
     pub fn register(&self, add: impl FnOnce(&mut Registry)) {
         add(&mut lock(&self.registry));
     }

@@ -1,43 +1,21 @@
-//! Reads text in UTF-8, UTF-16 or Windows-1252, and normalizes CRLF line endings.
+//! Reads text in UTF-8, or in UTF-16 with a byte order mark. CRLF line endings become LF.
 
+use std::io;
 use std::path::Path;
 
-use anyhow::{Context, bail};
-use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
-
-use crate::log::status_line;
-
-pub fn read(path: &Path) -> anyhow::Result<String> {
-    decode(&path.display().to_string(), &std::fs::read(path)?)
+pub fn read(path: &Path) -> io::Result<String> {
+    decode(&std::fs::read(path)?)
 }
 
-/// Decodes `bytes`, printing a notice that mentions `name` if they are not UTF-8.
-pub fn decode(name: &str, bytes: &[u8]) -> anyhow::Result<String> {
-    let (text, encoding) = detect_and_decode(bytes).context("the input is not a text file")?;
-    if encoding != UTF_8 {
-        status_line(format_args!("{name} is not UTF-8: read as {}", encoding.name()));
-    }
-    Ok(text)
-}
-
-fn detect_and_decode(bytes: &[u8]) -> anyhow::Result<(String, &'static Encoding)> {
-    let (encoding, has_bom) = match Encoding::for_bom(bytes) {
-        Some((encoding, _)) => (encoding, true),
-        None if std::str::from_utf8(bytes).is_ok() => (UTF_8, false),
-        None => (WINDOWS_1252, false),
+pub fn decode(bytes: &[u8]) -> io::Result<String> {
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    // UTF-16 without a byte order mark is often valid UTF-8, with a NUL in every other byte.
+    let Some(at) = text.find(|c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER)) else {
+        return Ok(text.replace("\r\n", "\n"));
     };
-    let (text, malformed) = encoding.decode_with_bom_removal(bytes);
-    if malformed {
-        bail!("the input is not valid {}, the encoding that its byte order mark declares", encoding.name());
-    }
-    if text.contains('\0') {
-        bail!("the input contains NUL bytes; UTF-16 text must begin with a byte order mark");
-    }
-    // Bytes that Windows-1252 leaves undefined decode to C1 control characters.
-    if !has_bom && encoding == WINDOWS_1252 && text.contains(|c| ('\u{80}'..='\u{9f}').contains(&c)) {
-        bail!("the encoding is neither UTF-8 nor Windows-1252; save it as UTF-8");
-    }
-    Ok((text.replace("\r\n", "\n"), encoding))
+    let (line, encoding) = (text[..at].matches('\n').count() + 1, encoding.name());
+    let problem = format!("line {line} is not {encoding} text; save it as UTF-8, or as UTF-16 with a byte order mark");
+    Err(io::Error::new(io::ErrorKind::InvalidData, problem))
 }
 
 #[cfg(test)]
@@ -46,34 +24,26 @@ mod tests {
 
     #[test]
     fn every_encoding_decodes_to_the_same_text() {
-        let text = "„Grüße“ – 5 €\nçà\n";
-        let utf16 = |bytes: fn(u16) -> [u8; 2]| {
-            "\u{feff}"
-                .encode_utf16()
-                .chain(text.replace('\n', "\r\n").encode_utf16().collect::<Vec<_>>())
-                .flat_map(bytes)
-                .collect()
-        };
-        let saved: [(&str, Vec<u8>); 6] = [
-            ("UTF-8", text.into()),
-            ("UTF-8", format!("\u{feff}{text}").into()),
-            ("UTF-8", text.replace('\n', "\r\n").into()),
-            ("UTF-16LE", utf16(u16::to_le_bytes)),
-            ("UTF-16BE", utf16(u16::to_be_bytes)),
-            ("windows-1252", WINDOWS_1252.encode(text).0.into()),
-        ];
-        for (encoding, bytes) in saved {
-            let (read, found) = detect_and_decode(&bytes).unwrap();
-            assert_eq!((read.as_str(), found.name()), (text, encoding));
+        let text = "„Grüße“ – 5 €\nçà \u{fffd}\n";
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(bytes).collect();
+        let saved: [Vec<u8>; 4] =
+            [text.into(), windows.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)];
+        for bytes in saved {
+            assert_eq!(decode(&bytes).unwrap(), text);
         }
     }
 
     #[test]
-    fn binary_input_is_rejected() {
-        let refused = |bytes: &[u8]| detect_and_decode(bytes).unwrap_err().to_string();
-        assert!(refused(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR").contains("NUL bytes"));
-        assert!(refused(b"h\0i\0").contains("byte order mark"));
-        assert!(refused(b"\x81\x8d").contains("save it as UTF-8"));
-        assert!(refused(b"\xff\xfeh\0\x00\xd8").contains("UTF-16LE"));
+    fn other_encodings_are_refused_with_the_line() {
+        let refused = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
+        for (encoding, text) in [(encoding_rs::WINDOWS_1252, "a\nGrüße"), (encoding_rs::WINDOWS_1251, "a\nПривет")]
+        {
+            assert!(refused(&encoding.encode(text).0).starts_with("line 2 is not UTF-8 text; save it as UTF-8"));
+        }
+        assert!(refused(b"h\0i\0").contains("UTF-16 with a byte order mark"));
+        assert!(refused(b"\xff\xfeh\0\x00\xd8").starts_with("line 1 is not UTF-16LE text"));
+        // The byte order mark of UTF-32 begins like UTF-16's.
+        assert!(refused(b"\xff\xfe\0\0h\0\0\0").starts_with("line 1 is not UTF-16LE text"));
     }
 }

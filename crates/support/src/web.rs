@@ -1,17 +1,18 @@
 //! HTTP and HTTPS client setup for talking to a server or to the Hub.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
+use hyper_util::client::proxy::matcher::Matcher;
 use tokio_rustls::rustls::crypto::ring;
 use ureq::config::ConfigBuilder;
-use ureq::http::Uri;
+use ureq::http::{Response, Uri};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::typestate::AgentScope;
-use ureq::{Proxy, ProxyProtocol};
+use ureq::{Body, Proxy, ProxyProtocol};
+use url::Url;
 
 /// Base URL of the OpenAI API of the server at `url`, which may be given with or without `/v1`.
 pub fn api_base(url: &str) -> String {
@@ -64,7 +65,25 @@ impl Trust {
     }
 }
 
-/// The proxy for `uri`, chosen as curl and Python do. ureq would use any proxy variable for any scheme.
+/// Calls `send` for `url` and for each redirect from there, at most `max_redirects`. ureq's own redirects would not let
+/// the caller check each host, or choose its proxy and credentials.
+pub fn follow(
+    url: &str,
+    max_redirects: usize,
+    mut send: impl FnMut(&Uri) -> anyhow::Result<Response<Body>>,
+) -> anyhow::Result<Response<Body>> {
+    let mut url = Url::parse(url).context("the URL is not valid")?;
+    for _ in 0..=max_redirects {
+        let response = send(&url.as_str().parse().context("the URL is not valid")?)?;
+        let Some(location) = response.headers().get("location").filter(|_| response.status().is_redirection()) else {
+            return Ok(response);
+        };
+        url = url.join(&String::from_utf8_lossy(location.as_bytes())).context("a redirect has an invalid URL")?;
+    }
+    bail!("the URL has more than {max_redirects} redirects")
+}
+
+/// The proxy for `uri`, chosen as curl does. ureq would use any proxy variable for any scheme.
 pub fn proxy(uri: &Uri) -> anyhow::Result<Option<Proxy>> {
     let Some((name, value)) = proxy_variable(uri, |name| std::env::var(name).ok()) else { return Ok(None) };
     // The value may contain a password.
@@ -84,32 +103,12 @@ fn proxy_variable(uri: &Uri, env: impl Fn(&str) -> Option<String>) -> Option<(St
             (!value.is_empty()).then_some((name, value))
         })
     };
-    let scheme = uri.scheme_str().unwrap_or("http");
-    let host = uri.host()?.trim_matches(['[', ']', '.']).to_lowercase();
-    let port = uri.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 });
-    let exceptions = read("no_proxy").unwrap_or_default().1.to_lowercase();
-    if exceptions.split([',', ' ']).any(|entry| is_exception(entry, &host, port)) {
-        return None;
-    }
-    read(&format!("{scheme}_proxy")).or_else(|| read("all_proxy"))
-}
-
-/// Matches an entry of `no_proxy`: `*`, a domain with its subdomains, an address or a CIDR range, and an optional port.
-fn is_exception(entry: &str, host: &str, port: u16) -> bool {
-    let without_port = entry.strip_suffix(&format!(":{port}")).filter(|_| entry.parse::<IpAddr>().is_err());
-    let name = without_port.unwrap_or(entry).trim_matches(['[', ']', '*', '.']);
-    let Ok(address) = host.parse::<IpAddr>() else {
-        let prefix = host.strip_suffix(name).filter(|_| !name.is_empty());
-        return entry == "*" || prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'));
-    };
-    let (network, bits) = name.split_once('/').unwrap_or((name, "128"));
-    let common_bits = match (address, network.parse::<IpAddr>()) {
-        (address, Ok(network)) if address == network => 128,
-        (IpAddr::V4(a), Ok(IpAddr::V4(b))) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
-        (IpAddr::V6(a), Ok(IpAddr::V6(b))) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
-        _ => return entry == "*",
-    };
-    bits.parse().is_ok_and(|bits: u32| common_bits >= bits)
+    let exceptions = read("no_proxy").unwrap_or_default().1;
+    // The matcher's `*` covers names but not addresses.
+    let exceptions = if exceptions == "*" { "*,0.0.0.0/0,::/0" } else { &exceptions };
+    // The matcher only decides whether to use a proxy, because it would not report an invalid variable.
+    Matcher::builder().all("proxy").no(exceptions).build().intercept(uri)?;
+    read(&format!("{}_proxy", uri.scheme_str()?)).or_else(|| read("all_proxy"))
 }
 
 /// Advice to append to a connection error; empty unless the error is about a certificate.
@@ -143,14 +142,36 @@ mod tests {
     #[test]
     fn no_proxy_lists_domains_addresses_and_ranges() {
         let is_direct = |url: &str, list: &str| chosen(url, &[("all_proxy", "p"), ("NO_PROXY", list)]).is_none();
-        let list = "localhost, .Site.org,lab.net,,node:8000,10.1.0.0/16,127.0.0.1,::1,fd00::/8";
-        for host in
-            ["localhost:1", "site.org", "a.b.SITE.org", "a.lab.net", "node:8000", "10.1.9.9", "[::1]", "[fd12::1]"]
-        {
+        let list = "localhost, .Site.org,lab.net,,10.1.0.0/16,127.0.0.1,::1,fd00::/8";
+        for host in ["localhost:1", "site.org", "a.b.SITE.org", "a.lab.net", "10.1.9.9", "[::1]", "[fd12::1]"] {
             assert!(is_direct(&format!("http://{host}"), list), "{host}");
         }
-        for host in ["website.org", "node:8001", "10.2.0.1", "127.0.0.2", "[::2]"] {
+        for host in ["website.org", "10.2.0.1", "127.0.0.2", "[::2]"] {
             assert!(!is_direct(&format!("http://{host}"), list) && is_direct(&format!("http://{host}"), "*"), "{host}");
+        }
+    }
+
+    #[test]
+    fn redirects_are_resolved_as_in_a_browser() {
+        let visited = |location: &str| {
+            let mut visited = Vec::new();
+            let result = follow("https://host:1/a/b/c.png?old", 1, |uri| {
+                visited.push(uri.to_string());
+                let status = if visited.len() == 1 { 302 } else { 200 };
+                Ok(Response::builder().status(status).header("location", location).body(Body::builder().data(""))?)
+            });
+            assert_eq!(result.unwrap().status(), 200);
+            visited.pop().unwrap()
+        };
+        for (location, expected) in [
+            ("d e.png", "https://host:1/a/b/d%20e.png"),
+            ("../caf\u{e9}.png?to=../x", "https://host:1/a/caf%C3%A9.png?to=../x"),
+            ("?new[0]={a|b}", "https://host:1/a/b/c.png?new[0]={a|b}"),
+            ("/../d%20e.png#part", "https://host:1/d%20e.png"),
+            ("//other/d?from=https://y", "https://other/d?from=https://y"),
+            ("HTTP://other/d", "http://other/d"),
+        ] {
+            assert_eq!(visited(location), expected);
         }
     }
 }

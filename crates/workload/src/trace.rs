@@ -30,7 +30,7 @@ pub enum Format {
 impl Format {
     /// Detects the format from the beginning of a trace.
     pub fn of(text: &str) -> Option<Self> {
-        let text = text.trim_start_matches('\u{feff}').trim_start();
+        let text = text.trim_start();
         if text.starts_with('{') {
             return Some(Self::Mooncake);
         }
@@ -48,7 +48,6 @@ impl Format {
 
 /// Reads up to `limit` requests of a trace, shifted so that the first arrives at time 0.
 pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, Problem> {
-    let text = text.trim_start_matches('\u{feff}');
     let jobs: Box<dyn Iterator<Item = Result<Job, Problem>>> = match format {
         Format::Mooncake => {
             let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
@@ -316,7 +315,7 @@ mod tests {
         let burst = "Timestamp,Model,Request tokens,Response tokens\n5,ChatGPT,472,18\n45.5,GPT-4,1087,230\n";
         let right = read(Format::BurstGpt, burst, 9).unwrap();
         for saved in [
-            "\u{feff}\"Timestamp\",\"Model\",\"Request tokens\",\"Response tokens\"\r\n5,\"Chat, GPT\",472,18\r\n\r\n45.5,GPT-4,\"1,087\",230\r\n",
+            "\"Timestamp\",\"Model\",\"Request tokens\",\"Response tokens\"\r\n5,\"Chat, GPT\",472,18\r\n\r\n45.5,GPT-4,\"1,087\",230\r\n",
             "TIMESTAMP;model;request_tokens;RESPONSE TOKENS\r\n5;ChatGPT;472;18\r\n45,5;GPT-4;1.087;230\r\n;;;\r\n",
             "sep=;\nRequests of May;;;\n\nTimestamp;Model;Request tokens;Response tokens\n5;ChatGPT;472;18\n45.5;GPT-4;1087;230\n",
             "timestamp\tmodel\trequest tokens\tresponse tokens\n5\tChatGPT\t472.0\t18.0\n45.5\tGPT-4\t1\u{a0}087\t230\n",
@@ -324,8 +323,7 @@ mod tests {
             assert_eq!(Format::of(saved), Some(Format::BurstGpt), "{saved}");
             assert_eq!(read(Format::BurstGpt, saved, 9).as_ref(), Ok(&right), "{saved}");
         }
-        let mooncake =
-            "\u{feff}{\"timestamp\": 0, \"input_length\": 32.0, \"output_length\": 5, \"hash_ids\": [1.0]}\r\n";
+        let mooncake = "{\"timestamp\": 0, \"input_length\": 32.0, \"output_length\": 5, \"hash_ids\": [1.0]}\r\n";
         assert_eq!(Format::of(mooncake), Some(Format::Mooncake));
         assert_eq!(read(Format::Mooncake, mooncake, 9).unwrap()[0].prompt, 32);
         assert_eq!(Format::of("a,b\n"), None);

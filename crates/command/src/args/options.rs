@@ -584,6 +584,8 @@ fn near(text: &str) -> Result<Near, String> {
 /// Derives the cluster key from a file's contents, ignoring trailing whitespace.
 fn cluster_key(path: &Path) -> anyhow::Result<[u8; 32]> {
     let bytes = std::fs::read(path).with_context(|| format!("--cluster-key-file {}", path.display()))?;
+    // A secret may also be raw random bytes, which no editor has saved.
+    let bytes = distkv_support::text_file::decode(&bytes).map_or(bytes, String::into_bytes);
     let secret = bytes.trim_ascii_end();
     if secret.len() < 16 {
         bail!(
@@ -598,6 +600,18 @@ fn cluster_key(path: &Path) -> anyhow::Result<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cluster_key_is_text_or_raw_bytes() {
+        let key = |bytes: &[u8]| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, bytes).unwrap();
+            cluster_key(file.path()).unwrap()
+        };
+        let derived = |secret: &[u8]| blake3::derive_key("distkv cluster key v1", secret);
+        assert_eq!(key("\u{feff}0123456789abcdef\r\n".as_bytes()), derived(b"0123456789abcdef"));
+        assert_eq!(key(b"\x80\r\n3456789abcdef"), derived(b"\x80\r\n3456789abcdef"));
+    }
 
     #[test]
     fn only_plain_dense_weights_on_a_gpu_take_light_steps() {

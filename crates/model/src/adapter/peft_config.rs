@@ -78,8 +78,9 @@ pub(super) struct Config {
 impl Config {
     pub fn read(file: &str, bytes: &[u8]) -> Result<Self> {
         let invalid = |error| ModelError::file(file, format!("the file is not valid JSON: {error}"));
-        let json: Value =
-            serde_json::from_slice(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)).map_err(invalid)?;
+        let text =
+            distkv_support::text_file::decode(bytes).map_err(|error| ModelError::file(file, error.to_string()))?;
+        let json: Value = serde_json::from_str(&text).map_err(invalid)?;
         let fields = Fields::new(file, &json)?;
         let mut version = fields.string("peft_version")?.unwrap_or_default().split('.').map(str::parse);
         let mut number = || version.next().and_then(std::result::Result::ok).unwrap_or(0);

@@ -79,7 +79,7 @@ impl ChatTemplate {
         let config = read_json(&dir.join("tokenizer_config.json"))?.unwrap_or(Value::Null);
         let special = special_tokens(&config);
         let jinja = dir.join("chat_template.jinja");
-        match std::fs::read_to_string(&jinja) {
+        match distkv_support::text_file::read(&jinja) {
             Ok(template) => return Self::new(&jinja.display().to_string(), &template, special).map(Some),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
             Err(e) => return Err(ModelError::io(&jinja, e)),

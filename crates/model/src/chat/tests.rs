@@ -61,8 +61,8 @@ fn templates_are_found_where_transformers_looks() {
 
     std::fs::write(path.join("chat_template.json"), json!({"chat_template": "json"}).to_string()).unwrap();
     assert_eq!(render(Some(&[])), "json");
-    std::fs::write(path.join("chat_template.jinja"), "jinja {{ bos_token }}").unwrap();
-    assert_eq!(render(None), "jinja <s>");
+    std::fs::write(path.join("chat_template.jinja"), "\u{feff}jinja\r\n{{ bos_token }}").unwrap();
+    assert_eq!(render(None), "jinja\n<s>");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use distkv_support::web::{self, Trust};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use ureq::http::{Response, Uri};
+use ureq::http::Response;
 use ureq::{Agent, Body};
 
 use super::name::{is_hash, is_safe_path};
@@ -175,25 +175,20 @@ impl Client {
 
     /// Sends a request and follows its redirects. Each host has its own proxy, and only the Hub gets the token.
     fn follow(&self, agent: &Agent, url: &str, range: Option<&str>) -> Result<Response<Body>> {
-        let hub: Uri = url.parse().with_context(|| format!("{url} is not a valid URL"))?;
-        let mut uri = hub.clone();
-        for _ in 0..=MAX_REDIRECTS {
-            let request = agent.get(&uri).config().proxy(web::proxy(&uri)?).build();
+        // The first request names the Hub in the same normalized form as the later ones.
+        let mut hub = None;
+        web::follow(url, MAX_REDIRECTS, |uri| {
+            let is_hub = *hub.get_or_insert_with(|| uri.authority().cloned()) == uri.authority().cloned();
+            let request = agent.get(uri).config().proxy(web::proxy(uri)?).build();
             let mut request = request.header("accept-encoding", "identity");
-            if let Some(token) = self.token.as_ref().filter(|_| uri.authority() == hub.authority()) {
+            if let Some(token) = self.token.as_ref().filter(|_| is_hub) {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
             if let Some(range) = range {
                 request = request.header("range", range);
             }
-            let response = request.call().map_err(|cause| Unreachable { endpoint: self.endpoint.clone(), cause })?;
-            let location = header(&response, "location");
-            if !response.status().is_redirection() || location.is_empty() {
-                return Ok(response);
-            }
-            uri = resolve(&uri, location).with_context(|| format!("{} returned an invalid redirect", self.endpoint))?;
-        }
-        bail!("{} redirects too often", self.endpoint)
+            Ok(request.call().map_err(|cause| Unreachable { endpoint: self.endpoint.clone(), cause })?)
+        })
     }
 
     fn get(&self, agent: &Agent, url: &str, range: Option<&str>) -> Result<Response<Body>> {
@@ -278,19 +273,6 @@ fn requested_pause(rate_limit: &str, retry_after: &str) -> Option<Duration> {
     Some(Duration::from_secs(seconds.into()))
 }
 
-/// The target of a redirect from `base`.
-fn resolve(base: &Uri, location: &str) -> Option<Uri> {
-    let (scheme, authority) = (base.scheme_str()?, base.authority()?);
-    let target = match location {
-        _ if location.starts_with("https://") || location.starts_with("http://") => location.to_owned(),
-        _ if location.starts_with("//") => format!("{scheme}:{location}"),
-        _ if location.starts_with('/') => format!("{scheme}://{authority}{location}"),
-        _ if location.starts_with('?') => format!("{scheme}://{authority}{}{location}", base.path()),
-        _ => format!("{scheme}://{authority}{}/{location}", base.path().rsplit_once('/')?.0),
-    };
-    target.parse().ok()
-}
-
 fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
     response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
@@ -306,19 +288,5 @@ mod tests {
         assert_eq!(seconds("\"api\"; r=9; t=200, \"resolvers\"; r=0; t=7", ""), Some(7));
         assert_eq!(seconds("\"api\";r=9;t=55", "3"), Some(3));
         assert_eq!(seconds("", "Wed, 21 Oct 2015 07:28:00 GMT"), None);
-    }
-
-    #[test]
-    fn redirects_may_be_relative() {
-        let base = Uri::from_static("https://hub:8443/a/b?c");
-        for (location, target) in [
-            ("http://cdn/x?y", "http://cdn/x?y"),
-            ("//cdn/x", "https://cdn/x"),
-            ("/x?from=https://y", "https://hub:8443/x?from=https://y"),
-            ("x", "https://hub:8443/a/x"),
-            ("?d", "https://hub:8443/a/b?d"),
-        ] {
-            assert_eq!(resolve(&base, location).unwrap(), target);
-        }
     }
 }

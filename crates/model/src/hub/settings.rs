@@ -59,7 +59,7 @@ impl Settings {
     }
 
     pub fn token(&self) -> Option<String> {
-        let stored = || Some(std::fs::read_to_string(self.token_file.as_ref()?).ok()?.trim().to_owned());
+        let stored = || Some(distkv_support::text_file::read(self.token_file.as_ref()?).ok()?.trim().to_owned());
         self.token.clone().or_else(stored).filter(|token| !token.is_empty())
     }
 }

@@ -389,9 +389,8 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
 
 /// Reads a JSON file. Returns `None` if it does not exist.
 pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
-    match std::fs::read(path) {
-        // Some editors write a byte order mark.
-        Ok(text) => serde_json::from_slice(&quote_infinity(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text)))
+    match distkv_support::text_file::read(path) {
+        Ok(text) => serde_json::from_slice(&quote_infinity(text.as_bytes()))
             .map(Some)
             .map_err(|e| ModelError::path(path, format!("the file is not valid JSON: {e}"))),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),

@@ -183,7 +183,7 @@ pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
     }
     let index = dir.join(first);
     let name = index.display().to_string();
-    let text = match std::fs::read(&index) {
+    let text = match distkv_support::text_file::read(&index) {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             let problem = "the directory has neither model.safetensors nor model.safetensors.index.json";
@@ -191,8 +191,8 @@ pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
         }
         Err(e) => return Err(ModelError::io(&index, e)),
     };
-    let json: serde_json::Value = serde_json::from_slice(&text)
-        .map_err(|e| ModelError::file(&name, format!("the file is not valid JSON: {e}")))?;
+    let json: serde_json::Value =
+        serde_json::from_str(&text).map_err(|e| ModelError::file(&name, format!("the file is not valid JSON: {e}")))?;
     let map = json.get("weight_map").and_then(|m| m.as_object());
     let map = map.ok_or_else(|| ModelError::field(&name, "weight_map", "the field is missing or not an object"))?;
     let mut shards = BTreeSet::new();

@@ -82,8 +82,8 @@ impl Tokenizer {
     pub fn open(dir: &Path) -> Result<Option<Self>> {
         let [path, tiktoken] = TOKENIZER_FILES.map(|name| dir.join(name));
         let config = || read_json(&dir.join("tokenizer_config.json"));
-        match std::fs::read(&path) {
-            Ok(text) => Self::from_json(&path.display().to_string(), &text, config()?.as_ref()).map(Some),
+        match distkv_support::text_file::read(&path) {
+            Ok(text) => Self::from_json(&path.display().to_string(), text.as_bytes(), config()?.as_ref()).map(Some),
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(ModelError::io(&path, e)),
             Err(_) if tiktoken.exists() => {
                 let config = config()?.unwrap_or_default();

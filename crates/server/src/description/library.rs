@@ -15,7 +15,7 @@ use crate::job::blocking;
 /// The least budget, and the default.
 const MIN_BYTES: usize = 1 << 30;
 /// An unpacked description takes about this many times the size of its encoding, once it has compiled a grammar and
-/// escaped a special token. `benches/request-path descriptions` measures that.
+/// escaped a special token.
 const EXPANSION: usize = 24;
 /// Unpacking takes a core for about a second, and as much memory again as its result.
 const CONCURRENT_LOADS: usize = 2;
