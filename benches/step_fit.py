@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-LOG_FILTER = "warn,distkv::engine::timing=trace"
+LOG_FILTER = "warn,distkv_engine::engine::timing=trace"
 STEP = re.compile(r"step decode_rows=(\d+) keys=(\d+) prefill_rows=(\d+) pairs=(\d+) ns=(\d+)")
 COEFFICIENTS = ("fixed_ns", "row_ns", "logit_ns", "key_ns", "pair_ns")
 SWEEPS = 300
