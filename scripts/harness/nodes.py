@@ -1,6 +1,6 @@
 """Starts nodes and other servers, and ends them however this process exits.
 
-Importing this module makes SIGTERM and SIGHUP unwind the main thread, as Ctrl-C does.
+Importing this module makes SIGINT, SIGTERM and SIGHUP kill all servers and then unwind the main thread.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import unittest
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -29,9 +30,29 @@ S = TypeVar("S", bound="Server")
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = ROOT / ".cache"
 DEMO_MODEL = Path(os.environ.get("DEMO_MODEL") or CACHE / "models/SmolLM2-135M-Instruct")
+# For `synthesize`. Its tokenizer has a token for each byte.
+TINY_LLAMA: Json = {
+    "model_type": "llama",
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "vocab_size": 512,
+    "max_position_embeddings": 8192,
+}
+# With these, two nodes differ only in the order of their sums.
+EXACT = ("--math", "exact", "--kv-dtype", "f32")
 SHOWN_LINES = 60
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _running: set[Server] = set()
+
+
+def install(*options: str) -> None:
+    """Runs scripts/setup."""
+    if code := subprocess.call([ROOT / "scripts/setup", *options]):
+        sys.exit(code)
 
 
 @functools.cache
@@ -239,6 +260,13 @@ class Node(Server, Client):
         self.await_ready()
 
 
+def during(test: unittest.TestCase, server: S) -> S:
+    """Kills the server after the test, and prints its log, which `unittest.main(buffer=True)` shows only on failure."""
+    test.addCleanup(lambda: print(server.tail(), file=sys.stderr))
+    test.addCleanup(server.kill)
+    return server
+
+
 class _Terminated(SystemExit, KeyboardInterrupt):
     """unittest would take a plain SystemExit for the failure of one test, and go on."""
 
@@ -249,6 +277,9 @@ def _kill_all() -> None:
 
 
 def _terminate(number: int, _: object) -> None:
+    # A second signal must not cut the cleanup short.
+    for other in STOP_SIGNALS:
+        signal.signal(other, signal.SIG_IGN)
     # First, because unwinding waits for threads, which may be waiting for a server. Reaping is left to `kill`.
     for server in list(_running):
         server.signal(signal.SIGKILL)
@@ -256,6 +287,6 @@ def _terminate(number: int, _: object) -> None:
 
 
 atexit.register(_kill_all)
-for _number in (signal.SIGTERM, signal.SIGHUP):
-    if signal.getsignal(_number) == signal.SIG_DFL:
+for _number in STOP_SIGNALS:
+    if signal.getsignal(_number) in (signal.SIG_DFL, signal.default_int_handler):
         signal.signal(_number, _terminate)

@@ -48,7 +48,7 @@ def watch(engines: list[Node], loads: list[Load], idle_limit: float, done: threa
 
 def longest_turn(nodes: list[Node]) -> float:
     """A request may wait for a swap, and before that for four times as long as the previous one took."""
-    logs = "".join(node.log.read_text(errors="replace") for node in nodes if "--config" in node.command)
+    logs = "".join(node.log.read_text(errors="replace") for node in nodes if "--config" in node.options)
     times = (re.findall(rf"^distkv: {verb} `.*` in ([\d.]+) s", logs, re.MULTILINE) for verb in ("loaded", "unloaded"))
     return 5 * sum(max(map(float, it), default=0) for it in times)
 

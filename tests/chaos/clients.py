@@ -190,6 +190,7 @@ class Load:
         known = [] if body["echo"] else prompt
         greedy_from = len(prompt) if body["temperature"] == 0 and "logit_bias" not in body else None
         chat = body if "messages" in body else None
+        self.journal.count("chats with images", bool(chat))
         for index, choice in enumerate(choices):
             spans = [(range(it["start"], it["end"]), checkpoint_of(it["version"])) for it in versions.get(index, [])]
             checkpoints = {len(prompt) + at: checkpoint for span, checkpoint in spans for at in span}

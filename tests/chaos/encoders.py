@@ -56,12 +56,12 @@ def embed(node: Node, inputs: list[list[int]]) -> list[list[float]] | str:
 
 
 class Embedder:
-    def __init__(self, binary: str, vocab: int, tokenizer: Path, work: Path) -> None:
+    def __init__(self, vocab: int, tokenizer: Path, work: Path) -> None:
         """Takes the expected vectors from a node that serves only the encoder, one input at a time."""
         self.path, rng = work / NAME, random.Random(vocab)
         write_encoder(self.path, vocab, tokenizer)
         self.inputs = [[rng.randrange(vocab) for _ in range(rng.randint(1, POSITIONS))] for _ in range(24)]
-        oracle = Node("encoder-oracle", [binary, "serve", str(self.path), "--cluster", f"{work.name}-{NAME}"], work)
+        oracle = Node("encoder-oracle", [str(self.path), "--cluster", f"{work.name}-{NAME}"], work)
         try:
             oracle.start([])
             self.expected = [embed(oracle, [tokens])[0] for tokens in self.inputs]

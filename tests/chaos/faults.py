@@ -3,13 +3,16 @@
 import random
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from processes import Broken, Journal, Node, read_proc, until
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+from harness.nodes import read_proc
+from processes import Broken, Journal, Node, until
 
 # The processes share few cores, so only a real fault may look like one.
 TIMEOUTS = [
@@ -51,7 +54,7 @@ def inject(
 def await_load(node: Node, journal: Journal) -> None:
     """If the node swaps, waits a moment for it to unload a model, so that a fault strikes while it loads the next."""
     start, deadline = node.log.stat().st_size, time.monotonic() + 1
-    while "--config" in node.command and time.monotonic() < deadline:
+    while "--config" in node.options and time.monotonic() < deadline:
         if b"distkv: unloaded" in node.log.read_bytes()[start:]:
             journal.count("faults during loads")
             return
@@ -138,7 +141,7 @@ def prepare_impairments(work: Path) -> dict[str, str]:
 def impaired(node: Node, kind: str) -> Iterator[None]:
     """Makes the node silent or lossy on all TCP ports but that for HTTP. It keeps gossiping."""
     switch = Path(node.environment["IMPAIRED"]) / node.host
-    switch.write_text(f"{node.port} {STALLED_BYTES[kind]}")
+    switch.write_text(f"{node.server.url.rpartition(':')[2]} {STALLED_BYTES[kind]}")
     try:
         yield
     finally:

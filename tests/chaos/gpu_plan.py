@@ -195,9 +195,9 @@ class GpuPlan(Plan):
     def config(self) -> Json:
         return self.with_choices(small_config(self.family))
 
-    def write_models(self, binary: str, work: Path) -> tuple[Path, Path, int]:
+    def write_models(self, work: Path) -> tuple[Path, Path, int]:
         """Softens attention: with scores as large as random weights give, each layer multiplies the rounding errors."""
-        model, draft, vocab = super().write_models(binary, work)
+        model, draft, vocab = super().write_models(work)
         rewrite_weights(model, QUERIES, lambda weight: weight / 4)
         if self.config()["tie_word_embeddings"]:
             # The embedding gives larger logits than a head of its own.

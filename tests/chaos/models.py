@@ -3,8 +3,11 @@
 import json
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+from harness.nodes import find_binary
 from oracle import Oracle
 from plan import MAX_CONTEXT, Json, Plan
 from processes import Node
@@ -12,17 +15,17 @@ from updates import write_updates
 
 
 class Model:
-    def __init__(self, binary: str, name: str, plan: Plan, work: Path) -> None:
+    def __init__(self, name: str, plan: Plan, work: Path) -> None:
         work.mkdir(exist_ok=True)
         self.name, self.plan = name, plan
-        self.path, self.draft, self.vocab = plan.write_models(binary, work)
+        self.path, self.draft, self.vocab = plan.write_models(work)
         if plan.guests and self.draft == self.path:
             self.draft = Path(shutil.copytree(self.path, work / "draft"))
         self.checkpoints = write_updates(plan, self.path, work)
-        self.oracle = Oracle(binary, self.checkpoints, plan, work)
+        self.oracle = Oracle(self.checkpoints, plan, work)
         # The KV of a token, which is known once the oracle has started.
         self.token_bytes = 0
-        report = subprocess.check_output([binary, "model", "inspect", str(self.path), "--json"])
+        report = subprocess.check_output([find_binary(), "model", "inspect", str(self.path), "--json"])
         self.state_bytes = int(json.loads(report)["state_bytes"] or 0)
 
     def start_oracle(self) -> None:
@@ -37,8 +40,8 @@ class Model:
     def view_with_head(self) -> Json:
         """The head's KV makes a block larger than the oracle's."""
         head = self.plan.head_options(self.draft)
-        command = [self.oracle.binary, "serve", str(self.path), *head, "--kv-tokens", str(MAX_CONTEXT)]
-        node = Node("sizes", command + self.plan.block_options(), self.oracle.work)
+        options = [str(self.path), *head, "--kv-tokens", str(MAX_CONTEXT)]
+        node = Node("sizes", options + self.plan.block_options(), self.oracle.work)
         try:
             node.start([])
             return node.view()

@@ -30,15 +30,15 @@ Scores = list[tuple[float, float]]
 
 
 class Oracle:
-    def __init__(self, binary: str, checkpoints: list[Path], plan: Plan, work: Path) -> None:
-        self.binary, self.checkpoints, self.plan, self.work = binary, checkpoints, plan, work
+    def __init__(self, checkpoints: list[Path], plan: Plan, work: Path) -> None:
+        self.checkpoints, self.plan, self.work = checkpoints, plan, work
         self.nodes = [self.plain_node(f"oracle{index}", model) for index, model in enumerate(checkpoints)]
         self.node = self.nodes[0]
 
     def plain_node(self, name: str, model: Path) -> Node:
         options = f"--kv-tokens {2 * MAX_CONTEXT} --speculative-tokens 0".split() + self.plan.block_options()
         options += [*LORA_OPTIONS, "--lora-modules", *(f"{it}={self.work / it}" for it in ADAPTERS)] * self.plan.updates
-        return Node(name, [self.binary, "serve", str(model), *options], self.work)
+        return Node(name, [str(model), *options], self.work)
 
     def check(self, completions: list[Completion], journal: Journal) -> None:
         scorer = Scorer(self.nodes)

@@ -3,10 +3,13 @@
 import dataclasses
 import json
 import random
-import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+from harness.nodes import synthesize
 
 Json = dict[str, Any]
 
@@ -319,14 +322,14 @@ class Plan:
             text_config(config)["num_nextn_predict_layers"] = 1
         return config
 
-    def write_models(self, binary: str, work: Path) -> tuple[Path, Path, int]:
+    def write_models(self, work: Path) -> tuple[Path, Path, int]:
         if not self.images:
-            return write_models(binary, self.family, work, self.config())
+            return write_models(self.family, work, self.config())
         golden = json.loads((ROOT / f"tests/golden/vision/{TOWERS.get(self.family, 'mistral3')}.json").read_text())
         text, lender = self.config(), golden["config"]["text_config"]
         if "_vl" in lender["model_type"]:
             text |= {name: lender[name] for name in ("model_type", "rope_theta", "rope_scaling")}
-        written = write_models(binary, self.family, work, golden["config"] | {"text_config": text})
+        written = write_models(self.family, work, golden["config"] | {"text_config": text})
         (written[0] / "preprocessor_config.json").write_text(json.dumps(golden["processor"]))
         return written
 
@@ -347,21 +350,15 @@ def has_stages(config: Json) -> bool:
     return kinds is None or sum(kind != "linear_attention" for kind in kinds) >= 2
 
 
-def write_models(binary: str, family: str, work: Path, config: Json | None = None) -> tuple[Path, Path, int]:
+def write_models(family: str, work: Path, config: Json | None = None) -> tuple[Path, Path, int]:
     """Writes random weights. Returns the model, its draft model or assistant, and the size of the vocabulary."""
 
-    def synth(name: str, config: Json, *options: str) -> Path:
-        (work / f"{name}.json").write_text(json.dumps(config))
-        command = [binary, "model", "synth", "--config", f"{work / name}.json", "--out", str(work / name), *options]
-        subprocess.run(command, check=True, capture_output=True)
-        return work / name
-
     config = config or golden_config(family)
-    model, vocab = synth("model", config), text_config(config)["vocab_size"]
+    model, vocab = synthesize(config, out=work / "model"), text_config(config)["vocab_size"]
     if family == GEMMA4:
         text = config | {"hidden_size": 32, "num_hidden_layers": 2, "layer_types": config["layer_types"][:2]}
         assistant = {"model_type": "gemma4_assistant", "backbone_hidden_size": config["hidden_size"], "text_config": text}
-        return model, synth("draft", assistant), vocab
+        return model, synthesize(assistant, out=work / "draft"), vocab
     if family not in [*FAMILIES["hybrid"], *FAMILIES["Mamba-2"], *FAMILIES["sparse"], *STATE_AND_INDEX, MISTRAL_LARGE4]:
         # A model that drafts for itself has most of its proposals accepted.
         return model, model, vocab
@@ -377,4 +374,4 @@ def write_models(binary: str, family: str, work: Path, config: Json | None = Non
         "max_position_embeddings": MAX_CONTEXT,
         "rms_norm_eps": 1e-5,
     }
-    return model, synth("draft", draft, "--tokenizer", str(model)), vocab
+    return model, synthesize(draft, "--tokenizer", str(model), out=work / "draft"), vocab

@@ -4,24 +4,27 @@ import collections
 import http.client
 import json
 import os
-import random
 import re
 import select
 import signal
-import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from plan import HANG_S, MAX_CONTEXT, ROOT, Json, Plan
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+from harness import nodes
+from harness.client import Failure
+from harness.nodes import read_proc
+from plan import HANG_S, MAX_CONTEXT, Json, Plan
 
 # With these and KV in f32, two nodes differ only in the order of their sums.
 EXACT = ["--math", "exact", "--threads", "1", "--no-pin"]
 
 
-class Broken(Exception):
+class Broken(Failure):
     """A failure after which the run cannot go on."""
 
 
@@ -59,13 +62,6 @@ def until(condition: Callable[[], object], seconds: float = HANG_S) -> bool:
     return True
 
 
-def read_proc(pid: int, name: str) -> str:
-    try:
-        return Path(f"/proc/{pid}/{name}").read_text()
-    except OSError:
-        return ""
-
-
 class Patience:
     """Decides when a wait is a hang.
 
@@ -89,18 +85,15 @@ class Patience:
 class Node:
     """One instance: a process, and the other ranks that it starts."""
 
-    def __init__(self, name: str, command: list[str], work: Path, plan: Plan | None = None) -> None:
+    def __init__(self, name: str, options: list[str], work: Path, plan: Plan | None = None) -> None:
         """Without a `plan`, the node runs as in a CPU seed."""
         kv_dtype = (plan or Plan).kv_dtype
-        self.name, self.command, self.log = name, [*command, "--kv-dtype", kv_dtype], work / f"{name}.log"
+        self.name, self.options, self.log = name, [*options, "--kv-dtype", kv_dtype], work / f"{name}.log"
         self.environment = plan.environment() if plan else {}
         self.hang_s, self.patience = (plan or Plan).hang_s, Patience()
-        # With a loopback address of its own, nothing takes a node's ports while it restarts.
-        self.host = "127." + ".".join(str(random.SystemRandom().randint(1, 254)) for _ in range(3))
-        self.port, self.fabric_port = 0, 0
-        self.process: subprocess.Popen[bytes] | None = None
+        self.host = nodes.private_host()
+        self.launched: nodes.Node | None = None
         self.ranks: list[int] = []
-        self.log_start = 0
         # While a fault lasts, `hurt_until` is infinite.
         self.hurt_until = float("-inf")
         # Likewise for sleep, which excuses less: the node keeps its updates, and its memory is only away.
@@ -108,54 +101,41 @@ class Node:
         # Held by the injector that is working on the node.
         self.in_fault = threading.Lock()
 
+    @property
+    def server(self) -> nodes.Node:
+        assert self.launched, f"{self.name} has not started"
+        return self.launched
+
     def start(self, seeds: list["Node"]) -> None:
-        """Returns once the node has its addresses. A restarted node keeps them."""
-        listen = ["--listen", f"{self.host}:{self.port}", "--fabric-listen", f"{self.host}:{self.fabric_port}"]
-        joins = ",".join(f"{seed.host}:{seed.fabric_port}" for seed in seeds)
-        command = [*self.command, *EXACT, *listen, *(["--join", joins, "--min-members", "0"] if seeds else [])]
-        with self.log.open("a") as log:
-            print("$", *map("=".join, self.environment.items()), *command, file=log, flush=True)
-            self.log_start = log.tell()
-            environment = os.environ | self.environment
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
-        found = self.await_line(r"^distkv: instance .*http://[^ ]*:(\d+) .*fabric \S*:(\d+)$")
-        self.port, self.fabric_port = int(found[1]), int(found[2])
-        self.await_line("^distkv: ready")
-        pid = self.process.pid
-        self.ranks = sorted(map(int, read_proc(pid, f"task/{pid}/children").split()))
-
-    def await_line(self, pattern: str) -> re.Match[str]:
-        def search() -> re.Match[str] | None:
-            return re.search(pattern, self.log.read_bytes()[self.log_start :].decode(errors="replace"), re.MULTILINE)
-
-        until(lambda: search() or self.exit_code() is not None)
-        found = search()
-        if not found:
-            raise Broken(f"{self.name} did not start: {self.log.read_text()[-400:]}")
-        return found
+        """Returns once the node is ready. A restarted node keeps its addresses."""
+        joins = ["--join", ",".join(seed.server.fabric for seed in seeds), "--min-members", "0"] if seeds else []
+        options = [*self.options, *EXACT, *joins]
+        if self.launched:
+            self.launched.options = options
+            self.launched.restart()
+        else:
+            self.launched = nodes.Node(
+                *options, name=self.name, host=self.host, log=self.log, env=self.environment, timeout_s=self.hang_s
+            )
+        self.ranks = self.launched.pids()[1:]
 
     def exit_code(self) -> int | None:
-        return self.process.poll() if self.process else None
+        return self.server.process.poll()
 
     def pids(self) -> list[int]:
-        """The processes that still run, the leader first."""
-        leader = [self.process.pid] if self.process and self.process.poll() is None else []
+        """The processes that still run, the leader first. Cheap enough for a fault that calls it every millisecond."""
+        leader = [self.server.pid] if self.launched and self.exit_code() is None else []
         return leader + [pid for pid in self.ranks if self.host in read_proc(pid, "cmdline")]
 
     def signal(self, number: signal.Signals, pids: list[int] | None = None) -> None:
-        for pid in self.pids() if pids is None else pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
+        self.server.signal(number, self.pids() if pids is None else pids)
 
     def kill(self) -> None:
-        self.signal(signal.SIGKILL)
-        if self.process:
-            self.process.wait()
+        if self.launched:
+            self.launched.kill()
 
     def request(self, path: str, body: Json | None = None) -> http.client.HTTPResponse:
-        connection = http.client.HTTPConnection(self.host, self.port, timeout=self.hang_s)
-        data = None if body is None else json.dumps(body)
-        connection.request("GET" if body is None else "POST", path, data, {"Connection": "close"})
+        connection = self.server.send(path, body)
         try:
             replies = select.poll()
             replies.register(connection.sock, select.POLLIN)
@@ -182,15 +162,10 @@ class Node:
         return json.loads(text) if status == 200 else {}
 
     def metrics(self) -> dict[str, float]:
-        status, text = self.fetch("/metrics")
-        samples = (line.rsplit(" ", 1) for line in text.splitlines() if status == 200 and line[:1].isalpha())
-        totals: dict[str, float] = collections.defaultdict(float)
-        for name, value in samples:
-            totals[name] += float(value)
-            # A node with several resident models has a series for each.
-            if (plain := re.sub(r'model_name="[^"]*",?', "", name).removesuffix("{}")) != name:
-                totals[plain] += float(value)
-        return dict(totals)
+        """Empty if the node does not reply."""
+        with suppress(OSError, http.client.HTTPException, Failure):
+            return self.server.metrics()
+        return {}
 
     def usage(self) -> dict[str, int]:
         """The resources of the leader's process."""
@@ -215,12 +190,6 @@ def longest_context(node: Node, model: str | None = None) -> int:
     if not found:
         raise Broken(f"{node.name} does not name its longest context: {text}")
     return int(found[1])
-
-
-def find_binary(needs_cuda: bool = False) -> str:
-    """`DISTKV_BIN`, or a build of this tree."""
-    script = f'source "{ROOT}/scripts/lib.sh"; distkv_bin {"" if needs_cuda else "demo"}'
-    return os.path.abspath(subprocess.check_output(["bash", "-c", script], text=True).strip())
 
 
 def seed_list(text: str) -> list[int]:

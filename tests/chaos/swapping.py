@@ -41,7 +41,7 @@ class Swapper(Node):
 
     def resident(self) -> set[str]:
         """The models with KV that are loaded, according to the log."""
-        log = self.log.read_bytes()[self.log_start :].decode(errors="replace")
+        log = self.server.output()
         latest = {name: verb for verb, name in re.findall(r"^distkv: (loaded|unloaded) `(.*)`", log, re.MULTILINE)}
         return {model.name for model in self.models if latest.get(model.name) == "loaded"}
 
@@ -63,10 +63,10 @@ def measure(nodes: list[Node], main: Model, work: Path, journal: Journal) -> tup
     """
     first, swappers = nodes[0], [node for node in nodes if isinstance(node, Swapper)]
     for node in nodes:
-        node.command[node.command.index("--place") + 1] = "local"
-        if "--always-resident" in node.command:
-            at = node.command.index("--always-resident")
-            del node.command[at : at + 2]
+        node.options[node.options.index("--place") + 1] = "local"
+        if "--always-resident" in node.options:
+            at = node.options.index("--always-resident")
+            del node.options[at : at + 2]
     swappers[0].start([])
     # The main model comes last, and so stays loaded.
     alone = {model.name: longest_context(swappers[0], model.name) for model in reversed(swappers[0].models)}
