@@ -93,7 +93,7 @@ def docs() -> Step:
 def quick() -> list[Step]:
     return [
         rust_tests("quick"),
-        script("openai", "OpenAI's and Anthropic's Python clients", "test-openai", unittest),
+        script("openai", "OpenAI's and Anthropic's Python clients", "api-clients openai", unittest),
         scenario("chaos", "one seed of the chaos test", "tests/chaos/run --seeds 0", closing_line),
         scenario("scripts", "this runner", "python3 -m unittest discover -s tests/suite", unittest),
     ]
@@ -102,37 +102,31 @@ def quick() -> list[Step]:
 def full(is_long: bool) -> list[Step]:
     """The light steps run alongside the chaos test, which also waits a lot. Short steps are left to fill the end."""
     long = " --long" if is_long else ""
-    launchers = "launchers" if is_long else "launchers openmpi stages srun script torchrun"
     return [
         on_software_gpu(rust_tests("long" if is_long else "default")),
         on_software_gpu(scenario("chaos", "all features together, under faults", "tests/chaos/run", closing_line)),
-        script("launchers", "jobs under MPI, Slurm and torchrun", launchers, share=LIGHT),
+        script("launchers", "jobs under MPI, Slurm and torchrun", f"launchers{long}", unittest, LIGHT),
         script("parallel", "parallel instances under mpirun", f"parallel{long}", unittest, LIGHT),
-        script("batch", "batch jobs", "batch", unittest, LIGHT),
+        script("batch", "batch jobs", f"batch{long}", unittest, LIGHT),
         script("prefix-cache", "the prefix cache across tiers and nodes", "prefix-cache", unittest, LIGHT),
-        script("dashboard", "the dashboard in a browser", "test-dashboard", unittest, LIGHT),
+        script("dashboard", "the dashboard in a browser", f"test-dashboard{long}", unittest, LIGHT),
         scenario("conflicts", "conflicts over memory", f"tests/chaos/conflicts{long}", unittest, LIGHT),
-        scenario("creditors", "slow, silent and lossy creditors", "tests/chaos/creditors", unittest, LIGHT),
+        scenario("creditors", "slow, silent and lossy creditors", f"tests/chaos/creditors{long}", unittest, LIGHT),
         script("swaps", "the resources of a node that swaps", "swaps --swaps 40", share=LIGHT),
-        script("mpirun", "three ranks under mpirun", "mpirun-serve", share=LIGHT),
         script("doctor", "the cluster check under mpirun", "doctor-cluster", unittest, LIGHT),
-        script("api-specs", "requests generated from the API specifications", "test-descriptions", unittest),
-        script("kill-creditor", "a creditor that is killed", "kill-creditor"),
-        script("drain-creditor", "a creditor that drains", "drain-creditor"),
-        script("rolling-restart", "a rolling restart", "rolling-restart"),
+        script("api-specs", "requests generated from the API specifications", "api-clients descriptions", unittest),
+        script("cluster", "nodes that leave during requests", "cluster", unittest),
         docs(),
-        script("openai", "OpenAI's and Anthropic's Python clients", "test-openai", unittest),
-        script("retrieval", "LangChain's and Cohere's clients with three models", "retrieval", unittest),
+        script("openai", "OpenAI's and Anthropic's Python clients", "api-clients openai", unittest),
+        script("retrieval", "LangChain's and Cohere's clients with three models", "api-clients retrieval", unittest),
         script("python-package", "the Python package from its wheel", "python", unittest),
-        script("agents", "requests of coding agents", "test-agents", unittest),
-        script("npm", "JavaScript clients", "test-npm", node),
-        script("long-prompt", "a long prompt on three nodes", "long-prompt"),
+        script("agents", "requests of coding agents", "api-clients agents", unittest),
+        script("npm", "JavaScript clients", "api-clients npm", node),
         scenario("demo", "the demo, with the test build", "scripts/demo"),
-        script("longest-context", "the longest context of a cluster", "longest-context"),
         # The guest's timers run in real time. Links and members time out if its emulated CPUs wait for a core.
         script("softroce", "RDMA in a SoftRoCE guest", f"softroce-suite{long}", closing_line, ALONE),
         # If a rank lags for 2 s, the others repeat its reads.
-        script("startup", "loading from a shared file system", "startup", unittest, ALONE),
+        script("startup", "loading from a shared file system", f"startup{long}", unittest, ALONE),
         in_idle_time("benches", "the benchmark scripts", "python3 -m unittest discover -s tests/benches", unittest),
         in_idle_time("scripts", "this runner", "python3 -m unittest discover -s tests/suite", unittest),
         in_idle_time("doc-tests", "the examples in doc comments", "cargo test --locked --workspace --doc", rustdoc),
@@ -145,12 +139,15 @@ def long_only() -> list[Step]:
         return scenario(name, about, f"tests/chaos/run {options}", closing_line, ALONE)
 
     return [
-        script("container", "three containers under mpirun", "container"),
-        script("real-tools", "tool calls with real weights", "test-agents --real-weights", unittest),
+        script("container", "three containers under mpirun", "container", unittest),
+        script("real-tools", "tool calls with real weights", "api-clients agents --real-weights", unittest),
+        script("real-npm", "JavaScript clients with real weights", "api-clients npm --real-weights", node),
+        script("real-api-specs", "generated requests with real weights", "api-clients descriptions --real-weights", unittest),
+        script("real-cluster", "nodes that leave, with real weights", "cluster --real-weights", unittest),
         script("needle", "a needle at the full context", "needle"),
         script("real-weights", "published models by name", "real-weights"),
         script("real-experts", "a mixture of experts with real weights", "real-experts", unittest),
-        script("real-swaps", "three published models on two nodes", "real-swaps", unittest),
+        script("real-swaps", "three published models on two nodes", "api-clients swaps", unittest),
         script("deaths", "a lender that fails under 20 streams", "deaths --victims 1"),
         script("many-swaps", "200 swaps", "swaps"),
         on_software_gpu(script("many-gpu-swaps", "200 swaps on the software GPU", "swaps --software-gpu")),

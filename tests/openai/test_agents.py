@@ -1,4 +1,4 @@
-"""Conversations in the request shapes of coding agents, against a running server. tests/scenarios/test-agents runs it.
+"""Conversations in the request shapes of coding agents, against a running server. tests/scenarios/api-clients runs it.
 
 `Replay` needs a model with the toy tokenizer and --trust-request-chat-template; `RealWeights` one that calls tools.
 """

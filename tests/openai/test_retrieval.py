@@ -1,4 +1,4 @@
-"""LangChain's and Cohere's clients against a node with three models. `tests/scenarios/retrieval` starts it."""
+"""LangChain's and Cohere's clients against a node with three models. `tests/scenarios/api-clients` starts it."""
 
 import os
 import re

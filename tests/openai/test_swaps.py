@@ -1,4 +1,4 @@
-"""The official clients against nodes that swap models. `tests/scenarios/real-swaps` starts them."""
+"""The official clients against nodes that swap models. `tests/scenarios/api-clients` starts them."""
 
 import os
 import unittest

@@ -12,11 +12,9 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 from pathlib import Path
 from unittest.mock import patch
-from urllib.request import Request, urlopen
 
 import distkv
 from distkv import (
@@ -30,7 +28,10 @@ from distkv import (
 )
 from distkv._node import binary
 
-ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+from harness.client import until
+from harness.nodes import ROOT, Node, during
+
 EXAMPLES = ROOT / "examples/offline"
 EMBEDDER, RERANKER = "sentence-transformers/all-MiniLM-L6-v2", "cross-encoder/ms-marco-MiniLM-L6-v2"
 MPIRUN = ["mpirun.openmpi", "--allow-run-as-root", "--oversubscribe", "--bind-to", "none"]
@@ -73,13 +74,6 @@ def run(*command):
     return done.stdout
 
 
-def until(what, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.05)
-
-
 def nodes_of(model):
     """The process IDs of the nodes that serve a model."""
     found = []
@@ -92,21 +86,9 @@ def nodes_of(model):
     return found
 
 
-class Served:
+def served(test, *options, **settings):
     """A server that the package has not started."""
-
-    def __init__(self, test, model, *options):
-        log = Path(tempfile.mkdtemp(dir=WORK), "log")
-        with log.open("w") as file:
-            self.process = subprocess.Popen([binary(), "serve", model, "--port=0", *options], stderr=file)
-        test.addCleanup(self.process.wait)
-        test.addCleanup(self.process.terminate)
-        until("the server", lambda: "distkv: ready" in log.read_text() or self.process.poll() is not None)
-        self.url = re.search(r"http://\S+", log.read_text())[0]
-
-    def post(self, route, **body):
-        with urlopen(Request(self.url + route, json.dumps(body).encode()), timeout=TIMEOUT_S) as reply:
-            return json.load(reply)
+    return during(test, Node(*options, binary=binary(), **settings))
 
 
 class Examples(unittest.TestCase):
@@ -125,12 +107,12 @@ class Examples(unittest.TestCase):
             "like-model", {**TINY, **sizes, "model_type": "llama", "head_dim": 64, "num_hidden_layers": 30}
         )
         run(sys.executable, ROOT / "scripts/random_adapter.py", like_model, WORK / "adapter")
-        server = Served(
+        server = served(
             self, model, "--served-model-name=base", "--enable-lora", f"--lora-modules=tuned={WORK}/adapter"
         )
 
         def choice(route="/v1/completions", **body):
-            return server.post(route, temperature=0, **body)["choices"][0]
+            return server.post(route, {"temperature": 0, **body})["choices"][0]
 
         completions = self.results("completion.py", model)
         self.assertIn("Paris", completions[0][1])
@@ -152,15 +134,15 @@ class Examples(unittest.TestCase):
             self.assertEqual(text, choice(model=name, prompt="Once upon a time", max_tokens=8)["text"])
 
     def test_embedding(self):
-        server = Served(self, EMBEDDER)
+        server = served(self, EMBEDDER)
         for text, start in self.results("embedding.py"):
-            for found, expected in zip(start, server.post("/v1/embeddings", input=text)["data"][0]["embedding"]):
+            for found, expected in zip(start, server.post("/v1/embeddings", {"input": text})["data"][0]["embedding"]):
                 self.assertAlmostEqual(found, expected, places=4)
         llm, texts = LLM(url=server.url), [f"text {number}" for number in range(70)]
         params = [PoolingParams(dimensions=8 + number // 50) for number in range(70)]
         vectors = [output.outputs for output in llm.embed(texts, pooling_params=params, use_tqdm=False)]
         self.assertEqual([vector.hidden_size for vector in vectors], [8] * 50 + [9] * 20)
-        expected = server.post("/v1/embeddings", input=texts[69], dimensions=9)["data"][0]["embedding"]
+        expected = server.post("/v1/embeddings", {"input": texts[69], "dimensions": 9})["data"][0]["embedding"]
         self.assertAlmostEqual(vectors[69].embedding[0], expected[0], places=4)
 
     def test_scores_and_classes(self):
@@ -421,16 +403,7 @@ with multiprocessing.get_context('fork').Pool(1, maxtasksperchild=1) as pool:
             return output.outputs[0].cumulative_logprob
 
         socket = WORK / "restarted.sock"
-        command = [binary(), "serve", self.model, f"--uds={socket}", "--enable-lora", "--batch-invariant"]
-
-        def start():
-            process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
-            self.addCleanup(process.wait)
-            self.addCleanup(process.terminate)
-            return process
-
-        server = start()
-        until("the server", socket.exists)
+        server = served(self, self.model, f"--uds={socket}", "--enable-lora", "--batch-invariant", host=None)
         owner, other, path = LLM(url=f"unix:{socket}"), LLM(url=f"unix:{socket}"), self.adapter("trained", 1)
         first = logprob(owner, "a", 1, path)
         self.adapter("trained", 2)
@@ -439,9 +412,9 @@ with multiprocessing.get_context('fork').Pool(1, maxtasksperchild=1) as pool:
         self.assertEqual(logprob(other, "a", 2, path), second)
         with self.assertRaisesRegex(RequestError, "`lora_request` 'a': "):
             logprob(other, "a", 2, self.adapter("foreign", 3))
-        server.terminate()
-        server.wait()
-        start()
+        server.stop()
+        # The client has to wait for the node.
+        server.spawn()
         self.assertEqual(logprob(owner, "a", 2, path), second)
 
     def test_ranks_share_the_work_and_only_rank_0_goes_on(self):
@@ -463,7 +436,7 @@ print(len(outputs), len(cluster['instances']), cluster['requests']['placed_elsew
         self.assertEqual((WORK / ".config/distkv/cluster.key").stat().st_mode & 0o777, 0o600)
 
     def test_a_running_server_may_have_a_key_and_a_short_queue(self):
-        server = Served(self, self.model, "--api-key=secret", "--max-waiting=16", "--max-sequences=16")
+        server = served(self, self.model, "--api-key=secret", "--max-waiting=16", "--max-sequences=16")
         with self.assertRaisesRegex(RequestError, "API key"):
             LLM(url=server.url)
         with self.assertRaisesRegex(RequestError, "other"):

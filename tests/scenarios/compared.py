@@ -1,42 +1,34 @@
 """What the scenarios that compare a node with transformers have in common. They run in the environment of goldens.py."""
 
 import json
-import os
-import subprocess
 import sys
-import tempfile
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
-ROOT: Final = Path(__file__).resolve().parents[2]
-sys.path += [str(ROOT / folder) for folder in ("scripts", "benches")]
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+from harness.client import Client, Failure, HttpError, Json
+from harness.nodes import EXACT, Node, synthesize
+
 goldens: Any = import_module("goldens")
 goldens.enter_environment()
-nodes: Any = import_module("nodes")
 
-BINARY: Final = os.environ.get("DISTKV_BIN", str(ROOT / "target/debug/distkv"))
 # Long enough that only a hang reaches it.
 TIMEOUT_S: Final = 1800
-
-Json = dict[str, Any]
 
 
 @contextmanager
 def serving(*arguments: str | Path) -> Iterator[tuple[str, str]]:
-    """Runs a node that computes in f32; yields its URL and its fabric address. Its log is printed if it does not start."""
-    command = [BINARY, "serve", "--math", "exact", "--kv-dtype", "f32", "--no-pin", "--kv-tokens", "2048"]
-    command += ["--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0", *map(str, arguments)]
-    with tempfile.NamedTemporaryFile() as log:
-        try:
-            with nodes.node(command, Path(log.name)) as addresses:
-                yield addresses
-        except SystemExit:
-            raise Refused(Path(log.name).read_text()) from None
+    """Runs a node that computes in f32; yields its URL and its fabric address."""
+    try:
+        node = Node(*EXACT, "--no-pin", "--kv-tokens", "2048", *arguments, timeout_s=TIMEOUT_S)
+    except Failure as failure:
+        raise Refused(failure) from None
+    with node:
+        yield node.url, node.fabric
 
 
 class Refused(Exception):
@@ -45,10 +37,9 @@ class Refused(Exception):
 
 def post(url: str, body: Json) -> Any:
     try:
-        with urllib.request.urlopen(url, json.dumps(body).encode(), timeout=TIMEOUT_S) as response:
-            text = response.read().decode()
-    except urllib.error.HTTPError as error:
-        raise Refused(json.load(error)["error"]["message"]) from None
+        text = Client(url, TIMEOUT_S).text(urlsplit(url).path, body)
+    except HttpError as error:
+        raise Refused(json.loads(error.text)["error"]["message"]) from None
     return json.loads(text) if text.startswith("{") else text
 
 
@@ -84,9 +75,5 @@ def randomize_adapter(model: Any, scale: float = 0.05, untrained: str = "no such
 
 def write_tokenizer(model: Path, config: Json) -> None:
     """Adds the tokenizer that `distkv model synth` writes."""
-    with tempfile.TemporaryDirectory() as work:
-        Path(work, "shape.json").write_text(json.dumps(config))
-        synth = [BINARY, "model", "synth", "--config", f"{work}/shape.json", "--out", f"{work}/model"]
-        subprocess.run(synth, check=True, capture_output=True)
-        for file in Path(work, "model").glob("tokenizer*"):
-            (model / file.name).write_bytes(file.read_bytes())
+    for file in synthesize(config).glob("tokenizer*"):
+        (model / file.name).write_bytes(file.read_bytes())

@@ -1,12 +1,19 @@
 """Network namespaces as the hosts of an OpenMPI job. The scenario connects them."""
 
+import atexit
+import ctypes
 import os
+import signal
 import subprocess
 import sys
 import unittest
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+from harness.client import until
+from harness.nodes import find_binary, install
 
 
 def run(*command: str) -> None:
@@ -21,15 +28,46 @@ def namespace(host: int) -> str:
     return f"dk{os.getpid()}-{host}"
 
 
-def prepare() -> str:
-    """Installs OpenMPI, and returns the path of the program."""
-    run(str(ROOT / "scripts/setup"), "--mpi")
-    return subprocess.check_output(["bash", "-c", f"source {ROOT}/scripts/lib.sh; distkv_bin demo"], text=True).strip()
+def on(host: int) -> list[str]:
+    """The start of a command that runs on the host."""
+    return ["nsenter", f"--net=/run/netns/{namespace(host)}"]
+
+
+@contextmanager
+def inside(host: int) -> Iterator[None]:
+    """Moves this thread to the host, together with the threads and processes that it starts meanwhile."""
+
+    def enter(descriptor: int) -> None:
+        if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
+            raise OSError(ctypes.get_errno(), "setns failed")
+
+    with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{namespace(host)}") as target:
+        enter(target.fileno())
+        try:
+            yield
+        finally:
+            enter(home.fileno())
+
+
+def remove_host(host: int) -> None:
+    """Also kills what launchers have left there."""
+
+    def is_empty() -> bool:
+        # After an interruption, this process may still be inside, and `ip` with it.
+        with subprocess.Popen(["ip", "netns", "pids", namespace(host)], stdout=subprocess.PIPE) as listing:
+            pids = set(map(int, listing.communicate()[0].split())) - {os.getpid(), listing.pid}
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return not pids
+
+    until("the processes of a host to end", is_empty)
+    run("ip", "netns", "del", namespace(host))
 
 
 def add_host(host: int) -> None:
     run("ip", "netns", "add", namespace(host))
-    unittest.addModuleCleanup(run, "ip", "netns", "del", namespace(host))
+    atexit.register(remove_host, host)
     run("ip", "-n", namespace(host), "link", "set", "lo", "up")
 
 
@@ -56,19 +94,27 @@ def write_script(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
+def write_agent(work: Path) -> Path:
+    """Writes the program that launchers run instead of ssh."""
+    skip_options = 'while [ "${1#-}" != "$1" ]; do shift; done'
+    # Without a mount namespace per host, all ranks would share memory.
+    enter = f"nsenter --net=/run/netns/dk{os.getpid()}-$((host - 1)) unshare -m"
+    # OpenMPI's daemons overwrite each other's files and crash if they share a session directory.
+    session = f"export OMPI_MCA_orte_tmpdir_base={work}/session-$host"
+    write_script(work / "agent", f'{skip_options}\nhost=${{1##*.}}; shift\n{session}\nexec {enter} sh -c "$*"')
+    return work / "agent"
+
+
 def mpirun(work: Path, slots: list[int]) -> list[str]:
     """The start of a command that runs on host 0 and starts `slots[host]` ranks on each host."""
-    # OpenMPI runs this instead of ssh. Without a mount namespace per host, all ranks would share memory.
-    enter = f"nsenter --net=/run/netns/dk{os.getpid()}-$((host - 1)) unshare -m"
-    # Daemons that share a session directory overwrite each other's files and crash.
-    session = f"export OMPI_MCA_orte_tmpdir_base={work}/session-$host"
-    write_script(work / "agent", f'host=${{1##*.}}; shift\n{session}\nexec {enter} sh -c "$*"')
     hosts = ",".join(f"{address(host)}:{count}" for host, count in enumerate(slots))
-    command = ["nsenter", f"--net=/run/netns/{namespace(0)}", "mpirun.openmpi", "--allow-run-as-root"]
-    return [*command, "--mca", "plm_rsh_agent", str(work / "agent"), "--bind-to", "none", "--host", hosts]
+    command = [*on(0), "mpirun.openmpi", "--allow-run-as-root", "--mca", "plm_rsh_agent", str(write_agent(work))]
+    return [*command, "--bind-to", "none", "--host", hosts]
 
 
 def main() -> None:
     if os.geteuid() != 0:
         sys.exit("network namespaces need root: run this as root")
+    install("--mpi")
+    find_binary("demo")
     unittest.main(buffer=True)
