@@ -104,7 +104,10 @@ def current_models(settings: Settings) -> list[Job]:
 def whole_nodes(settings: Settings) -> list[Job]:
     device = f"--device {settings.device}"
     rank = "DISTKV_RANK={0} DISTKV_SIZE=2 DISTKV_LOCAL_RANK={0} DISTKV_LOCAL_SIZE=2 DISTKV_MASTER=127.0.0.1"
-    doctor = f'{rank} "$DISTKV_BIN" doctor --cluster {device} --report "$OUT/cluster.json"'
+    doctor = f'{rank} "$DISTKV_BIN" doctor --cluster --device cuda --report "$OUT/cluster.json"'
+    # The ranks of a host share a GPU only if they see no other.
+    index = int(settings.device.partition(":")[2] or 0)
+    one_gpu = f'export CUDA_VISIBLE_DEVICES="$(cut -d, -f{index + 1} <<<"${{CUDA_VISIBLE_DEVICES:-{index}}}")"'
     features = f'"$DISTKV_BIN" doctor {device} --report "$OUT/features.json"'
     tiny_features = [settings.write("llama-3-8b"), f'{features} --model "$TMPDIR/llama-3-8b"']
     return [
@@ -112,7 +115,7 @@ def whole_nodes(settings: Settings) -> list[Job]:
         Job("nccl", [f"tests/scenarios/nccl-check {device}"], 60, 240, needs=["nccl"]),
         Job("swaps", [f"tests/scenarios/swaps {device} --swaps 12"], 30, 150),
         # Exit code 3 means a slow path, as expected between processes that share a GPU.
-        Job("two-ranks", [f"{doctor.format(1)} &", f"{doctor.format(0)} || [ $? = 3 ]"], 20, 120),
+        Job("two-ranks", [one_gpu, f"{doctor.format(1)} &", f"{doctor.format(0)} || [ $? = 3 ]"], 20, 120),
     ]
 
 
@@ -146,7 +149,7 @@ def instrumented_checks(settings: Settings) -> list[Job]:
 
 def kernel_benchmarks(settings: Settings) -> list[Job]:
     def attention(batch: int, depth: int, options: str = "", file: str = "") -> str:
-        sizes = settings.size(f"--batch {batch} --depth {depth} --seconds 2", "--depth 32 --seconds 0.01")
+        sizes = settings.size(f"--batch {batch} --depth {depth} --seconds 2", "--depth 32 --rotation 1 --seconds 0.01")
         return settings.bench("attention", f"{sizes} {options}", file)
 
     # scripts/gpu-peers.py reads these files.
@@ -161,8 +164,8 @@ def kernel_benchmarks(settings: Settings) -> list[Job]:
         attention(batch, depth, f"--latent-rank 512 --head-dim 576 --heads {heads}")
         for heads, batch, depth in [(16, 1, 131072), (16, 64, 8192), (128, 64, 8192)]
     ]
-    share = settings.size("--shape llama-3-70b --steps 64", "--shape bench-125m --steps 1")
-    ranks = [settings.bench("model", f"{share} --prefill 0 --depth 0 --tensor-parallel-size {size}") for size in (4, 8)]
+    share = settings.size("--shape llama-3-70b --steps 64", "--shape bench-125m --steps 1") + " --prefill 0 --depth 0"
+    ranks = [settings.bench("model", f"{share} --tensor-parallel-size {n}") for n in settings.size("4 8", "4").split()]
     batches = "--prefill 2048,8192 --batch 1,8,32,64,128,256 --depth 0 --steps 30"
     formats = [settings.write("llama-3-8b"), settings.bench_model("llama-3-8b", batches)]
     for model in "llama-3-8b-int4", "qwen3-30b-a3b-int4":
