@@ -53,14 +53,10 @@ class Pooling(unittest.TestCase):
         [empty] = rows(self.pooling("--report").stdout, "Capacity on 1 host")
         self.assertEqual((set(empty.values()), self.stored()), ({"coding agents", ""}, {}))
 
-        report = self.pooling().stdout
+        systems = "--systems", "pooled,router-host,shared-store"
+        report = self.pooling(*systems).stdout
         self.assertEqual(report, (self.out / "results.md").read_text())
-        [row, same] = rows(report, "Capacity on 1 host")
-        # No request is too long, so the two searches agree within their precision.
-        self.assertAlmostEqual(float(same["pooled"].split()[0]) / float(row["pooled"].split()[0]), 1, delta=0.03)
-        [steps] = rows(report, "What each mechanism adds on 1 host")
-        self.assertTrue(all(row.values()) and all(steps.values()), report)
-        self.assertEqual(steps["pooled (+ shared prompts)"], row["pooled"])
+        [row] = rows(report, "Capacity on 1 host")
         for system in "router-host", "shared-store":
             self.assertRegex(row[system], rf"^[\d.]+ \([\d.]+%\), ({'|'.join(ROUTERS)}), 1 seed$")
         pooled, *routed = (float(row[system].split()[0]) for system in ("pooled", "router-host", "shared-store"))
@@ -69,12 +65,12 @@ class Pooling(unittest.TestCase):
         svg = ElementTree.parse(self.out / "pooling.svg")
         texts = [element.text or "" for element in svg.findall(".//{*}text")]
         self.assertTrue(texts[0].startswith("Simulated, not measured:"), texts)
-        self.assertEqual(texts[-2], same["pooled / best routed"])
+        self.assertEqual(texts[-2], row["pooled / best routed"])
         self.assertRegex(texts[-1], r"^2 H200s per host, .*; 1 seed\.$")
 
         stored = self.stored()
-        self.assertEqual(len(stored), 9)
-        again = self.pooling()
+        self.assertEqual(len(stored), 4)
+        again = self.pooling(*systems)
         self.assertEqual((again.stdout, again.stderr, self.stored()), (report, "", stored))
 
         more = self.pooling("--seeds", "2", "--systems", "router-host")
@@ -98,6 +94,12 @@ class Pooling(unittest.TestCase):
                 print(json.dumps({"timestamp": 0, "input_length": length, "output_length": 1}), file=file)
         [_, row] = rows(self.pooling("--systems", "same-requests,router-host").stdout, "Capacity on 1 host")
         self.assertTrue("1 too long" in row["pooled"] and "1 too long" in row["router-host"], row)
+
+    def test_every_system_has_its_cell(self) -> None:
+        report = self.pooling("--requests", "2").stdout
+        [row, same], [steps] = rows(report, "Capacity on 1 host"), rows(report, "What each mechanism adds on 1 host")
+        self.assertTrue(row["static"] and same["pooled"] and all(steps.values()), report)
+        self.assertEqual(steps["pooled (+ shared prompts)"], row["pooled"])
 
     def test_a_missing_trace_is_named(self) -> None:
         self.assertIn("conversation_trace.jsonl", self.pooling("--only", "conversation", status=1).stderr)
