@@ -1,4 +1,4 @@
-// Kernel arguments: one struct per kernel, passed by value. crates/compute/build.rs generates the same structs in Rust, so
+// Kernel arguments: one struct per kernel, passed by value. crates/cuda/build.rs generates the same structs in Rust, so
 // this file may contain only `constexpr uint32_t` constants and structs of scalars, pointers, arrays and earlier
 // structs, with one field per line and its shape in a trailing comment.
 //

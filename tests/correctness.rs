@@ -306,9 +306,10 @@ fn smollm2_fast_math_matches_float32_except_at_near_ties() {
 fn batch_invariant_output_is_identical_under_load() {
     let setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[]);
     let setup = Setup { threads: 2, math: Math::Fast, batch_invariant: true, ..setup };
+    let requests = if crate::common::is_long() { 24 } else { 8 };
     for model in GoldenModel::all() {
         let (dir, crowd) =
-            (tempfile::tempdir().unwrap(), crate::common::crowd::Crowd { requests: 24, longest: 100, answer: 6 });
+            (tempfile::tempdir().unwrap(), crate::common::crowd::Crowd { requests, longest: 100, answer: 6 });
         assert_eq!(crowd.others(&setup, &model.open(dir.path(), DType::Bf16)), [0; 3], "{}", model.name);
     }
     // With quantized weights and f32 math, the small-batch and large-batch kernels differ on every CPU.

@@ -1,7 +1,7 @@
 //! Checks the ptxas reports of the embedded CUDA kernels: no register spills on Hopper, the main target, and only small
 //! ones on other architectures.
 
-use distkv_compute::device::cuda::images::{IMAGES, WITHOUT_KERNELS};
+use distkv_cuda::images::{IMAGES, WITHOUT_KERNELS};
 
 /// The ptxas statistics of one kernel for one architecture.
 struct Kernel<'a> {

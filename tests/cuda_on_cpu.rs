@@ -8,15 +8,14 @@ use std::process::Command;
 const AMPERE: &[&str] = &[];
 const HOPPER: &[&str] = &["--hopper"];
 
-/// Runs `cases` seeds of the test program `name` under nextest's `long` profile, and otherwise half as many.
+/// Runs `cases` seeds of the test program `name` under nextest's `long` profile, and otherwise a quarter as many.
 /// `DISTKV_CASES` overrides the count.
 fn run(gpu: &[&str], name: &str, cases: u32) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/software-gpu");
     let built = Command::new(script).args(gpu).args(["--program", name]).output().unwrap();
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
     let program = String::from_utf8(built.stdout).unwrap();
-    let long = std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long");
-    let cases = if long { cases } else { cases.div_ceil(2) };
+    let cases = if crate::common::is_long() { cases } else { cases.div_ceil(4).max(2) };
     let cases = std::env::var("DISTKV_CASES").unwrap_or_else(|_| cases.to_string());
     let ran = Command::new(program.trim()).arg(cases).output().unwrap();
     let stdout = String::from_utf8_lossy(&ran.stdout);

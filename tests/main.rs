@@ -28,7 +28,6 @@ mod parallel;
 mod scores;
 mod server;
 mod shares;
-mod sim;
 mod software_gpu;
 mod speculation;
 mod terminal;

@@ -22,15 +22,12 @@ const FOREIGN_OPTIONS: &[&str] = &[
     "gpus-per-node",
     "gpus-per-task",
     "gres-flags",
-    "ingress",
     "load-format",
     "netns",
     "profile",
-    "random-weights",
     "release",
     "split",
     "tokens",
-    "utilization",
 ];
 
 fn read(file: impl AsRef<Path>) -> String {

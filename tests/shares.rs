@@ -260,7 +260,8 @@ fn every_family_gives_the_logits_of_one_device() {
         let dir = tempfile::tempdir().unwrap();
         let ModelFiles { config, weights, .. } = model.open(dir.path(), DType::F32);
         let (sizes, stages) = (tensor_sizes(&config, &*weights), max_stages(&config));
-        let mut layouts = vec![(1, 1), (2, 1), (1, 2), (2, 2), (4, 1), (sizes[sizes.len() - 1], stages)];
+        let largest = (sizes[sizes.len() - 1], stages);
+        let mut layouts = crate::common::variants(&[(2, 2), largest], &[(1, 1), (2, 1), (1, 2), (4, 1)]);
         layouts.retain(|(tensor, pipeline)| sizes.contains(tensor) && *pipeline <= stages);
         assert_same_logits(&model.name, &config, &*weights, &layouts);
         refused.extend((!layouts.contains(&(2, 2))).then_some(model.name));

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::cuda::images::{IMAGES, WITHOUT_KERNELS};
+use distkv_cuda::images::{IMAGES, WITHOUT_KERNELS};
 use serde_json::{Value, json};
 
 use crate::common::golden::GoldenModel;

@@ -272,3 +272,17 @@ fn status_and_run_work_over_tls() {
     let chat = ask(&["run", "--tls-ca", &certificate, "--max-tokens", "3"], b"hello\n");
     assert!(chat.status.success(), "{}", String::from_utf8_lossy(&chat.stderr));
 }
+
+#[test]
+fn sim_ends_without_a_panic_if_its_output_cannot_be_written() {
+    let run = |stdout: std::process::Stdio| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_distkv"));
+        let output = command.args(["sim", "--small", "--json"]).stdout(stdout).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    };
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    assert_eq!(run(writer.into()), (Some(141), String::new()));
+    let (code, error) = run(std::fs::File::create("/dev/full").unwrap().into());
+    assert!(code == Some(1) && error.contains("cannot write to stdout: No space left"), "{code:?}: {error}");
+}

@@ -12,8 +12,20 @@ use self::unsafe_files::UNSAFE;
 /// The crates whose modules each have an entry in [`IMPORTS`].
 const LAYERED_CRATES: &[&str] = &["cluster", "compute", "engine"];
 /// The crates that are a single entry. `error` has none, because every module may import it.
-const WHOLE_CRATES: &[&str] =
-    &["codec", "command", "kv", "lifecycle", "model", "schedule", "server", "sim", "support", "tools", "workload"];
+const WHOLE_CRATES: &[&str] = &[
+    "codec",
+    "command",
+    "cuda",
+    "kv",
+    "lifecycle",
+    "model",
+    "schedule",
+    "server",
+    "sim",
+    "support",
+    "tools",
+    "workload",
+];
 /// Only the program may depend on these crates, so that a change to one of them rebuilds nothing else.
 const LEAVES: &[&str] = &["sim", "tools"];
 
@@ -57,11 +69,12 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("transfer", &["codec", "kv", "control", "schedule", "device", "event"]),
     ("event", &[]),
     ("device", &["e4m3", "kv", "progress"]),
+    ("cuda", &["e4m3", "kv", "progress", "device"]),
     ("attention", &["codec", "kv", "control", "schedule", "lane", "progress", "device", "event", "model"]),
-    ("model", &["support", "e2m1", "e4m3", "kv", "progress", "device"]),
+    ("model", &["support", "e2m1", "e4m3", "kv", "progress", "device", "cuda"]),
     // Also a state machine in `cluster`. The part in `engine` reads the files.
     ("updates", &["codec", "kv", "schedule", "device", "model", "watchdog"]),
-    ("qualify", &["support", "kv", "device", "model", "parallel"]),
+    ("qualify", &["support", "kv", "device", "cuda", "model", "parallel"]),
     (
         "parallel",
         &[
@@ -115,6 +128,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "schedule",
             "lane",
             "device",
+            "cuda",
             "attention",
             "model",
             "qualify",
@@ -142,11 +156,23 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "residency",
         ],
     ),
-    ("self_test", &["e4m3", "kv", "schedule", "device", "attention", "model", "qualify", "engine", "node"]),
-    ("command", &["support", "kv", "workload", "schedule", "device", "model", "qualify", "engine", "node"]),
+    ("self_test", &["e4m3", "kv", "schedule", "device", "cuda", "attention", "model", "qualify", "engine", "node"]),
+    ("command", &["support", "kv", "workload", "schedule", "device", "cuda", "model", "qualify", "engine", "node"]),
     (
         "lifecycle",
-        &["support", "watchdog", "residency", "device", "model", "parallel", "engine", "node", "server", "command"],
+        &[
+            "support",
+            "watchdog",
+            "residency",
+            "device",
+            "cuda",
+            "model",
+            "parallel",
+            "engine",
+            "node",
+            "server",
+            "command",
+        ],
     ),
     (
         "tools",
@@ -161,6 +187,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "schedule",
             "event",
             "device",
+            "cuda",
             "attention",
             "model",
             "qualify",
@@ -233,7 +260,7 @@ const MAX_FUNCTION: usize = 100;
 /// Exceptions to `MAX_FUNCTION`. Do not add to this list.
 const LONG_FUNCTIONS: &[(&str, &str)] = &[
     ("compute/src/device/cpu/attention.rs", "run"), // two parallel loops with shared state
-    ("compute/src/device/cuda/attention/paged.rs", "run"), // the arguments of four kernels
+    ("cuda/src/attention/paged.rs", "run"),         // the arguments of four kernels
     ("kv/src/tests.rs", "apply"),                   // a match over every operation
     ("fabric/tests/layout/verbs.rs", "constant_values"), // a table
     ("tests/gpu/partials.rs", "partials"),          // a long sequential check

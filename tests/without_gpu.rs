@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::cuda::images::{IMAGES, NVCC, WITHOUT_KERNELS};
+use distkv_cuda::images::{IMAGES, NVCC, WITHOUT_KERNELS};
 use distkv_model::load;
 use distkv_model::weights::{LayerParam, Param};
 use serde_json::{Value, json};
@@ -289,7 +289,7 @@ fn a_vision_tower_is_tuned_before_the_pool_is_sized_unless_results_must_be_batch
     let tunes = |options: &[&str]| {
         let mut serve = distkv(&libraries, &["serve", model.dir.path().to_str().unwrap(), "--device", "cuda:0"]);
         serve.args(["--port", "0", "--kv-tokens", "512", "--max-sequences", "2", "--chunk-tokens", "64"]);
-        serve.args(["--experimental-gpu-kernels", "--log", "info,distkv_compute::device::cuda::gemm=debug"]);
+        serve.args(["--experimental-gpu-kernels", "--log", "info,distkv_cuda::gemm=debug"]);
         serve.args(options);
         let said = Server::start(serve).kill();
         let (before, _) = said.split_once("the vision tower is warm").unwrap_or_else(|| panic!("{said}"));

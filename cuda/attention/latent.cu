@@ -25,7 +25,7 @@ constexpr uint32_t LATENT_KEYS = 32;
 constexpr uint32_t MIN_SPLIT_TILES = 4;
 constexpr uint32_t NO_POSITION = 0xffffffff;
 
-// Work decomposition and dynamic shared memory; crates/compute/src/device/cuda/attention/latent.rs mirrors the size.
+// Work decomposition and dynamic shared memory; crates/cuda/src/attention/latent.rs mirrors the size.
 template <uint32_t RANK_, uint32_t ROPE, uint32_t ROWS_> struct LatentTile {
     static constexpr uint32_t RANK = RANK_, D = RANK + ROPE, ROWS = ROWS_;
     // Q K^T: warps per 16 queries, and steps of 16 elements per warp.

@@ -1,5 +1,5 @@
 // Repacks quantized weights at load time, from their file format into the layouts of gemm/quantized.cuh and
-// moe/quantized.cuh. The result has the same bits as crates/compute/src/device/cuda/gemm/repack.rs gives.
+// moe/quantized.cuh. The result has the same bits as crates/cuda/src/gemm/repack.rs gives.
 #include "driver/mma.cuh"
 #include "gemm/quantized.cuh"
 

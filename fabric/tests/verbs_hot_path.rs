@@ -1,15 +1,16 @@
 //! Measures the cost of a post and a poll on a connected pair of verbs transports. The tests check that there are no
-//! allocations and no system calls; `benches/verbs-instructions` counts instructions.
+//! allocations and no system calls.
 
 mod counters;
 mod rig;
 
 use counters::allocations;
-use rig::{CASES, Case, Rig};
+use rig::{CASES, Rig};
 
 /// Warm-up rounds before measuring, so that queues and vectors have reached their final capacity.
 const WARMUP: usize = 2000;
-/// Environment variable that selects the case for the ignored helper tests.
+/// Environment variable that selects the case for the child process.
+#[cfg(target_arch = "x86_64")]
 const CASE_VAR: &str = "DISTKV_TEST_HOT_PATH";
 
 #[test]
@@ -71,30 +72,12 @@ fn posts_and_polls_make_no_system_call() {
 #[ignore = "child process of posts_and_polls_make_no_system_call"]
 #[cfg(target_arch = "x86_64")]
 fn child_process_without_system_calls() {
-    let case = selected_case();
+    let name = std::env::var(CASE_VAR).expect("another test starts this one");
+    let case = CASES.into_iter().find(|case| case.name() == name).expect("a known case");
     let mut rig = Rig::new();
     rig.run(case, WARMUP);
     let start = std::time::Instant::now();
     let counts = counters::forbid_system_calls();
     rig.run(case, 20_000);
     counts.report_and_exit(20_000, start.elapsed());
-}
-
-/// The workload that `benches/verbs-instructions` runs under callgrind, counting one `measured_*` function at a time.
-#[test]
-#[ignore = "run by benches/verbs-instructions"]
-fn child_process_instructions() {
-    let case = selected_case();
-    let mut rig = Rig::new();
-    rig.run(case, WARMUP);
-    for _ in 0..1024 {
-        rig::measured_post(&mut rig, case);
-        rig::measured_deliver(&mut rig, case);
-        rig::measured_reap(&mut rig);
-    }
-}
-
-fn selected_case() -> Case {
-    let name = std::env::var(CASE_VAR).expect("another test or a benchmark starts this one");
-    CASES.into_iter().find(|case| case.name() == name).expect("a known case")
 }

@@ -46,11 +46,6 @@ def closing_line(log: str) -> Counts:
     return Counts(*(number(rf"(\d+) {word}", line) for word in Counts._fields))
 
 
-def rustdoc(log: str) -> Counts:
-    lines = "\n".join(re.findall(r"^test result: .*$", log, re.MULTILINE))
-    return Counts(*(number(rf"(\d+) {word}", lines) for word in ("passed", "failed", "ignored")))
-
-
 def node(log: str) -> Counts:
     return Counts(*(number(rf"^# (?:{words}) (\d+)$", log) for words in ("pass", "fail|cancelled", "skipped|todo")))
 
@@ -68,7 +63,7 @@ def count(reader: Reader, exit_code: int, log: str) -> Counts:
     counts = reader(re.sub(r"\x1b\[[0-9;]*m", "", log))
     if exit_code and reader is single:
         return Counts(failed=1)
-    is_empty = not any(counts) and reader not in (preparation, rustdoc)
+    is_empty = not any(counts) and reader is not preparation
     return counts._replace(failed=max(counts.failed, int(exit_code != 0 or is_empty)))
 
 

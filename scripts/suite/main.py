@@ -100,14 +100,13 @@ def summarize(results: list[Result]) -> Counts:
 def set_environment(is_long: bool, is_ci: bool) -> None:
     target = Path(os.environ.get("CARGO_TARGET_DIR", "target")).absolute()
     os.environ["DISTKV_BIN"] = str(target / "debug/distkv")
+    os.environ["DISTKV_GPU_CHECK"] = str(target / "debug/examples/gpu_check")
     os.environ.setdefault("CARGO_TERM_COLOR", "never")
     if is_long:
         os.environ.setdefault("DISTKV_CUDA_TARGETS", "sm_80,sm_90a,ptx")
-    else:
-        os.environ.setdefault("DISTKV_TEST_SEEDS", "60")
     if is_ci:
-        # Incremental compilation and debug info cost a quarter of a full build.
-        os.environ.update(CARGO_INCREMENTAL="0", CARGO_PROFILE_DEV_DEBUG="0")
+        # Incremental compilation, debug info and several codegen units make a full build take more CPU time.
+        os.environ.update(CARGO_INCREMENTAL="0", CARGO_PROFILE_DEV_DEBUG="0", CARGO_PROFILE_DEV_CODEGEN_UNITS="1")
 
 
 def main() -> int:

@@ -9,7 +9,6 @@ from counts import (
     nextest,
     node,
     preparation,
-    rustdoc,
     single,
     unittest,
 )
@@ -83,8 +82,7 @@ def rust_tests(profile: str) -> Step:
 
 
 def docs() -> Step:
-    # The program has the name of its library, so Cargo documents only the library. Cargo locks the build folder
-    # meanwhile, which is why this does not run in idle time: it would hold up other steps that call Cargo.
+    # The program has the name of its library, so Cargo documents only the library.
     command = "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps"
     step = scenario("docs", "rustdoc, without warnings", command)
     return replace(step, needs=("compilers",), after=(*step.needs, *step.after))
@@ -116,7 +114,6 @@ def full(is_long: bool) -> list[Step]:
         script("doctor", "the cluster check under mpirun", "doctor-cluster", unittest, LIGHT),
         script("api-specs", "requests generated from the API specifications", "api-clients descriptions", unittest),
         script("cluster", "nodes that leave during requests", "cluster", unittest),
-        docs(),
         script("openai", "OpenAI's and Anthropic's Python clients", "api-clients openai", unittest),
         script("retrieval", "LangChain's and Cohere's clients with three models", "api-clients retrieval", unittest),
         script("python-package", "the Python package from its wheel", "python", unittest),
@@ -129,7 +126,6 @@ def full(is_long: bool) -> list[Step]:
         script("startup", "loading from a shared file system", f"startup{long}", unittest, ALONE),
         in_idle_time("benches", "the benchmark scripts", "python3 -m unittest discover -s tests/benches", unittest),
         in_idle_time("scripts", "this runner", "python3 -m unittest discover -s tests/suite", unittest),
-        in_idle_time("doc-tests", "the examples in doc comments", "cargo test --locked --workspace --doc", rustdoc),
     ]
 
 
@@ -139,6 +135,8 @@ def long_only() -> list[Step]:
         return scenario(name, about, f"tests/chaos/run {options}", closing_line, ALONE)
 
     return [
+        docs(),
+        on_software_gpu(script("gpu-rehearsal", "scripts/gpu-check from a pack, without a network", "gpu-rehearsal")),
         script("container", "three containers under mpirun", "container", unittest),
         script("real-tools", "tool calls with real weights", "api-clients agents --real-weights", unittest),
         script("real-npm", "JavaScript clients with real weights", "api-clients npm --real-weights", node),

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::{Feature, Features, LendingOptions};
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::{Feature, Features, LendingOptions};
 use distkv_engine::engine::{FinishReason, LogitTap, Output, Request, Stream};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;

@@ -7,6 +7,11 @@ use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth;
 use serde::Deserialize;
 
+/// The source tree, or the folder of a pack of `scripts/gpu-check`, which has the same golden files.
+pub fn root() -> PathBuf {
+    std::env::var_os("GPU_CHECK_ROOT").map_or(env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
+}
+
 /// A small model with random weights, and its outputs in Hugging Face transformers.
 #[derive(Debug, Deserialize)]
 pub struct GoldenModel {
@@ -55,7 +60,7 @@ pub struct SomeWeights {
 impl GoldenModel {
     /// All golden models, sorted by name.
     pub fn all() -> Vec<Self> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/models");
+        let folder = root().join("tests/golden/models");
         let mut paths: Vec<PathBuf> = std::fs::read_dir(&folder)
             .unwrap_or_else(|e| panic!("{}: {e}", folder.display()))
             .map(|entry| entry.expect("the golden models are readable").path())

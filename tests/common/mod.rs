@@ -12,3 +12,13 @@ pub mod smollm2;
 pub mod tensors;
 pub mod tiers;
 pub mod vision;
+
+/// True under nextest's profile `long`, which adds the exhaustive variants of a test.
+pub fn is_long() -> bool {
+    std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long")
+}
+
+/// The `usual` variants of a test, and in a long run the `further` ones too.
+pub fn variants<T: Clone>(usual: &[T], further: &[T]) -> Vec<T> {
+    [usual, if is_long() { further } else { &[] }].concat()
+}

@@ -1,6 +1,6 @@
 //! The real model used in tests: SmolLM2-135M-Instruct as a GGUF file, which `scripts/setup` downloads.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
@@ -60,7 +60,7 @@ impl Greedy {
 }
 
 pub fn golden() -> Golden {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/smollm2.json");
+    let path = super::golden::root().join("tests/golden/smollm2.json");
     serde_json::from_slice(&std::fs::read(path).expect("the golden file is readable"))
         .expect("the golden file is valid")
 }
@@ -70,7 +70,7 @@ pub fn path() -> PathBuf {
     if let Some(path) = std::env::var_os("DISTKV_TEST_MODEL") {
         return path.into();
     }
-    let cache = Path::new(env!("CARGO_MANIFEST_DIR")).join(".cache");
+    let cache = super::golden::root().join(".cache");
     let mut folders = vec![cache];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {

@@ -1,7 +1,7 @@
 //! The golden models of `tests/golden/vision`, and the runs that compare them with transformers on any device.
 #![allow(dead_code, reason = "each test binary uses a subset")]
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -24,7 +24,7 @@ pub const MODELS: [&str; 9] =
     ["gemma3", "gemma4", "gemma4-e", "mistral3", "qwen3-vl", "qwen3-vl-moe", "qwen3.5", "qwen4-exp", "smolvlm"];
 
 pub fn path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/vision").join(name)
+    super::golden::root().join("tests/golden/vision").join(name)
 }
 
 /// What transformers computes for a prompt with `circle.png` and `flag.png`.

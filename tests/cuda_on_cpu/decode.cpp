@@ -30,7 +30,7 @@ struct Case : Sequences {
             add(one_in(8) ? 0 : pick(0, one_in(3) ? 600 : 150), count);
         }
         fill();
-        // Box shape, chosen like crates/compute/src/device/cuda/attention/tiles.rs does.
+        // Box shape, chosen like crates/cuda/src/attention/tiles.rs does.
         heads_per_box = 1, box_rows = tokens % 64 == 0 ? 64 : tokens % 32 == 0 ? 32 : 16;
         if (64 % tokens == 0) {
             for (heads_per_box = 8; kv_heads % heads_per_box != 0 || heads_per_box > 64 / tokens;)

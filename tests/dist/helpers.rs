@@ -17,6 +17,7 @@ use super::{difference, with_software_hca};
 use crate::common::cluster::{Cluster, Setup, greedy, model, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::hooked::Stepper;
+use crate::common::variants;
 use crate::common::vision::{VisionModel, submit};
 
 const PROMPT: usize = 3_000;
@@ -129,20 +130,18 @@ fn helpers_change_nothing(files: &ModelFiles, request: &Request) -> Cluster {
 
 #[test]
 fn idle_engines_pass_on_recurrent_states_windows_and_index_keys() {
-    for name in [
-        "qwen3.5",
+    let further = [
         "granite4-h",
         "nemotron-h",
-        "gemma3",
         "gemma4-e",
         "gpt-oss",
         "deepseek-v3.2",
         "deepseek-v4",
-        "glm5",
         "glm5-next",
         "mistral-large4",
         "qwen4-exp",
-    ] {
+    ];
+    for name in variants(&["qwen3.5", "gemma3", "glm5"], &further) {
         println!("{name}");
         let dir = tempfile::tempdir().unwrap();
         let files = golden(name, dir.path());
@@ -186,7 +185,7 @@ fn helpers_compute_the_logprobs_of_their_chunks() {
 
 #[test]
 fn idle_engines_compute_the_text_around_images() {
-    for name in ["qwen3-vl", "qwen3.5", "gemma4", "smolvlm"] {
+    for name in variants(&["qwen3-vl"], &["qwen3.5", "gemma4", "smolvlm"]) {
         println!("{name}");
         let mut model = VisionModel::write(name);
         model.files.config.max_positions = CONTEXT;

@@ -5,7 +5,7 @@ mod lane;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use distkv_engine::node::transports::FabricChoice;
 use distkv_fabric::verbs::device::names;
 use distkv_fabric::verbs::sys::Lib;

@@ -7,13 +7,6 @@
 //! the folder that holds `tests/golden`, on a machine that lacks the tree in which the program was built.
 #![allow(unsafe_code)]
 
-/// Shadows `std::env!` in the modules below, which the integration tests share.
-macro_rules! env {
-    ("CARGO_MANIFEST_DIR") => {
-        &std::env::var_os("GPU_CHECK_ROOT").unwrap_or_else(|| std::env!("CARGO_MANIFEST_DIR").into())
-    };
-}
-
 #[path = "../common/cluster.rs"]
 mod cluster;
 #[path = "../common/crowd.rs"]
@@ -166,7 +159,7 @@ const CHECKS: &[(&str, Check)] = &[
 
 fn main() {
     // SAFETY: no other thread exists yet.
-    unsafe { distkv_compute::device::cuda::driver::set_max_connections() };
+    unsafe { distkv_cuda::driver::set_max_connections() };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
     let mut settings = Settings { device: DeviceName::Cuda(0), seconds: 60, models: Vec::new() };
     let mut wanted = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use distkv_compute::device::cuda::{CudaDevice, Element};
+use distkv_cuda::{CudaDevice, Element};
 use distkv_engine::self_test::copies::{Pairs, copy, host_pool};
 use distkv_fabric::Memory;
 use distkv_kv::copy::Direction;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use distkv_compute::device::cuda::ExportableMemory;
-use distkv_compute::device::cuda::driver::{Context, Stream};
+use distkv_cuda::ExportableMemory;
+use distkv_cuda::driver::{Context, Stream};
 use distkv_fabric::nccl::{NcclTransport, library};
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::tcp::TcpConfig;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{
     AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, RowSlot, StepImages, StepInput, Window,
 };
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
 use half::bf16;

@@ -1,8 +1,8 @@
 //! Large-batch GEMMs with 16-bit weights.
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::Element;
 use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_cuda::Element;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
@@ -35,8 +35,7 @@ pub fn dense(settings: &Settings) -> Result<String, String> {
             let values = noise(&mut random, outs * cols, 2.0 / (cols as f32).sqrt());
             let bytes = bytemuck::cast_slice(&values);
             let raw = RawTensor { dtype: DType::F32, rows: outs, cols, bytes, stored: None, scales: None };
-            let w: Vec<f64> = values.iter().copied().map(f64::from).collect();
-            check.case(&mut random, rows, &[raw], &w, &format!("{outs} out"))?;
+            check.case(&mut random, rows, &[raw], &values, &format!("{outs} out"))?;
         }
         worst = worst.max(check.worst.1);
     }

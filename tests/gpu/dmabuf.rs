@@ -2,8 +2,8 @@
 
 use std::os::fd::AsRawFd;
 
-use distkv_compute::device::cuda::driver::Context;
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, ExportableMemory, Feature, Features};
+use distkv_cuda::driver::Context;
+use distkv_cuda::{CudaDevice, CudaOptions, Element, ExportableMemory, Feature, Features};
 use distkv_kv::rblock::{KvDtype, KvShape};
 use rustix::fs::SeekFrom;
 

@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use distkv_compute::device::cuda::driver::Event;
-use distkv_compute::device::cuda::{CudaDevice, Element};
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
 use distkv_compute::device::prelude::*;
@@ -12,6 +10,8 @@ use distkv_compute::device::{
     AttentionShape, AttnSeq, DirectEndpoints, HeadRows, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention,
     Pass, RowSlot, StepImages, StepInput,
 };
+use distkv_cuda::driver::Event;
+use distkv_cuda::{CudaDevice, Element};
 use distkv_engine::self_test::busy::Side;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};

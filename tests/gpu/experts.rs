@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_compute::device::experts::{Expert, ExpertGroups, Experts, Gating, Routing, Scoring};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor, Scales};
 use distkv_compute::device::{HeadRows, Norm, Pass, StepImages, StepInput};
+use distkv_cuda::driver::launch_log::{self, LaunchLog};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_engine::self_test::weights::{TYPES, random_blocks};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};

@@ -1,7 +1,7 @@
 //! Runs the checks with which a node qualifies its GPU (`src/self_test`), for many models and formats.
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use distkv_engine::qualify::{Subject, Verdict};
 use distkv_engine::self_test::{Rig, busy, kernels};
 use distkv_model::share::{Division, Layout, tensor_sizes};

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::Element;
 use distkv_compute::device::tensor::{DType, RawTensor, Scales};
 use distkv_compute::e4m3;
+use distkv_cuda::Element;
 use distkv_model::synth::Scaling;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -57,12 +57,12 @@ impl Part {
         RawTensor { dtype: DType::F8E4m3, rows: self.rows, cols: self.cols, bytes: &self.codes, stored: None, scales }
     }
 
-    fn values(&self) -> Vec<f64> {
+    fn values(&self) -> Vec<f32> {
         let scales_per_row = self.cols.div_ceil(self.block.1);
         let value = |i: usize| {
             let (row, col) = (i / self.cols, i % self.cols);
             let scale = self.scales[row / self.block.0 * scales_per_row + col / self.block.1];
-            f64::from(e4m3::to_f32(self.codes[i])) * f64::from(scale)
+            e4m3::to_f32(self.codes[i]) * scale
         };
         (0..self.codes.len()).map(value).collect()
     }
@@ -77,7 +77,7 @@ fn kernels(settings: &Settings) -> Result<String, String> {
         let mut check = GemmCheck::new(settings, element, math, (32, 1e-5))?;
         let mut case = |random: &mut ChaCha8Rng, rows, parts: &[Part]| {
             let raw: Vec<RawTensor<'_>> = parts.iter().map(Part::raw).collect();
-            let w: Vec<f64> = parts.iter().flat_map(Part::values).collect();
+            let w: Vec<f32> = parts.iter().flat_map(Part::values).collect();
             let blocks = parts.iter().map(|p| (p.rows, p.block)).collect::<Vec<_>>();
             check.case(random, rows, &raw, &w, &format!("parts {blocks:?}"))
         };

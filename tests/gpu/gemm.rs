@@ -1,11 +1,12 @@
 //! GEMMs on the GPU with weights of any type, against f64 arithmetic.
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::fp8_trial::Trial;
-use distkv_compute::device::cuda::{Buffer, CudaDevice, CudaOptions, Element, Features, Matrix, Vector};
+use distkv_compute::device::cpu::reference::linear;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{AttnSeq, HeadRows, Norm, RowSlot, StepImages, StepInput};
+use distkv_cuda::fp8_trial::Trial;
+use distkv_cuda::{Buffer, CudaDevice, CudaOptions, Element, Features, Matrix, Vector};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};
@@ -16,19 +17,11 @@ use crate::Settings;
 use crate::kernels::{MAX_ROWS, ROPE, ordinal, relative_error};
 
 /// `x · Wᵀ + bias`, in f64.
-fn matmul(x: &[f32], w: &[f64], cols: usize, bias: Option<&[f32]>) -> Vec<f32> {
-    let row = |x: &[f32]| -> Vec<f32> {
-        let sum = |w: &[f64]| x.iter().zip(w).map(|(a, b)| f64::from(*a) * b).sum::<f64>();
-        w.chunks_exact(cols).enumerate().map(|(i, w)| (sum(w) + f64::from(bias.map_or(0.0, |b| b[i]))) as f32).collect()
-    };
-    let rows: Vec<&[f32]> = x.chunks_exact(cols).collect();
-    let mut out = vec![Vec::new(); rows.len()];
+fn matmul(x: &[f32], w: &[f32], cols: usize, bias: Option<&[f32]>) -> Vec<f32> {
     std::thread::scope(|scope| {
-        for (out, x) in out.iter_mut().zip(rows) {
-            scope.spawn(|| *out = row(x));
-        }
-    });
-    out.concat()
+        let rows = Vec::from_iter(x.chunks_exact(cols).map(|x| scope.spawn(move || linear(x, w, cols, bias))));
+        rows.into_iter().flat_map(|row| row.join().expect("the reference does not panic")).collect()
+    })
 }
 
 /// The FP8 kernel paths that `device` has used. Fails if one did not pass its self-test.
@@ -136,10 +129,10 @@ impl GemmCheck {
     }
 
     /// Checks lookups in an embedding table whose dequantized weights are `w`.
-    pub fn table(&mut self, random: &mut ChaCha8Rng, raw: &RawTensor<'_>, w: &[f64]) -> Result<(), String> {
+    pub fn table(&mut self, random: &mut ChaCha8Rng, raw: &RawTensor<'_>, w: &[f32]) -> Result<(), String> {
         let tokens: Vec<u32> = (0..5).map(|_| random.random_range(0..raw.rows as u32)).collect();
         let row = |token: &u32| &w[*token as usize * raw.cols..][..raw.cols];
-        let want: Vec<f32> = tokens.iter().flat_map(row).map(|w| *w as f32).collect();
+        let want: Vec<f32> = tokens.iter().flat_map(row).copied().collect();
         let error = relative_error(&self.read_back(&[*raw], &tokens)?, &want);
         if error >= self.small_batch.1 {
             return Err(format!("embedding of {}: differs by {error}", raw.dtype));
@@ -155,7 +148,7 @@ impl GemmCheck {
         self.device.end_step().map_err(|e| e.to_string())?;
         let zeros = vec![0.0; raw.cols];
         let rows = tokens.iter().flat_map(|token| token.checked_sub(first).map_or(&zeros[..], |index| row(&index)));
-        let want: Vec<f32> = rows.map(|w| *w as f32).collect();
+        let want: Vec<f32> = rows.copied().collect();
         self.compare(&format!("part of an embedding of {}", raw.dtype), &part, 5, &want, self.small_batch.1).map(drop)
     }
 
@@ -165,7 +158,7 @@ impl GemmCheck {
         random: &mut ChaCha8Rng,
         rows: usize,
         raw: &[RawTensor<'_>],
-        w: &[f64],
+        w: &[f32],
         what: &str,
     ) -> Result<(), String> {
         let (outs, cols) = (raw.iter().map(|part| part.rows).sum::<usize>(), raw[0].cols);

@@ -1,6 +1,6 @@
 //! `--split-steps`: the halves of a step take turns on the GPU.
 
-use distkv_compute::device::cuda::LendingOptions;
+use distkv_cuda::LendingOptions;
 use distkv_schedule::interface::SplitSteps;
 
 use crate::Settings;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::cuda::driver::Context;
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::driver::Context;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_fabric::nccl::library;
 use distkv_fabric::verbs::device::names;
@@ -48,7 +48,9 @@ pub fn nccl(settings: &Settings) -> Result<String, String> {
     }
     let gpu = Context::open(0).map_err(text)?;
     if !gpu.properties().name.starts_with("Fake") {
-        return Ok(format!("{SKIPPED}NCCL refuses two ranks of one process on one GPU; use tests/scenarios/nccl-check"));
+        return Ok(format!(
+            "{SKIPPED}NCCL refuses two ranks of one process on one GPU; use tests/scenarios/nccl-check"
+        ));
     }
     let crossed = format!("{}; {}", crossing(&gpu)?, closing(&gpu)?);
     let circle = circle_over(settings, FabricChoice::Nccl)?;

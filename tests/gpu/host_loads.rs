@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::directory::Directory;
-use distkv_compute::device::cuda::Element;
+use distkv_cuda::Element;
 use distkv_engine::self_test::copies::copy;
 use distkv_engine::transfer::{ServiceParts, TransferService, pairs};
 use distkv_kv::copy::{Direction, HostBlocks};

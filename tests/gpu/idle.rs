@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::cuda::{CudaDevice, Element};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{self, AttnSeq, HeadRows, RowSlot, StepImages, StepInput, StepTime};
+use distkv_cuda::{CudaDevice, Element};
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_model::sampler::{Sampler, SamplingParams};
 

@@ -1,6 +1,6 @@
 //! Prompts with images against transformers, and the check with which a node qualifies its tower.
 
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::qualify::{Subject, Verdict};
 use distkv_engine::self_test::Rig;

@@ -1,8 +1,8 @@
 //! With `--batch-invariant` a request's output is bit-identical alone and in any batch.
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::Element;
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::Element;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::ModelFiles;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use distkv_compute::device::cpu::reference;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Features};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{
     AttentionShape, AttnSeq, HeadNorms, HeadRows, KvLayer, Norm, Pass, Rope, RowSlot, StepImages, StepInput, Window,
 };
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Features};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::self_test::probe::Probed;
 use distkv_engine::self_test::sampling;

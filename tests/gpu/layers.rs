@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_engine::self_test::exchange::{Creditor, run_steps};
 use distkv_engine::self_test::probe::{Errors, Probe, Rules, Stage, Tape, encode};
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::{CudaDevice, CudaOptions, Element};
 use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};

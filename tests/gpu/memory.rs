@@ -1,7 +1,7 @@
 //! How much GPU memory a node takes, and its error when there is too little.
 
-use distkv_compute::device::cuda::driver::Context;
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::driver::Context;
 use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;

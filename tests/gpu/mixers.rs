@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature};
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_compute::device::{
     self, AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentBuffers, LatentShape, PositionEncoding,
     QueryScaling, Rope, StateLayer, StepInput, UpdateRule,
 };
+use distkv_cuda::driver::launch_log::{self, LaunchLog};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature};
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};

@@ -1,8 +1,8 @@
 //! `--overlap-kv-transfers`: KV leaves a debtor layer by layer during its steps, and creditors store it in the
 //! background.
 
-use distkv_compute::device::cuda::LendingOptions;
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::LendingOptions;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_fabric::verbs::device::names;
 use distkv_fabric::verbs::sys::Lib;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::cpu::{CpuHolder, CpuOptions, reference};
-use distkv_compute::device::cuda::Element;
 use distkv_compute::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{
     AttentionShape, AttnSeq, HeadRows, HeldStep, HolderKernel, LaneRows, LayerAttention, RowSlot, SlotBody, StepImages,
     StepInput,
 };
+use distkv_cuda::Element;
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};

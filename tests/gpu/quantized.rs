@@ -2,9 +2,9 @@
 
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::cpu::quant::dequantize_row;
-use distkv_compute::device::cuda::Element;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_cuda::Element;
 use distkv_engine::self_test::weights::{TYPES, random_blocks};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -63,9 +63,9 @@ fn gemms(settings: &Settings, has_all_features: bool) -> Result<String, String> 
             let w = raw.iter().flat_map(|part| {
                 let mut values = vec![0.0; part.rows * cols];
                 dequantize_row(part.dtype, part.bytes, &mut values);
-                values.into_iter().map(f64::from)
+                values
             });
-            let w: Vec<f64> = w.collect();
+            let w: Vec<f32> = w.collect();
             let what = parts.iter().map(|(dtype, rows, _)| format!("{rows} of {dtype}")).collect::<Vec<_>>().join(", ");
             check.case(&mut random, rows, &raw, &w, &what)?;
             check.table(&mut random, &raw[0], &w)?;

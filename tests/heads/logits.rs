@@ -28,14 +28,15 @@ use crate::common::cluster::{Cluster, Setup, greedy, prompt, tokens, until};
 use crate::common::golden::difference;
 use crate::common::tensors::{self, Tensors};
 use crate::common::tiers::Tier;
+use crate::common::variants;
 use crate::common::vision::submit;
 
 const DEPTH: usize = 3;
 /// The largest difference of a logit, as a fraction of their range.
 const LIMIT: f32 = 1e-3;
-/// One model for each kind of layer.
+/// One model for each kind of layer. The first four have full attention, a state, index keys and an assistant.
 const KINDS: [&str; 9] =
-    ["glm4-moe", "qwen3.5", "qwen4-exp", "deepseek-v3", "glm5", "glm5-next", "deepseek-v4", "nemotron3", "gemma4-e"];
+    ["glm4-moe", "qwen3.5", "glm5", "gemma4-e", "qwen4-exp", "deepseek-v3", "glm5-next", "deepseek-v4", "nemotron3"];
 
 #[derive(Deserialize)]
 struct Golden {
@@ -268,7 +269,7 @@ fn drafts_after_accepted_and_rejected_ones_equal_those_after_a_prompt() {
 /// last shared block must not be reused, because the head's KV of that block depends on the token that differs.
 #[test]
 fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
-    for name in KINDS {
+    for name in variants(&KINDS[..4], &KINDS[4..]) {
         let dir = narrow_golden(name, 1);
         for tier in Tier::ALL {
             let mut files = open_short(dir.path());
@@ -304,7 +305,9 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
 
 #[test]
 fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_plain_run() {
-    for (name, loses_creditor) in KINDS.into_iter().flat_map(|name| [(name, false), (name, true)]) {
+    for (name, loses_creditor) in
+        variants(&KINDS[..4], &KINDS[4..]).into_iter().flat_map(|name| [(name, false), (name, true)])
+    {
         let dir = narrow_golden(name, 1);
         let (mut files, mut length, mut pools) = (open_short(dir.path()), 160, [64, 512, 512]);
         // Drafts need a second state. It must fit beside the growing index keys, into the quarter of the pool that a

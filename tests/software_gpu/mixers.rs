@@ -63,28 +63,28 @@ fn mamba_and_ungated_activations_match_the_reference() {
 
 #[test]
 fn chunked_attention_and_a_narrow_lm_head_match_the_reference() {
-    check(AMPERE, "goldens lent --models llama4-scout");
+    check(AMPERE, "goldens --models llama4-scout");
     check(AMPERE, "goldens --models apertus1.5");
 }
 
 #[test]
 fn streams_n_grams_and_pooled_index_keys_match_the_reference() {
-    check(AMPERE, "goldens lent --models qwen4-exp");
+    check(AMPERE, "goldens --models qwen4-exp");
 }
 
 #[test]
 fn balanced_streams_decay_by_channel_and_gated_index_keys_match_the_reference() {
-    check(AMPERE, "goldens lent --models glm5-next");
+    check(AMPERE, "goldens --models glm5-next");
 }
 
 #[test]
 fn shared_and_padded_latents_and_scaled_heads_match_the_reference() {
-    check(AMPERE, "goldens lent --models mistral-large4");
+    check(AMPERE, "goldens --models mistral-large4");
 }
 
 #[test]
 fn compressed_attention_matches_the_reference() {
-    check(AMPERE, "goldens lent --models deepseek-v4");
+    check(AMPERE, "goldens --models deepseek-v4");
 }
 
 /// The heads are as large as the published ones, and do not fill the last thread block.
@@ -151,6 +151,11 @@ mod long {
     fn models_match_the_reference_on_hopper() {
         check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite,llama4-maverick,qwen4");
         check(HOPPER, "goldens invariant --models glm5-next,mistral-large4,deepseek-v4");
+    }
+
+    #[test]
+    fn more_models_match_the_reference_with_lent_kv() {
+        check(AMPERE, "lent --models llama4-scout,qwen4-exp,glm5-next,mistral-large4,deepseek-v4");
     }
 
     #[test]

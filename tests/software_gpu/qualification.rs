@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -13,6 +13,7 @@ use super::speculation::counts_of;
 use super::{AMPERE, HOPPER, complete, libraries, model, moe_model};
 use crate::common::golden::GoldenModel;
 use crate::common::server::Server;
+use crate::common::variants;
 use crate::ingress::cluster::{name, until};
 use crate::training::routing;
 
@@ -169,11 +170,6 @@ fn answers_by_default(name: &str, features: &[Feature]) {
     ask(&server, 0, 20);
 }
 
-#[test]
-fn a_hybrid_model_answers_by_default() {
-    answers_by_default("qwen3.5", &[Feature::DirectExchanges]);
-}
-
 /// Nemotron Nano's rows of 320 bytes do not divide a layer of an rBlock.
 #[test]
 fn mamba_heads_of_80_answer_by_default() {
@@ -184,11 +180,6 @@ fn mamba_heads_of_80_answer_by_default() {
     let expected = ask(&Server::start(on_cpu), 0, 20);
     let found = ask(&Server::start(machine.serve_with(&[])), 0, 20);
     assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.2), "{found:?} instead of {expected:?}");
-}
-
-#[test]
-fn an_mla_model_answers_by_default() {
-    answers_by_default("mistral4", &[Feature::DirectExchanges]);
 }
 
 #[test]
@@ -267,7 +258,7 @@ fn faulty_graphs_are_not_used_and_the_verdict_is_kept() {
 #[test]
 fn a_prediction_head_is_checked_and_a_faulty_one_is_not_loaded() {
     let features = [Feature::Graphs, Feature::Speculation, Feature::PredictionHead];
-    for (name, has_fault) in [("qwen3.5", true), ("glm5", false), ("nemotron3", false)] {
+    for (name, has_fault) in variants(&[("qwen3.5", true)], &[("glm5", false), ("nemotron3", false)]) {
         let machine = Machine::new(AMPERE, |folder| golden(folder, name, json!({"num_nextn_predict_layers": 1})));
         let serve = || {
             let mut command = machine.serve_with(&features);
@@ -444,6 +435,16 @@ fn speed_chooses_a_kernel_unless_results_must_be_batch_invariant() {
 /// Exhaustive variants of the tests above, for `scripts/test --long`.
 mod long {
     use super::*;
+
+    #[test]
+    fn a_hybrid_model_answers_by_default() {
+        answers_by_default("qwen3.5", &[Feature::DirectExchanges]);
+    }
+
+    #[test]
+    fn an_mla_model_answers_by_default() {
+        answers_by_default("mistral4", &[Feature::DirectExchanges]);
+    }
 
     #[test]
     fn doctor_checks_everything_and_writes_a_report() {

@@ -79,8 +79,9 @@ fn an_old_nccl_is_refused() {
 
 #[test]
 fn the_check_of_nccl_passes_with_a_version_that_hangs_in_non_blocking_mode() {
-    check_with(AMPERE, &[("FAKE_NCCL_VERSION", "22602")], "collectives");
-    check_with(AMPERE, &[("NCCL_COMM_BLOCKING", "0")], "collectives");
+    for variable in crate::common::variants(&[("FAKE_NCCL_VERSION", "22602")], &[("NCCL_COMM_BLOCKING", "0")]) {
+        check_with(AMPERE, &[variable], "collectives");
+    }
 }
 
 #[test]

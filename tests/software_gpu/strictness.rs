@@ -5,11 +5,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::cuda::driver::{Context, Stream};
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, ExportableMemory};
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
 use distkv_compute::device::prelude::*;
+use distkv_cuda::driver::{Context, Stream};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, ExportableMemory};
 use distkv_kv::exchange::QueryDtype;
 use serde_json::{Value, json};
 
@@ -220,7 +220,7 @@ fn load_from_host_tier(server: &Server) -> bool {
 #[test]
 fn blocks_come_back_from_both_sides_of_an_edge_between_pinned_pieces() {
     let (folder, bytes) = (tempfile::tempdir().unwrap(), 3 * ((1u64 << 31) - 4096));
-    let flags = ["--host-kv-memory", &bytes.to_string(), "--log", "warn,distkv_compute::device::cuda::driver=info"];
+    let flags = ["--host-kv-memory", &bytes.to_string(), "--log", "warn,distkv_cuda::driver=info"];
     let mut server = node(&model_with(folder.path(), 3, 64), &flags, &[]);
     if !server.said.contains("pinned host memory") {
         server.wait_for_line(|line| line.contains("pinned host memory"));

@@ -39,7 +39,6 @@ class Counting(unittest.TestCase):
         self.assertEqual(count(counts.node, 1, "# pass 4\n# fail 1\n# cancelled 1\n# skipped 1\n# todo 2\n"), (4, 2, 3))
         log = "Ran 9 tests in 3s\n\nFAILED (failures=1, errors=2, skipped=1, expected failures=1)\n"
         self.assertEqual(count(counts.unittest, 1, log), (5, 3, 1))
-        self.assertEqual(count(counts.rustdoc, 0, "test result: ok. 2 passed; 0 failed; 1 ignored;\n" * 2), (4, 0, 2))
 
     def test_a_bad_exit_code_is_a_failure_whatever_was_printed(self):
         self.assertEqual(count(counts.closing_line, 1, "3 passed, 0 failed, 0 skipped\n"), (3, 1, 0))

@@ -52,7 +52,7 @@ impl Host {
         }
         command.args(options.split_whitespace()).env("LD_LIBRARY_PATH", &self.libraries);
         command.envs([("FAKE_CUDA_GPU", self.gpu), ("FAKE_CUDA_GPUS", &self.gpus.to_string())]);
-        command.env("FAKE_CUDA_PIN_MS", "0").env("DISTKV_LOG", "warn,distkv_compute::device::cuda::driver=info");
+        command.env("FAKE_CUDA_PIN_MS", "0").env("DISTKV_LOG", "warn,distkv_cuda::driver=info");
         command
     }
 }
@@ -241,8 +241,8 @@ fn inspect_counts_quantization_and_recommends_layouts() {
 
 /// For `scripts/test --long`.
 mod long {
-    use distkv_compute::device::cuda::{Feature as F, Features};
     use distkv_compute::device::tensor::DType;
+    use distkv_cuda::{Feature as F, Features};
     use distkv_engine::qualify::subject::Format;
     use distkv_engine::qualify::{Subject, Verdict};
     use distkv_engine::self_test::Rig;

@@ -1,6 +1,6 @@
 //! What a node tells its operator about itself and its instance.
 
-use distkv_compute::device::cuda::Features;
+use distkv_cuda::Features;
 use distkv_engine::node::parallel::RankInfo;
 use distkv_engine::node::{CacheMetrics, ControlMetrics, Instance, Node, Observed, RankMetrics, cluster_json};
 use distkv_server::Monitor;

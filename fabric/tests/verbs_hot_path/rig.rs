@@ -1,5 +1,4 @@
 //! Two connected verbs transports over the software HCA, and the three steps of one round: post, deliver, reap.
-#![allow(unsafe_code)]
 
 use distkv_fabric::secure::Secret;
 use distkv_fabric::verbs::device::VerbsConfig;
@@ -116,25 +115,4 @@ impl Rig {
             self.reap();
         }
     }
-}
-
-/// [`Rig::post`] under a stable symbol name for callgrind.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub fn measured_post(rig: &mut Rig, case: Case) {
-    rig.post(case);
-}
-
-/// [`Rig::deliver`] under a stable symbol name for callgrind.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub fn measured_deliver(rig: &mut Rig, case: Case) {
-    rig.deliver(case);
-}
-
-/// [`Rig::reap`] under a stable symbol name for callgrind.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub fn measured_reap(rig: &mut Rig) {
-    rig.reap();
 }

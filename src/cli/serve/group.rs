@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use distkv_cluster::residency::{Footprint, Kind, Room};
-use distkv_compute::device::cuda::driver;
+use distkv_cuda::driver;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host::{self, HostMemory};
 use distkv_engine::node::memory_plan::{self, MemoryPlan, Needs, Peers};

@@ -8,10 +8,10 @@ use distkv_cluster::lane::hello::LaneHello;
 use distkv_cluster::lane::wire::{
     LaneMessage, LoanView, Placement, PlanEntry, SlotHeader, SlotNotify, StepPlan, Store,
 };
-use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Features};
 use distkv_compute::device::mailbox::{Geometry, HEADER, Mailbox};
 use distkv_compute::device::{AttentionShape, LayerAttention};
+use distkv_cuda::driver::launch_log::{self, LaunchLog};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Features};
 use distkv_engine::attention::creditor::{Creditor, CreditorStats};
 use distkv_fabric::loopback::LoopbackTransport;
 use distkv_fabric::{Access, Address, Event, Memory, Notify, PeerId, RemoteKey, Transport, Write};

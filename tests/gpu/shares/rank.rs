@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_compute::device::{DeviceError, SampleRequest, SampledToken, Sampling, StepInput};
+use distkv_cuda::driver::launch_log::{self, LaunchLog};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_engine::engine::by_hand::ByHand;
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::groups::LocalGroups;

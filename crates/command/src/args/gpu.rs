@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distkv_compute::device::cuda::{Feature, Features, LendingOptions};
+use distkv_cuda::{Feature, Features, LendingOptions};
 use distkv_engine::qualify::{self, DEFAULT_TIME_LIMIT_SECONDS, SOLO_FEATURES};
 
 #[derive(Clone, Debug, clap::Args)]

@@ -25,7 +25,7 @@ pub struct AdapterLimits {
 }
 
 impl AdapterLimits {
-    pub(super) fn rank_of(self, site: &SiteShape) -> usize {
+    pub fn rank_of(self, site: &SiteShape) -> usize {
         if site.is_expert { self.expert_rank } else { self.rank }
     }
 }
@@ -94,7 +94,7 @@ pub struct SiteUpdate {
 
 impl SiteUpdate {
     /// Returns the output columns of the update.
-    pub(super) fn check(&self, sites: &[SiteShape], limits: AdapterLimits) -> Result<Range<usize>> {
+    pub fn check(&self, sites: &[SiteShape], limits: AdapterLimits) -> Result<Range<usize>> {
         let Self { site, part, factors } = self;
         let fits = |site: &SiteShape| {
             let columns = site.parts.get(*part)?;
@@ -107,7 +107,7 @@ impl SiteUpdate {
 }
 
 /// Validates the [slots](distkv_kv::step::StepInput::adapters) of a step with `rows` rows.
-pub(super) fn check_step(adapters: &[u32], rows: usize, slots: usize) -> Result<()> {
+pub fn check_step(adapters: &[u32], rows: usize, slots: usize) -> Result<()> {
     let is_slot = |slot: &u32| *slot == NO_ADAPTER || (*slot as usize) < slots;
     match [0, rows].contains(&adapters.len()) && adapters.iter().all(is_slot) {
         true => Ok(()),

@@ -33,7 +33,7 @@ pub struct PackedBatch {
 
 impl PackedBatch {
     /// The kernels rely on this check for their bounds.
-    pub(super) fn check(&self, max_rows: usize) -> Result<()> {
+    pub fn check(&self, max_rows: usize) -> Result<()> {
         let follows =
             |end: u32, it: &PackedInput| end.checked_add(it.rows).filter(|_| it.first == end && it.skipped < it.rows);
         match self.inputs.iter().try_fold(0, follows) {
@@ -43,7 +43,7 @@ impl PackedBatch {
     }
 
     /// The rows of the longest input.
-    pub(super) fn longest(&self) -> usize {
+    pub fn longest(&self) -> usize {
         self.inputs.iter().map(|input| input.rows as usize).max().unwrap_or(0)
     }
 }

@@ -29,7 +29,6 @@
 pub mod adapters;
 mod compressed;
 pub mod cpu;
-pub mod cuda;
 pub mod disk;
 mod encoders;
 mod exchange;
@@ -52,7 +51,7 @@ mod steps;
 mod storage;
 mod streams;
 pub mod tensor;
-mod turns;
+pub mod turns;
 
 use distkv_kv::error::MemoryError;
 

@@ -4,10 +4,8 @@ use std::str::FromStr;
 
 use anyhow::{anyhow, bail};
 use distkv_compute::device::cpu::{CpuDevice, CpuHolder, CpuOptions};
-use distkv_compute::device::cuda::{
-    CudaDevice, CudaOptions, Element, Feature, TierHolder, driver, images, matrix_library,
-};
 use distkv_compute::device::{Device, DeviceError, HolderKernel, LayerCopier};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, TierHolder, driver, images, matrix_library};
 use distkv_fabric::verbs::device::{Near, SYSFS, VerbsConfig};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvShape};

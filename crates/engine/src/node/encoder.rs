@@ -8,7 +8,7 @@ use distkv_cluster::control::rmanager::PoolSource;
 use distkv_cluster::control::row::Tier;
 use distkv_compute::device::EncoderKernels;
 use distkv_compute::device::cpu::CpuDevice;
-use distkv_compute::device::cuda::{CudaDevice, Feature, Features};
+use distkv_cuda::{CudaDevice, Feature, Features};
 use distkv_model::encoder::{Encoder, EncoderModel, Input, Limits, check_gpu};
 use distkv_schedule::encoding::EncoderLimits;
 

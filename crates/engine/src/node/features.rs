@@ -1,6 +1,6 @@
 //! Qualifies a node's GPU, and adapts the engine's settings to the features that are on.
 
-use distkv_compute::device::cuda::{Feature, Features, driver};
+use distkv_cuda::{Feature, Features, driver};
 use distkv_model::share::Layout;
 use distkv_schedule::interface::{SharePrompts, SplitSteps};
 

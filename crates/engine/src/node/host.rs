@@ -101,7 +101,7 @@ pub fn free_memory() -> Option<usize> {
 /// The number of NVIDIA GPUs in this host, including those that `CUDA_VISIBLE_DEVICES` hides.
 pub fn gpus() -> usize {
     let listed = fs::read_dir("/proc/driver/nvidia/gpus").map_or(0, Iterator::count);
-    listed.max(distkv_compute::device::cuda::driver::count().unwrap_or(0))
+    listed.max(distkv_cuda::driver::count().unwrap_or(0))
 }
 
 /// Like [`free_memory`], within the process's limits (`ulimit -d` and `-v`).

@@ -6,11 +6,11 @@
 
 use std::fmt;
 
-use distkv_compute::device::cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, matrix_bytes, memory_reserve};
 use distkv_compute::device::gpudirect::GpuDirectLayout;
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
 use distkv_compute::device::{DeltaShape, UpdateRule};
+use distkv_cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, matrix_bytes, memory_reserve};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
 use distkv_model::config::{Mixer, Mixing, ModelConfig, Ngrams};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use distkv_compute::device::DeviceError;
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::{Features, LendingOptions};
+use distkv_cuda::{Features, LendingOptions};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_model::adapter::Targets;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use distkv_compute::device::cuda::driver::{self, Context};
+use distkv_cuda::driver::{self, Context};
 
 use super::device::DeviceName;
 use super::{Instance, ModelParts, NodeError};

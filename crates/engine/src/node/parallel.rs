@@ -12,7 +12,7 @@ use std::time::Duration;
 use distkv_cluster::control::rmanager::RankPools;
 use distkv_cluster::lane::hello::BlockPart;
 use distkv_compute::device::cpu::CpuDevice;
-use distkv_compute::device::cuda::CudaDevice;
+use distkv_cuda::CudaDevice;
 use distkv_fabric::select::Kind;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;

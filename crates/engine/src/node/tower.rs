@@ -1,7 +1,7 @@
 //! Loads the vision tower.
 
 use distkv_compute::device::DeviceError;
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use distkv_model::vision::{Tower, Vision};
 
 use super::device::{DeviceName, EngineDevice};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::cuda::driver;
+use distkv_cuda::driver;
 use distkv_kv::pool::KvPool;
 
 use super::{Instance, Node, NodeError};

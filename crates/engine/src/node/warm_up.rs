@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::Steps as _;
-use distkv_compute::device::cuda::{CudaDevice, Feature, MAX_GRAPHS, graph_batch_sizes};
 use distkv_compute::device::{Result, StepKind};
+use distkv_cuda::{CudaDevice, Feature, MAX_GRAPHS, graph_batch_sizes};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 use distkv_model::config::Head;

@@ -12,8 +12,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use distkv_compute::device::cuda::driver::Properties;
-use distkv_compute::device::cuda::matrix_library;
+use distkv_cuda::driver::Properties;
+use distkv_cuda::matrix_library;
 
 use super::protocol::Task;
 use super::rules::TIMED;
@@ -160,7 +160,7 @@ fn mapped_libraries(names: &[&str]) -> BTreeSet<(String, u64)> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use distkv_compute::device::cuda::{Feature, Features};
+    use distkv_cuda::{Feature, Features};
 
     use super::*;
 

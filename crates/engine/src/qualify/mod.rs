@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use distkv_compute::device::DeviceError;
-use distkv_compute::device::cuda::{Feature, Features, driver};
+use distkv_cuda::{Feature, Features, driver};
 use serde::{Deserialize, Serialize};
 
 use self::cache::Cache;

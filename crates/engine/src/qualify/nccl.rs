@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use distkv_compute::device::cuda::Feature;
+use distkv_cuda::Feature;
 use distkv_model::share::NcclHandle;
 
 use super::cache::Cache;

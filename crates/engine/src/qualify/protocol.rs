@@ -2,7 +2,7 @@
 //!
 //! The node sends a [`Job`] and then one [`Task`] at a time. The child ends when its input does.
 
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use distkv_error::Problem;
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,9 @@
 //! Which features a model can use, and which of them depend on each other.
 
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::driver::Properties;
-use distkv_compute::device::cuda::{Feature as F, Feature, Features};
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::driver::Properties;
+use distkv_cuda::{Feature as F, Feature, Features};
 use distkv_kv::rblock::KvDtype;
 use distkv_model::weights::Param;
 

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use distkv_compute::device::adapters::AdapterLimits;
-use distkv_compute::device::cuda::{Feature, Features};
 use distkv_compute::device::{self, Device};
+use distkv_cuda::{Feature, Features};
 use distkv_kv::step::NO_ADAPTER;
 use distkv_model::adapter::Targets;
 use distkv_model::config::ModelConfig;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use distkv_compute::device::cuda::{CudaHolder, CudaOptions, Features, LendingOptions};
 use distkv_compute::device::inbox::{InboxAllocator, InboxSize, PeerInbox};
 use distkv_compute::device::mailbox::{Geometry, LaneWords, Mailbox};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{AttnSeq, DirectEndpoints, HeldStep, HolderKernel, LayerAttention};
+use distkv_cuda::{CudaHolder, CudaOptions, Features, LendingOptions};
 use distkv_fabric::Memory;
 use distkv_kv::exchange::{QueryDtype, SLOTS};
 use distkv_kv::pool::KvPool;
@@ -50,7 +50,7 @@ const FULL: Sizes =
     Sizes { lent_tokens: 16 << 10, decode: (16, 2048), prefill: (4096, 32 << 10), all_logits: false, steps: (200, 6) };
 const IF_SLOW: Sizes = Sizes { lent_tokens: 256, decode: (9, 20), prefill: (136, 32), all_logits: true, steps: (2, 1) };
 
-/// The check of [`Feature::ReservedSms`](distkv_compute::device::cuda::Feature::ReservedSms).
+/// The check of [`Feature::ReservedSms`](distkv_cuda::Feature::ReservedSms).
 pub(super) fn check(rig: &Rig, features: Features) -> Result<Verdict> {
     measure(rig, features, reserved_sms(rig.gpu.properties()))
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, bail, ensure};
 use distkv_compute::device::Steps;
-use distkv_compute::device::cuda::{CudaDevice, Features};
+use distkv_cuda::{CudaDevice, Features};
 use distkv_fabric::Memory;
 use distkv_kv::copy::{BlockCopier, Direction, HostBlocks};
 use distkv_kv::pool::KvPool;
@@ -24,7 +24,7 @@ const DECODE_STEPS: [usize; 2] = [1000, 4];
 
 pub type Pairs = Vec<(BlockIndex, BlockIndex)>;
 
-/// The check of [`Feature::Copies`](distkv_compute::device::cuda::Feature::Copies).
+/// The check of [`Feature::Copies`](distkv_cuda::Feature::Copies).
 pub(super) fn check(rig: &Rig, features: Features) -> Result<Verdict> {
     round_trips(&rig.gpu)?;
     let mut context = Context::new(rig, features)?;

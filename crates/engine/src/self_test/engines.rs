@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use distkv_compute::device::cuda::Features;
+use distkv_cuda::Features;
 use distkv_kv::name::Salt;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 

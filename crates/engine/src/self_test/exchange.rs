@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_compute::device::Exchange as _;
-use distkv_compute::device::cuda::CudaDevice;
 use distkv_compute::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use distkv_compute::device::{
     AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, Result, SlotBody, selected_positions,
 };
+use distkv_cuda::CudaDevice;
 use distkv_kv::exchange::SLOTS;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvRun};

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use anyhow::{Result, ensure};
-use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
-use distkv_compute::device::cuda::{Feature, Features};
 use distkv_compute::device::prelude::*;
+use distkv_cuda::driver::launch_log::{self, LaunchLog};
+use distkv_cuda::{Feature, Features};
 
 use super::miniature::Size;
 use super::run::Run;

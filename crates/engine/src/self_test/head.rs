@@ -1,4 +1,4 @@
-//! The check of [`Feature::PredictionHead`](distkv_compute::device::cuda::Feature::PredictionHead): a head's drafts are
+//! The check of [`Feature::PredictionHead`](distkv_cuda::Feature::PredictionHead): a head's drafts are
 //! compared with a CPU's, and its steps are timed against the model's.
 
 use std::ops::Range;
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
-use distkv_compute::device::cuda::{CudaOptions, Feature, Features};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{Device, HeadRows, StepKind};
+use distkv_cuda::driver::launch_log::{self, LaunchLog};
+use distkv_cuda::{CudaOptions, Feature, Features};
 use distkv_kv::pool::KvPool;
 use distkv_kv::step::{CHOSEN, NOT_SAVED};
 use distkv_model::config::ModelConfig;

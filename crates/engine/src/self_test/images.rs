@@ -3,7 +3,7 @@
 use anyhow::Result;
 use distkv_compute::device::StepImages;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use distkv_model::config::ModelConfig;
 
 use super::probe::Stage;

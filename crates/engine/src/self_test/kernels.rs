@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_compute::device::cuda::driver::launch_log::LaunchLog;
-use distkv_compute::device::cuda::{CudaOptions, Feature, Features};
 use distkv_compute::device::prelude::*;
+use distkv_cuda::driver::launch_log::LaunchLog;
+use distkv_cuda::{CudaOptions, Feature, Features};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvDtype;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use distkv_compute::device::cuda::{Feature, Features};
+use distkv_cuda::{Feature, Features};
 use distkv_schedule::interface::{SharePrompts, SplitSteps};
 
 use super::engines::{self, MAX_OUTPUT_TOKENS, MAX_TOKENS, PROMPT_TOKENS, agree, generate};

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, ensure};
 use distkv_compute::device::PositionEncoding;
-use distkv_compute::device::cuda::Features;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_cuda::Features;
 use half::bf16;
 
 use super::Rig;

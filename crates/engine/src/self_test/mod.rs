@@ -34,8 +34,8 @@ use std::sync::Arc;
 
 use distkv_compute::device::DeviceError;
 use distkv_compute::device::cpu::Math;
-use distkv_compute::device::cuda::driver::errors::shortages;
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
+use distkv_cuda::driver::errors::shortages;
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_kv::rblock::KvDtype;
 use distkv_model::share::check_nccl;
 use distkv_model::transformer::LoadError;

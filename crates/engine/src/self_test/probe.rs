@@ -16,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use distkv_compute::device::cpu::CpuDevice;
-use distkv_compute::device::cuda::CudaDevice;
-use distkv_compute::device::cuda::driver::launch_log;
 use distkv_compute::device::experts::Experts;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{AttentionShape, Device, DeviceError, KvLayer, Norm, Result, RowSlot, selected_positions};
 use distkv_compute::e4m3;
+use distkv_cuda::CudaDevice;
+use distkv_cuda::driver::launch_log;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};

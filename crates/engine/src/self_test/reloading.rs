@@ -1,8 +1,8 @@
-//! The check of [`Feature::Reloading`](distkv_compute::device::cuda::Feature::Reloading): other weights change the logits,
+//! The check of [`Feature::Reloading`](distkv_cuda::Feature::Reloading): other weights change the logits,
 //! and the first weights bring them back, although graphs and plans were made in between.
 
 use anyhow::{Result, ensure};
-use distkv_compute::device::cuda::Features;
+use distkv_cuda::Features;
 use distkv_model::stream::WeightStream;
 use distkv_model::transformer::LoadError;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions};
+use distkv_cuda::{CudaDevice, CudaOptions};
 use distkv_kv::pool::KvPool;
 use distkv_model::hook::LocalOnly;
 use distkv_model::transformer::Transformer;

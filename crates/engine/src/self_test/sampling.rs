@@ -1,9 +1,9 @@
 //! Sampling on the GPU against the host's sampler, from the same logits and seeds.
 
-use distkv_compute::device::cuda::CudaDevice;
-use distkv_compute::device::cuda::driver::launch_log;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{PositionEncoding, Result, SampleRequest};
+use distkv_cuda::CudaDevice;
+use distkv_cuda::driver::launch_log;
 use distkv_kv::pool::KvPool;
 use distkv_model::sampler::{Sampler, SamplingParams};
 use rand::{Rng, SeedableRng};

@@ -1,10 +1,10 @@
 //! Decode steps that read nested prefixes once, compared with steps that read them for each sequence.
 
 use anyhow::Result;
-use distkv_compute::device::cuda::driver::launch_log::{self, LaunchLog};
-use distkv_compute::device::cuda::{CudaOptions, Feature, Features};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{HeldStep, HolderKernel};
+use distkv_cuda::driver::launch_log::{self, LaunchLog};
+use distkv_cuda::{CudaOptions, Feature, Features};
 
 use super::miniature::Size;
 use super::run::{Run, STEPS_TO_REPLAY};

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use distkv_compute::device::PositionEncoding;
-use distkv_compute::device::cuda::{Features, Part};
 use distkv_compute::device::prelude::*;
+use distkv_cuda::{Features, Part};
 
 use super::Rig;
 use super::step::{BLOCK_TOKENS, Step};

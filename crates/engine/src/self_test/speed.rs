@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use distkv_compute::device::cuda::{CudaOptions, Feature, Features};
+use distkv_cuda::{CudaOptions, Feature, Features};
 use distkv_model::config::ModelConfig;
 use distkv_model::weights::WeightSource;
 

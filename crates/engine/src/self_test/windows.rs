@@ -1,8 +1,8 @@
-//! The check of [`Feature::ReleasedWindows`](distkv_compute::device::cuda::Feature::ReleasedWindows): an engine that frees
+//! The check of [`Feature::ReleasedWindows`](distkv_cuda::Feature::ReleasedWindows): an engine that frees
 //! the KV outside its sliding windows gives the logprobs of one that keeps it.
 
 use anyhow::Result;
-use distkv_compute::device::cuda::Features;
+use distkv_cuda::Features;
 
 use super::Rig;
 use super::engines::{PROMPT_TOKENS, agree, generate, node_config, parts, start};

@@ -1,8 +1,8 @@
 //! Compares a GPU's results for an encoder with the CPU's, before the GPU serves it.
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions};
-use distkv_compute::device::cuda::CudaDevice;
 use distkv_compute::device::{DeviceError, Result};
+use distkv_cuda::CudaDevice;
 
 use super::{Encoder, EncoderModel, Input, Limits, Pooling, PoolingMode};
 

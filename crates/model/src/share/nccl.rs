@@ -13,8 +13,8 @@ mod teams;
 
 use std::sync::Arc;
 
-use distkv_compute::device::cuda::{Buffer, CudaDevice, Element, Feature, Part, RankLinks};
 use distkv_compute::device::{DeviceError, LayerKernels, PartOrder, Result, Storage};
+use distkv_cuda::{Buffer, CudaDevice, Element, Feature, Part, RankLinks};
 use distkv_fabric::nccl::instance::{self, Communicators, DataType, Elements, Operation};
 
 use self::teams::Teams;

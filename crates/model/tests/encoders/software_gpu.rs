@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element};
+use distkv_cuda::{CudaDevice, CudaOptions, Element};
 use distkv_model::encoder::{Encoder, Memory, check_gpu};
 
 use crate::golden::{LIMITS, cases, published, seeded};

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use distkv_compute::device::cpu::bandwidth::ReadSweep;
 use distkv_compute::device::cpu::{CpuHolder, CpuOptions, Math};
-use distkv_compute::device::cuda::driver::{Event, Graph, Stream};
-use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_compute::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::{
     AttentionShape, AttnSeq, DeviceError, HeadRows, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Rope,
     RowSlot, SlotBody, StepImages, StepInput,
 };
+use distkv_cuda::driver::{Event, Graph, Stream};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_engine::node::device::DeviceName;
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;

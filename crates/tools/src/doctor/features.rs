@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use anyhow::Result;
-use distkv_compute::device::cuda::Features;
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::Features;
 use distkv_engine::qualify::subject::Format;
 use distkv_engine::qualify::{self, FeatureStatus, KERNEL_FEATURES, Mode, Request, Session, Subject, Verdict};
 use distkv_model::load::ModelFiles;

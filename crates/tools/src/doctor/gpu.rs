@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use distkv_compute::device::cuda::driver::{self, KernelCode, NicWrites, Properties};
-use distkv_compute::device::cuda::{ExportableMemory, images, matrix_library};
+use distkv_cuda::driver::{self, KernelCode, NicWrites, Properties};
+use distkv_cuda::{ExportableMemory, images, matrix_library};
 use distkv_fabric::GpuRange;
 use distkv_fabric::verbs::device::{
     Context, Device, GpuDirect, GpuDirectLevel, Location, MrAccess, Pd, register_gpu_or_bounce,

@@ -198,8 +198,12 @@ impl Case {
     }
 }
 
+fn cases() -> u32 {
+    if std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long") { 80 } else { 24 }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(80) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(cases()) })]
 
     #[test]
     fn attention_matches_reference(spec in specs(), threads in 1usize..4) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distkv_compute::device::cpu::CpuDevice;
-use distkv_compute::device::cuda::CudaDevice;
+use distkv_cuda::CudaDevice;
 use distkv_fabric::nccl::instance::exit_now;
 use distkv_model::share::{Collectives, Nccl, NcclHandle, Share};
 

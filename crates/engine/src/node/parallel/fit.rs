@@ -1,7 +1,7 @@
 //! Tells the user with which parallel sizes a model that is too large would fit, or more tokens would.
 
 use distkv_compute::device::DeviceError;
-use distkv_compute::device::cuda::driver;
+use distkv_cuda::driver;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 use distkv_model::share::{Division, Layout, Partition, layouts_that_fit};

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use distkv_compute::device::adapters::{AdapterLimits, SiteShape, SiteUpdate};
-use distkv_compute::device::cuda::driver::launch_log;
 use distkv_compute::device::experts::{Experts, Gating};
 use distkv_compute::device::mailbox::LanePort;
 use distkv_compute::device::prelude::*;
@@ -12,6 +11,7 @@ use distkv_compute::device::{
     AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentBuffers, LatentOf,
     Norm, PartOrder, Pass, Pooling, PositionEncoding, Result, StateLayer, StepImages, StepInput, Window,
 };
+use distkv_cuda::driver::launch_log;
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::index::IndexLayer;
 use distkv_kv::pool::KvPool;

@@ -1,8 +1,8 @@
 //! Checks NCCL between the ranks of an instance against values that each rank computes on its host.
 #![allow(unsafe_code)]
 
-use distkv_compute::device::cuda::{BareGpu, Element};
 use distkv_compute::device::{DeviceError, Result};
+use distkv_cuda::{BareGpu, Element};
 use distkv_fabric::nccl::instance::{DataType, Elements, Operation};
 
 use super::NcclHandle;

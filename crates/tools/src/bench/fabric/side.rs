@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use distkv_compute::device::cuda::ExportableMemory;
-use distkv_compute::device::cuda::driver;
+use distkv_cuda::ExportableMemory;
+use distkv_cuda::driver;
 use distkv_engine::node::device::DeviceName;
 use distkv_fabric::{
     Access, Address, Error, Event, GpuRange, Memory, Notify, PeerId, RegionId, RemoteKey, Transport, Write,

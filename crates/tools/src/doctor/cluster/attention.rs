@@ -5,8 +5,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use distkv_compute::device::cuda::{Feature, Features};
 use distkv_compute::device::tensor::DType;
+use distkv_cuda::{Feature, Features};
 use distkv_engine::attention::fallback::Cause;
 use distkv_engine::attention::paths::LaneEntry;
 use distkv_engine::engine::{LogitTap, Output, Request};

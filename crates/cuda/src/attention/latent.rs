@@ -1,0 +1,316 @@
+//! Multi-head latent attention in the absorbed form: see `cuda/attention/latent.cu` and `multiply_heads.cu`.
+
+#![allow(unsafe_code)]
+
+use std::sync::Arc;
+
+use distkv_compute::device::{AttentionShape, DeviceError, LatentOf, LatentShape, Result};
+use distkv_kv::rblock::{KvDtype, KvShape};
+
+use super::kernel_set::kv_suffix;
+use super::paged::AttentionIo;
+use crate::driver::kernels::{Grid, Kernel, Kernels};
+use crate::driver::memory::GpuMemory;
+use crate::driver::{Context, Stream};
+use crate::rope::RopeTable;
+use crate::rows::elementwise_grid;
+use crate::step::{Addresses, StepInfo};
+use crate::{Buffer, CudaDevice, Matrix, Vector, api};
+
+/// The (rank, rotary dimension) pairs that the attention kernel is compiled for.
+const SIZES: [(usize, usize); 5] = [(512, 64), (256, 64), (64, 16), (512, 0), (64, 0)];
+/// (Row, head) pairs per query tile, for decode with few heads and for everything else.
+const TILE_ROWS: [usize; 2] = [16, 64];
+/// A step uses the small tile if no sequence has more (row, head) pairs than this.
+const SMALL_TILE_LIMIT: usize = 32;
+const THREADS: u32 = 256;
+/// Thread blocks of the merge kernel per SM.
+const MERGE_BLOCKS: usize = 4;
+
+/// Rejects sizes that the kernels do not support.
+pub fn check(shape: &LatentShape) -> Result<()> {
+    check_sizes(shape.rank, shape.rope_dim + shape.padding)?;
+    if !shape.nope_dim.is_multiple_of(8) || !shape.value_dim.is_multiple_of(8) {
+        return Err(DeviceError::Unsupported(format!(
+            "CUDA: latent attention has key and value heads of {} and {} elements; they must be multiples of 8",
+            shape.nope_dim, shape.value_dim
+        )));
+    }
+    Ok(())
+}
+
+fn check_sizes(rank: usize, rope_dim: usize) -> Result<()> {
+    if !SIZES.contains(&(rank, rope_dim)) {
+        return Err(DeviceError::Unsupported(format!(
+            "CUDA: no latent attention kernel has rank {rank} and rotary dimension {rope_dim}; supported: {SIZES:?}"
+        )));
+    }
+    Ok(())
+}
+
+/// The kernels around the attention, which need a layer's weights.
+pub struct LatentKernels {
+    append: Kernel,
+    scale_heads: Kernel,
+    multiply_heads: Kernel,
+}
+
+impl LatentKernels {
+    pub fn new(kernels: &Kernels) -> Result<Self> {
+        Ok(Self {
+            append: kernels.typed("latent_append", 0)?,
+            scale_heads: kernels.typed("scale_heads", 0)?,
+            multiply_heads: kernels.typed("multiply_heads", 0)?,
+        })
+    }
+
+    /// Rotates `q`, and appends the rows of `kv` to the pool layer at address `layer`.
+    pub fn append(
+        &self,
+        stream: &Stream,
+        at: &Addresses,
+        rows: usize,
+        latent: &LatentOf<CudaDevice>,
+        rope: RopeTable,
+        (layer, pool): (u64, &KvShape),
+        q: &Buffer,
+        kv: &Buffer,
+    ) -> Result<()> {
+        let shape @ LatentShape { heads, rank, rope_dim, .. } = latent.shape;
+        assert!(
+            q.cols() == heads * shape.qk_dim() && kv.cols() == rank + rope_dim && !q.is_f32() && !kv.is_f32(),
+            "latent append: shape or dtype mismatch"
+        );
+        assert!(rows <= q.rows() && rows <= kv.rows(), "latent append: too many rows");
+        assert!(latent.norm.len() == rank && 2 * rope.pairs as usize <= rope_dim, "latent append: wrong norm or RoPE");
+        let (_, spread) =
+            pool.with_heads(1, shape.absorbed().stored_head_dim()).expect("the layer was located in the pool");
+        let arguments = api::LatentAppend {
+            q: q.address(),
+            kv: kv.address(),
+            pool: layer,
+            table: rope.table,
+            norm: latent.norm.address(),
+            slots: at.slots,
+            rows: at.step,
+            heads: heads as u32,
+            rank: rank as u32,
+            nope_dim: shape.nope_dim as u32,
+            rope_dim: rope_dim as u32,
+            block_tokens: pool.block_tokens,
+            block_stride: spread,
+            pairs: rope.pairs,
+            interleaved: rope.interleaved.into(),
+            eps: latent.eps,
+            fp8: u32::from(pool.dtype == KvDtype::Fp8),
+            padding: shape.padding as u32,
+            reserved: 0,
+        };
+        let blocks = (rows.max(1) as u32, 1 + (heads as u32 * rope.pairs).div_ceil(THREADS), 1);
+        // SAFETY: sizes were checked; the KV slots were checked against the pool when the step was uploaded.
+        unsafe { self.append.launch_pdl(stream, Grid { blocks, threads: THREADS, cluster: 1 }, &arguments) }
+    }
+
+    /// See [`MixerKernels::scale_heads`](distkv_compute::device::MixerKernels::scale_heads).
+    pub fn scale_heads(
+        &self,
+        stream: &Stream,
+        at: &Addresses,
+        rows: usize,
+        [slope, bias]: [&Vector; 2],
+        q: &Buffer,
+    ) -> Result<()> {
+        let heads = slope.len();
+        let fits = bias.len() == heads && q.cols().is_multiple_of(heads) && !q.is_f32() && rows <= q.rows();
+        assert!(fits, "scaling heads: shape or dtype mismatch");
+        let arguments = api::ScaleHeads {
+            q: q.address(),
+            slope: slope.address(),
+            bias: bias.address(),
+            slots: at.slots,
+            rows: at.step,
+            heads: heads as u32,
+            dim: (q.cols() / heads) as u32,
+        };
+        // SAFETY: sizes were checked.
+        unsafe { self.scale_heads.launch_pdl(stream, elementwise_grid(rows, 8 * q.cols()), &arguments) }
+    }
+
+    /// Multiplies the start of each head of `x` by that head's matrix. If a head of `out` is longer than the product,
+    /// the rest is copied from what follows in `x`.
+    pub fn multiply_heads(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        rows: usize,
+        heads: usize,
+        x: &Buffer,
+        weights: &Matrix,
+        out: &Buffer,
+    ) -> Result<()> {
+        let (x_dim, ins, outs) = (x.cols() / heads, weights.ins(), weights.outs() / heads);
+        let copied = (out.cols() / heads).saturating_sub(outs);
+        assert!(
+            x.cols() == heads * x_dim && ins + copied <= x_dim && out.cols() == heads * (outs + copied),
+            "per-head GEMM: shape mismatch"
+        );
+        assert!((x_dim | ins | outs | copied).is_multiple_of(8), "per-head GEMM: sizes must be multiples of 8");
+        assert!(weights.is_plain() && !x.is_f32() && !out.is_f32(), "per-head GEMM: dtype mismatch");
+        assert!(rows <= x.rows() && rows <= out.rows(), "per-head GEMM: too many rows");
+        let arguments = api::MultiplyHeads {
+            x: x.address(),
+            weights: weights.address(),
+            out: out.address(),
+            rows: counts,
+            heads: heads as u32,
+            x_dim: x_dim as u32,
+            in_features: ins as u32,
+            out_features: outs as u32,
+            copied: copied as u32,
+            reserved: 0,
+        };
+        let blocks = (rows.max(1).div_ceil(32) as u32, outs.div_ceil(128) as u32, heads as u32);
+        // SAFETY: sizes were checked.
+        unsafe { self.multiply_heads.launch_pdl(stream, Grid { blocks, threads: 128, cluster: 1 }, &arguments) }
+    }
+}
+
+/// The attention kernel for one size of query tile.
+struct Tile {
+    rows: usize,
+    kernel: Kernel,
+    blocks_per_sm: usize,
+}
+
+/// The attention kernels for one pool and head shape, with their plan and split-KV scratch.
+pub struct LatentAttention {
+    context: Arc<Context>,
+    shape: AttentionShape,
+    rank: usize,
+    block_tokens: u32,
+    spread: u32,
+    /// Every step uses the large tile and no split-KV, so that a row visits its keys in the same order in any batch.
+    batch_invariant: bool,
+    tiles: [Tile; 2],
+    plan: Kernel,
+    merge: Kernel,
+    /// The layer group whose plan was computed for the current step.
+    planned: Option<usize>,
+    work: GpuMemory,
+    /// The number of cuts, in the space of one, then the cuts.
+    cuts: GpuMemory,
+    parts: GpuMemory,
+}
+
+/// Dynamic shared memory in bytes; mirrors `LatentTile` in `cuda/attention/latent.cu`.
+const fn shared(head_dim: usize, rows: usize) -> u32 {
+    let (keys, scores, positions) = (2 * 32 * ((head_dim / 8) | 1) * 16, 8 * 16 * 160, 2 * 32 * 4);
+    (keys + scores + rows * (80 + 4) + positions) as u32
+}
+
+impl LatentAttention {
+    /// `kv` and `spread` are the result of [`KvShape::with_heads`].
+    pub fn new(
+        context: &Arc<Context>,
+        kernels: &Kernels,
+        (shape, rank): (&AttentionShape, usize),
+        (kv, spread): (&KvShape, u32),
+        batch_invariant: bool,
+    ) -> Result<Self> {
+        check_sizes(rank, shape.head_dim.saturating_sub(rank))?;
+        let [small, large] = TILE_ROWS.map(|rows| {
+            let nope = if rank == shape.head_dim { "_nope" } else { "" };
+            let name = format!("attention_latent{nope}_r{rank}_m{rows}{}", kv_suffix(kv));
+            let kernel = kernels.typed(&name, shared(shape.head_dim, rows))?;
+            Ok::<_, DeviceError>(Tile { rows, kernel, blocks_per_sm: kernel.occupancy(THREADS)?.max(1) as usize })
+        });
+        let (tiles, sms) = ([small?, large?], context.properties().multiprocessors as usize);
+        let most = |size: fn(&Tile) -> usize| sms * size(&tiles[0]).max(size(&tiles[1]));
+        let (blocks, part_rows) = (most(|tile| tile.blocks_per_sm), most(|tile| tile.blocks_per_sm * tile.rows));
+        Ok(Self {
+            context: context.clone(),
+            shape: *shape,
+            rank,
+            block_tokens: kv.block_tokens,
+            spread,
+            batch_invariant,
+            tiles,
+            plan: kernels.plain("latent_plan", 0)?,
+            merge: kernels.typed("latent_merge", 0)?,
+            planned: None,
+            work: GpuMemory::new(context, size_of::<api::LatentWork>(), "attention")?,
+            cuts: GpuMemory::new(context, (1 + blocks / 2) * size_of::<api::LatentCut>(), "attention")?,
+            parts: GpuMemory::new(context, part_rows * (rank + 2) * size_of::<f32>(), "attention")?,
+        })
+    }
+
+    /// Begins a step, which invalidates the plan.
+    pub fn begin(&mut self) {
+        self.planned = None;
+    }
+
+    /// Makes room for the plan of `seqs` sequences.
+    pub fn reserve(&mut self, seqs: usize) -> Result<()> {
+        if self.work.len() < seqs * size_of::<api::LatentWork>() {
+            self.work = GpuMemory::new(&self.context, seqs * size_of::<api::LatentWork>(), "attention")?;
+            self.planned = None;
+        }
+        Ok(())
+    }
+
+    /// One layer's attention on `sms` SMs, for `rows` rows, which may include padding. `kv` is the layer's address.
+    pub fn run(
+        &mut self,
+        stream: &Stream,
+        at: &Addresses,
+        info: &StepInfo,
+        rows: usize,
+        sms: usize,
+        window: u32,
+        kv: u64,
+        io: AttentionIo,
+    ) -> Result<()> {
+        assert!(io.q_stride.is_multiple_of(8), "latent attention: queries must be 16-byte aligned");
+        assert!(info.seqs * size_of::<api::LatentWork>() <= self.work.len(), "latent attention: too many sequences");
+        let heads = self.shape.heads;
+        let tile = &self.tiles[usize::from(self.batch_invariant || info.max_seq_rows * heads > SMALL_TILE_LIMIT)];
+        let sms = sms.clamp(1, self.context.properties().multiprocessors as usize);
+        let max_parts = if self.batch_invariant { 1 } else { sms * tile.blocks_per_sm };
+        let query_tiles = match info.max_seq_rows {
+            1 => rows * heads.div_ceil(tile.rows),
+            _ => rows * heads / tile.rows + info.seqs,
+        };
+        let arguments = api::LatentAttention {
+            q: io.q,
+            kv,
+            o: io.o,
+            lse: io.lse,
+            parts: self.parts.address(),
+            work: self.work.address(),
+            cuts: self.cuts.address() + size_of::<api::LatentCut>() as u64,
+            cut_count: self.cuts.address(),
+            step: at.step,
+            seqs: at.seqs,
+            pages: at.pages,
+            q_stride: io.q_stride as u32,
+            heads: heads as u32,
+            rank: self.rank as u32,
+            head_dim: self.shape.head_dim as u32,
+            tile_rows: tile.rows as u32,
+            max_parts: max_parts as u32,
+            block_tokens: self.block_tokens,
+            block_stride: self.spread,
+            window,
+            scale: self.shape.scale,
+        };
+        // SAFETY: the caller's buffers hold the step's rows, whose blocks were validated when the step was uploaded.
+        // The plan has at most `max_parts` partials, for which `parts` and `cuts` were sized.
+        unsafe {
+            if self.planned.replace(at.group) != Some(at.group) {
+                self.plan.launch(stream, Grid::new(1, THREADS), &arguments)?;
+            }
+            tile.kernel.launch_pdl(stream, Grid::new(query_tiles + max_parts, THREADS), &arguments)?;
+            self.merge.launch_pdl(stream, Grid::new(MERGE_BLOCKS * sms, THREADS), &arguments)
+        }
+    }
+}
