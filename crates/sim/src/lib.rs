@@ -35,8 +35,6 @@ mod drawn_paths;
 pub mod fault;
 pub mod features;
 pub mod gossip;
-#[cfg(test)]
-mod group_tests;
 pub mod groups;
 pub mod instance;
 pub mod launches;
@@ -59,23 +57,7 @@ pub mod workload;
 pub mod world;
 
 #[cfg(test)]
-mod cooperative_tests;
-#[cfg(test)]
-mod lending_tests;
-#[cfg(test)]
-mod many_models_tests;
-#[cfg(all(test, debug_assertions))]
-mod path_tests;
-#[cfg(test)]
-mod planted_tests;
-#[cfg(test)]
-mod sparse_tests;
-#[cfg(test)]
-mod stage_tests;
-#[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod update_tests;
 
 /// The program's allocator. The system's would add a tenth to the time of a simulation.
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tests of plans, messages, a helper's checks and a runner's waits. The simulator's `cooperative_tests` run whole rings.
+//! Tests of plans, messages, a helper's checks and a runner's waits. The simulator's tests run whole rings.
 
 use std::sync::Arc;
 use std::time::Duration;

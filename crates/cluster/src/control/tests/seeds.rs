@@ -165,7 +165,8 @@ fn run(seed: u64) -> World {
 
 #[test]
 fn invariants_hold_after_every_step_of_every_seed() {
-    let seeds = std::env::var("DISTKV_TEST_SEEDS").map_or(150, |n| n.parse().unwrap());
+    let usual = if std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long") { 150 } else { 24 };
+    let seeds = std::env::var("DISTKV_TEST_SEEDS").map_or(usual, |n| n.parse().expect("a count"));
     let mut seen = ControlStats::default();
     let (mut split, mut pins, mut host_loans) = (0, 0, 0);
     for seed in 0..seeds {

@@ -5,20 +5,13 @@ use std::time::Duration;
 use distkv_cluster::control::row::Tier;
 use distkv_workload::{Job, Synthetic};
 
-use super::baseline::Baseline;
-use super::config::{MemoryNode, Setup};
-use super::cost::CostModel;
-use super::drawn::NEVER_WORSE;
-use super::fault::{Fault, Timed};
-use super::report::Report;
-use super::tests::gpus;
-use super::world::{Config, World};
-
-fn run(config: Config) -> Report {
-    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
-    assert_eq!((report.finished, &report.violation), (requests, &None));
-    report
-}
+use super::{gpus, is_long, run};
+use crate::baseline::Baseline;
+use crate::config::{MemoryNode, Setup};
+use crate::cost::CostModel;
+use crate::drawn::NEVER_WORSE;
+use crate::fault::{Fault, Timed};
+use crate::world::Config;
 
 /// The throughput with lending, as a multiple of that without.
 fn gain(config: Config) -> f64 {
@@ -29,6 +22,11 @@ fn gain(config: Config) -> f64 {
 fn with_lenders(config: Config, tiers: &[Tier]) -> Config {
     let node = |&tier| MemoryNode { blocks: 300_000 / config.setup.cost.block_tokens, tier };
     Config { instances: config.instances + tiers.len(), memory_nodes: tiers.iter().map(node).collect(), ..config }
+}
+
+/// A burst of this size outlasts the time that loans take to pay.
+fn requests() -> usize {
+    if is_long() { 400 } else { 160 }
 }
 
 /// A burst of requests for a GPU that its weights nearly fill.
@@ -50,16 +48,26 @@ fn from_the_start(fault: Fault) -> Vec<Timed> {
     vec![Timed { at_ms: 0, fault }]
 }
 
+/// Only the long run takes more than the three smallest loads. Few clusters gain, so only it is sure to have one.
+fn assert_never_slower(seeds: impl Iterator<Item = u64>) {
+    let mut configs = Vec::from_iter(seeds.map(Config::drawn));
+    if !is_long() {
+        configs.sort_by_key(|config| config.jobs.iter().map(|job| job.output).sum::<u32>());
+        configs.truncate(3);
+    }
+    let gains: Vec<_> = configs.into_iter().map(gain).collect();
+    assert!(gains.iter().all(|gain| *gain >= NEVER_WORSE), "{gains:?}");
+    assert!(!is_long() || gains.iter().any(|gain| *gain > 1.02), "{gains:?}");
+}
+
 #[test]
 fn lending_never_makes_a_drawn_cluster_slower() {
-    let gains: Vec<_> = (1..=12).map(|seed| gain(Config::drawn(seed))).collect();
-    assert!(gains.iter().all(|gain| *gain >= NEVER_WORSE) && gains.iter().any(|gain| *gain > 1.02), "{gains:?}");
+    assert_never_slower(1..=12);
 }
 
 #[test]
 fn lending_between_models_never_makes_a_drawn_cluster_slower() {
-    let gains: Vec<_> = (201..=215).step_by(2).map(Config::drawn).map(gain).collect();
-    assert!(gains.iter().all(|gain| *gain >= NEVER_WORSE) && gains.iter().any(|gain| *gain > 1.02), "{gains:?}");
+    assert_never_slower((201..=215).step_by(2));
 }
 
 /// Adds a GPU with an 8B model and its `jobs`.
@@ -72,7 +80,7 @@ fn beside_another_model(mut config: Config, jobs: Vec<Job>) -> Config {
 
 #[test]
 fn the_gpu_of_an_idle_model_multiplies_the_throughput_of_a_busy_one() {
-    let gain = gain(beside_another_model(burst(400, &[]), Vec::new()));
+    let gain = gain(beside_another_model(burst(requests(), &[]), Vec::new()));
     assert!(gain >= 2.0, "{gain}");
 }
 
@@ -85,7 +93,7 @@ fn an_owner_whose_load_rises_gets_its_memory_back_and_the_debtors_streams_go_on(
         output: 800,
         ..Job::default()
     };
-    let config = beside_another_model(burst(400, &[]), (0..200).map(job).collect());
+    let config = beside_another_model(burst(requests(), &[]), (0..200).map(job).collect());
     let (with, without) = (run(config.clone()), run(config.baseline(Baseline::NoLending)));
     let [owner, alone] = [&with, &without].map(|report| report.other_models[0]);
     assert!(with.loans > 0 && with.retries == 0 && with.tokens_s > without.tokens_s, "{with:?}");
@@ -104,14 +112,14 @@ fn a_context_that_exceeds_its_model_starts_at_an_owner_that_is_never_idle() {
 
 #[test]
 fn an_idle_gpu_multiplies_the_throughput_of_one_that_its_weights_nearly_fill() {
-    let gain = gain(burst(400, &[Tier::Device]));
+    let gain = gain(burst(requests(), &[Tier::Device]));
     assert!(gain >= 2.5, "{gain}");
 }
 
 #[test]
 fn a_queue_does_not_wait_for_slow_cpus_or_late_replies() {
     let late = from_the_start(Fault::Slow { node: 1, ms: 1_500_000, reply_ms: 700 });
-    for config in [burst(120, &[Tier::Host]), Config { faults: late, ..burst(400, &[Tier::Device]) }] {
+    for config in [burst(120, &[Tier::Host]), Config { faults: late, ..burst(requests(), &[Tier::Device]) }] {
         let gain = gain(config);
         assert!(gain >= NEVER_WORSE, "{gain}");
     }

@@ -4,18 +4,11 @@ use std::time::Duration;
 
 use distkv_workload::{Job, Synthetic};
 
-use super::baseline::Baseline;
-use super::config::{Ingress, Paths};
-use super::fault::{Fault, Timed};
-use super::report::Report;
-use super::tests::gpus;
-use super::world::{Config, World};
-
-fn run(config: Config) -> Report {
-    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
-    assert_eq!((report.finished, &report.violation), (requests, &None));
-    report
-}
+use super::{gpus, is_long, run};
+use crate::baseline::Baseline;
+use crate::config::{Ingress, Paths};
+use crate::fault::{Fault, Timed};
+use crate::world::Config;
 
 /// Requests of very different lengths, which arrive at once and of which a few fill an instance.
 fn burst(instances: usize, seed: u64) -> Config {
@@ -28,7 +21,8 @@ fn burst(instances: usize, seed: u64) -> Config {
 fn a_burst_is_served_about_as_fast_as_from_a_central_queue() {
     for ingress in [Ingress::First, Ingress::OfModel] {
         let ratio = |seed| {
-            let config = Config { paths: Paths { ingress, ..Paths::default() }, ..burst(4, seed) };
+            let config =
+                Config { paths: Paths { ingress, ..Paths::default() }, ..burst(if is_long() { 4 } else { 2 }, seed) };
             run(config.clone()).tokens_s / run(config.baseline(Baseline::Central)).tokens_s
         };
         let ratios = [1, 2, 3].map(ratio);

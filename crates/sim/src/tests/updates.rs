@@ -1,24 +1,18 @@
 //! Runs the [update protocol](distkv_cluster::updates) under faults, swaps and sleep.
-//!
-//! `DISTKV_SEEDS` sets the number of seeds, and `DISTKV_SEED` selects one.
 
+use super::seeds;
 use crate::world::{Config, World};
-
-fn seeds(default: u64) -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    number("DISTKV_SEED").map_or(0..number("DISTKV_SEEDS").unwrap_or(default), |seed| seed..seed + 1)
-}
 
 #[test]
 fn updates_converge_under_faults() {
-    let (mut succeeded, mut failed, mut swaps, count) = (0, 0, 0, seeds(300).count() as u64);
-    for seed in seeds(300) {
+    let (mut succeeded, mut failed, mut swaps, count) = (0, 0, 0, seeds(40, 300).count() as u64);
+    for seed in seeds(40, 300) {
         let report = World::new(Config::training(seed)).run().report;
-        assert_eq!(report.violation, None);
+        assert_eq!(report.violation, None, "seed {seed}");
         (succeeded, failed, swaps) = (succeeded + report.updates, failed + report.failed_updates, swaps + report.swaps);
     }
     println!("{count} seeds: {succeeded} calls succeeded, {failed} failed, and there were {swaps} swaps");
-    assert!(count == 1 || succeeded > 4 * count && failed > count / 4 && swaps > count / 2);
+    assert!(succeeded > 4 * count && failed > count / 4 && swaps > count / 2);
 }
 
 #[cfg(debug_assertions)]
@@ -45,7 +39,8 @@ mod planted {
             (Bug::AskOnce, "disagree"),
         ];
         for (bug, rule) in bugs {
-            assert!((0..1000).any(|seed| broken(bug, Config::training(seed)).contains(rule)), "{bug:?}");
+            let seed = (0..1000).find(|seed| broken(bug, Config::training(*seed)).contains(rule));
+            println!("{bug:?}: seed {}", seed.unwrap_or_else(|| panic!("{bug:?} was not found")));
         }
     }
 

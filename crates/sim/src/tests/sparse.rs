@@ -6,10 +6,10 @@ use distkv_cluster::control::row::Tier;
 use distkv_schedule::interface::{SchedulerConfig, SplitSteps};
 use distkv_workload::Job;
 
-use super::config::{MemoryNode, Setup};
-use super::cost::CostModel;
-use super::report::LargestBatch;
-use super::world::{Config, World};
+use crate::config::{MemoryNode, Setup};
+use crate::cost::CostModel;
+use crate::report::LargestBatch;
+use crate::world::{Config, World};
 
 const PROMPT: u32 = 100_000;
 const REQUESTS: usize = 5;
@@ -17,7 +17,7 @@ const BLOCK_TOKENS: u32 = 2048;
 
 /// GLM-5 on GPUs whose pool holds two of the requests. Sizes are in requests.
 fn largest_batch(host_tier: u32, memory_nodes: &[u32]) -> LargestBatch {
-    let cost: CostModel = serde_json::from_str(include_str!("../../../benches/cost/h200-glm5.json")).unwrap();
+    let cost: CostModel = serde_json::from_str(include_str!("../../../../benches/cost/h200-glm5.json")).unwrap();
     let blocks = |requests: u32| requests * PROMPT / BLOCK_TOKENS;
     let setup = Setup {
         local_groups: cost.local_groups(),

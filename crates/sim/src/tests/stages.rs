@@ -5,11 +5,11 @@ use std::time::Duration;
 use distkv_schedule::interface::SchedulerConfig;
 use distkv_workload::Job;
 
-use super::config::Setup;
-use super::cost::CostModel;
-use super::fault::{Fault, STAGE_TIMEOUT, Timed};
-use super::report::Report;
-use super::world::{Config, World};
+use super::{run, seeds};
+use crate::config::Setup;
+use crate::cost::CostModel;
+use crate::fault::{Fault, STAGE_TIMEOUT, Timed};
+use crate::world::{Config, World};
 
 /// Requests that arrive at once at instances of the 70B model.
 fn llama_70b(instances: usize, stages: u32, requests: usize, prompt: u32, output: u32) -> Config {
@@ -21,12 +21,6 @@ fn llama_70b(instances: usize, stages: u32, requests: usize, prompt: u32, output
     // The pool stays the same, so that only the stages differ.
     let setup = Setup { cost: CostModel { stages, ..cost }, schedule, host_blocks: 0, disk_blocks: 0, ..small };
     Config::new(1, instances, setup, vec![Job { prompt, output, ..Job::default() }; requests])
-}
-
-fn run(config: Config) -> Report {
-    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
-    assert_eq!((report.finished, &report.violation), (requests, &None));
-    report
 }
 
 #[test]
@@ -68,7 +62,7 @@ fn a_stage_that_dies_or_hangs_ends_its_instance_and_the_requests_continue_elsewh
 
 #[test]
 fn staged_instances_give_the_correct_tokens_under_faults() {
-    let configs = (0..).map(Config::small).filter(|config| config.setup.cost.stages > 1).take(24);
+    let configs = (0..).map(Config::small).filter(|config| config.setup.cost.stages > 1).take(seeds(8, 24).count());
     let mut seen = [0; 4];
     for (requests, report) in configs.map(|config| (config.jobs.len(), World::new(config).run().report)) {
         assert_eq!((report.finished + report.too_long, &report.violation), (requests, &None), "seed {}", report.seed);

@@ -5,9 +5,11 @@ use std::time::Duration;
 use distkv_schedule::planted::{Bug, with_bug};
 use distkv_workload::Job;
 
+use super::faults::USUAL_SEEDS;
+use super::is_long;
 use crate::config::Paths;
 use crate::fault::{Fault, Timed};
-use crate::world::{Config, Outcome, World};
+use crate::world::{Config, World};
 
 /// A simulation with faults that expose `bug`, or `None` if those that the seed draws are enough.
 fn exposing(seed: u64, bug: Bug) -> Option<Config> {
@@ -40,121 +42,136 @@ fn exposing(seed: u64, bug: Bug) -> Option<Config> {
     Some(config)
 }
 
-/// The bug is enabled only if `planted` is true.
-fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
-    let run = || World::new(exposing(seed, bug).unwrap_or_else(|| Config::small(seed))).run();
-    if planted { with_bug(bug, run) } else { run() }
+/// False if `config` lacks the feature that `bug` is in, so that running it would only cost time.
+fn can_meet(config: &Config, bug: Bug) -> bool {
+    match bug {
+        // Only a cluster without faults must never be idle while requests wait.
+        Bug::OwnCheckpoint | Bug::LastingRefusal | Bug::TimedYield | Bug::RetryExhausted => config.faults.is_empty(),
+        Bug::OwnReplicas => config.truncates && config.setup.schedule.replicas > 1,
+        Bug::ForeignLayout => !config.stages.is_empty(),
+        Bug::NoPin => config.paths.odd_node.is_some(),
+        Bug::ShortResume => config.paths.has_slow_clients,
+        Bug::AwayIsLacking => config.paths.swapping > 0,
+        _ => true,
+    }
 }
 
-/// Asserts that the checker detects `bug` within `seeds` seeds, and that the same simulations pass without it.
-fn assert_detected(bug: Bug, seeds: u64) {
-    let first = (0..seeds).find_map(|seed| Some((seed, world(seed, bug, true).report.violation?)));
-    let (seed, violation) = first.unwrap_or_else(|| panic!("{bug:?} was not found in {seeds} seeds"));
-    println!("{bug:?}: seed {seed}, event {}: {}: {}", violation.event, violation.what, violation.broken);
-    // `tests/sim.rs` runs the earlier seeds with the faults that they draw.
-    let earliest = if exposing(seed, bug).is_some() { 0 } else { seed };
+/// Asserts that the checker detects `bug` within the usual seeds, and that the same simulation passes without it.
+fn assert_detected(bug: Bug) {
+    // Wrong tokens show these bugs, so the invariants need not be checked after each event.
+    let every_event = is_long() || !matches!(bug, Bug::Lease | Bug::UnvalidatedSource | Bug::IgnoreSalt);
+    let config = |seed| {
+        let config = exposing(seed, bug).unwrap_or_else(|| Config::small(seed));
+        Config { every_event: config.every_event && every_event, ..config }
+    };
+    let violation = |config| World::new(config).run().report.violation;
+    let mut configs = (0..USUAL_SEEDS).map(config).filter(|config| can_meet(config, bug));
+    let first = configs.find_map(|config| Some((config.seed, with_bug(bug, || violation(config))?)));
+    let (seed, found) = first.unwrap_or_else(|| panic!("{bug:?} was not found in {USUAL_SEEDS} seeds"));
+    println!("{bug:?}: seed {seed}, event {}: {}: {}", found.event, found.what, found.broken);
+    // `faults.rs` runs the earlier seeds with the faults that they draw.
+    let earliest = if is_long() && exposing(seed, bug).is_some() { 0 } else { seed };
     for seed in earliest..=seed {
-        assert_eq!(world(seed, bug, false).report.violation, None, "seed {seed}, without the planted bug");
+        assert_eq!(violation(config(seed)), None, "seed {seed}, without the planted bug");
     }
 }
 
 #[test]
 fn detects_a_grant_without_a_reservation() {
-    assert_detected(Bug::Reservation, 3);
+    assert_detected(Bug::Reservation);
 }
 
 #[test]
 fn detects_a_loan_used_after_it_ended() {
-    // Few random seeds hold a loan long enough for its lease to expire, so try many seeds.
-    assert_detected(Bug::Lease, 150);
+    assert_detected(Bug::Lease);
 }
 
 #[test]
 fn detects_a_restarted_creditor_serving_old_loans() {
-    assert_detected(Bug::Epoch, 20);
+    assert_detected(Bug::Epoch);
 }
 
 #[test]
 fn detects_an_older_row_replacing_a_newer_one() {
-    assert_detected(Bug::Merge, 3);
+    assert_detected(Bug::Merge);
 }
 
 #[test]
 fn detects_a_merged_late_partial() {
-    assert_detected(Bug::LatePartial, 120);
+    assert_detected(Bug::LatePartial);
 }
 
 #[test]
 fn detects_the_eviction_of_a_pinned_block() {
-    assert_detected(Bug::EvictPinned, 30);
+    assert_detected(Bug::EvictPinned);
 }
 
 #[test]
 fn detects_trust_in_a_stale_hint() {
-    assert_detected(Bug::StaleHint, 30);
+    assert_detected(Bug::StaleHint);
 }
 
 #[test]
 fn detects_a_receive_slot_that_is_reused_before_its_copy() {
-    assert_detected(Bug::EarlySlotReuse, 30);
+    assert_detected(Bug::EarlySlotReuse);
 }
 
 #[test]
 fn detects_a_served_block_that_was_evicted_while_it_was_read() {
-    assert_detected(Bug::UnvalidatedSource, 150);
+    assert_detected(Bug::UnvalidatedSource);
 }
 
 #[test]
 fn detects_a_cache_hit_across_salts() {
-    assert_detected(Bug::IgnoreSalt, 30);
+    assert_detected(Bug::IgnoreSalt);
 }
 
 #[test]
 fn detects_a_wait_for_the_own_checkpoint() {
-    assert_detected(Bug::OwnCheckpoint, 100);
+    assert_detected(Bug::OwnCheckpoint);
 }
 
 #[test]
 fn detects_a_refusal_that_is_believed_for_ever() {
-    assert_detected(Bug::LastingRefusal, 100);
+    assert_detected(Bug::LastingRefusal);
 }
 
 #[test]
 fn detects_a_conflict_that_a_timer_resolves() {
-    assert_detected(Bug::TimedYield, 100);
+    assert_detected(Bug::TimedYield);
 }
 
 #[test]
 fn detects_a_forwarded_request_that_waits_although_memory_is_exhausted() {
-    assert_detected(Bug::RetryExhausted, 100);
+    assert_detected(Bug::RetryExhausted);
 }
 
 #[test]
 fn detects_a_wait_for_the_own_replicas() {
-    assert_detected(Bug::OwnReplicas, 100);
+    assert_detected(Bug::OwnReplicas);
 }
 
 #[test]
 fn detects_a_loan_from_a_peer_with_other_stages() {
-    assert_detected(Bug::ForeignLayout, 100);
+    assert_detected(Bug::ForeignLayout);
 }
 
 #[test]
 fn detects_other_weights_that_continue_a_request() {
-    assert_detected(Bug::NoPin, 200);
+    assert_detected(Bug::NoPin);
 }
 
 #[test]
 fn detects_a_request_that_resumes_without_its_last_token() {
-    assert_detected(Bug::ShortResume, 50);
+    assert_detected(Bug::ShortResume);
 }
 
 #[test]
 fn detects_a_request_that_ends_early_while_its_lender_is_away() {
-    assert_detected(Bug::AwayIsLacking, 50);
+    assert_detected(Bug::AwayIsLacking);
 }
 
 #[test]
 fn detects_a_file_that_holds_up_other_models() {
-    assert_detected(Bug::SerialOpening, 1);
+    assert_detected(Bug::SerialOpening);
 }

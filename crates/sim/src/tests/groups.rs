@@ -5,11 +5,11 @@ use std::time::Duration;
 use distkv_cluster::control::residency_row::{Kind, Room};
 use distkv_workload::Job;
 
-use super::config::{Config, Ingress, Paths, Setup};
-use super::cost::CostModel;
-use super::groups::{Groups, Resident};
-use super::report::Report;
-use super::world::World;
+use crate::config::{Config, Ingress, Paths, Setup};
+use crate::cost::CostModel;
+use crate::groups::{Groups, Resident};
+use crate::report::Report;
+use crate::world::World;
 
 /// Each model has weights as large as 64 rBlocks, and a floor of 16. A device has room for 400.
 fn cluster(nodes: usize, max_resident: u8, kinds: &[Kind]) -> Config {

@@ -1,35 +1,22 @@
-//! Tests of the simulator itself, such as its determinism and its baselines.
+//! The pool as a cache and as a lender, compared with the baselines.
 
 use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
-use distkv_schedule::interface::{DEFAULT_LEND, SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_workload::{Job, Synthetic};
 
-use super::baseline::Baseline;
-use super::ceiling::Ceiling;
-use super::config::Setup;
-use super::cost::CostModel;
-use super::fault::{Fault, Timed};
-use super::report::Report;
-use super::router::Policy;
-use super::world::{Config, World};
+use super::{gpus, plain_setup};
+use crate::baseline::Baseline;
+use crate::ceiling::Ceiling;
+use crate::config::Setup;
+use crate::cost::CostModel;
+use crate::fault::{Fault, Timed};
+use crate::report::Report;
+use crate::router::Policy;
+use crate::world::{Config, World};
 
 const DYNAMO: Policy = Policy::Dynamo(1.0);
-
-/// A small instance without images or the other drawn features.
-fn plain_setup() -> Setup {
-    Setup { features: Default::default(), ..Config::small(1).setup }
-}
-
-#[test]
-fn the_same_seed_gives_the_same_log() {
-    let small = |seed| World::new(Config { keep_log: true, ..Config::small(seed) }).run();
-    let (first, second) = (small(3), small(3));
-    assert!(first.log.len() > 10_000 && first.log == second.log);
-    assert_eq!(first.report, second.report);
-    assert_ne!(first.log, small(4).log);
-}
 
 /// Eight turns, two seconds apart, of conversations that start with `tokens` tokens. An instance holds 256.
 fn turns(instances: usize, conversations: u64, tokens: u32, host_blocks: u32, disk_blocks: u32) -> Config {
@@ -96,28 +83,6 @@ fn each_ablation_lacks_its_mechanism() {
     assert_eq!(found, [(false, false), (true, false), (true, true)]);
 }
 
-/// In these runs, a request ends with a stop token while the device runs ahead with a step that migrates its blocks.
-#[test]
-fn a_repayment_does_not_overtake_the_writes_of_a_discarded_step() {
-    for seed in [501, 1844] {
-        let config = Config::small(seed);
-        assert!(config.setup.features.runs_ahead);
-        assert_eq!(World::new(config).run().report.violation, None, "seed {seed}");
-    }
-}
-
-/// In this run, a request loses four links, and then finds that its ingress has loaded other weights.
-#[test]
-fn a_request_that_its_ingress_cannot_continue_tries_other_nodes_again() {
-    assert_eq!(World::new(Config::small(625)).run().report.violation, None);
-}
-
-/// In this run, a prompt fits without a sleeping lender's memory, but not together with the windows of its image.
-#[test]
-fn a_prompt_with_an_image_is_not_too_long_while_memory_is_away() {
-    assert_eq!(World::new(Config::small(1404)).run().report.violation, None);
-}
-
 #[test]
 fn a_disk_survives_a_crash_but_not_clearing() {
     let after = |fault| {
@@ -182,14 +147,6 @@ fn a_turn_at_another_ingress_joins_the_prefill_of_the_previous_one() {
     // The second turn is much longer, and arrives after a tenth of the first one's prefill.
     config.jobs[1].prompt = 248;
     assert_eq!(cached_share(config), 200.0 / 448.0);
-}
-
-/// Instances with the defaults of a GPU node.
-pub(super) fn gpus(instances: usize, cost: &str, block_tokens: u32, jobs: Vec<Job>) -> Config {
-    let cost = CostModel::preset(cost).unwrap().with_block_tokens(block_tokens);
-    let schedule = SchedulerConfig { move_blocks: 1, ..SchedulerConfig::GPU };
-    let setup = Setup { cost, schedule, lend: DEFAULT_LEND, host_blocks: 0, disk_blocks: 0, ..plain_setup() };
-    Config::new(1, instances, setup, jobs)
 }
 
 /// A100s at `load` times the ceiling. A `long_share` of the prompts have 30K to 80K tokens.

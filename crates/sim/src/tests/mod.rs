@@ -1,0 +1,57 @@
+//! Whole clusters in the simulator. Every run also verifies its tokens.
+
+mod cooperative;
+mod faults;
+mod groups;
+mod lending;
+mod many_models;
+mod paths;
+#[cfg(debug_assertions)]
+mod planted;
+mod pooling;
+mod sparse;
+mod stages;
+mod updates;
+
+use std::ops::Range;
+
+use distkv_schedule::interface::{DEFAULT_LEND, SchedulerConfig};
+use distkv_workload::Job;
+
+use crate::config::Setup;
+use crate::cost::CostModel;
+use crate::report::Report;
+use crate::world::{Config, World};
+
+/// True under nextest's profile `long`.
+fn is_long() -> bool {
+    std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long")
+}
+
+/// The first `usual` or `long` seeds. `DISTKV_TEST_SEEDS` gives another count, or a range such as `17..18`.
+fn seeds(usual: u64, long: u64) -> Range<u64> {
+    let Ok(text) = std::env::var("DISTKV_TEST_SEEDS") else { return 0..if is_long() { long } else { usual } };
+    let (start, end) = text.split_once("..").unwrap_or(("0", &text));
+    let number = |text: &str| text.parse().expect("DISTKV_TEST_SEEDS is a count or a range");
+    number(start)..number(end)
+}
+
+/// Runs a simulation in which every request must finish.
+fn run(config: Config) -> Report {
+    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+    assert_eq!((report.finished, &report.violation), (requests, &None), "seed {}", report.seed);
+    report
+}
+
+/// A small instance without images or the other drawn features.
+fn plain_setup() -> Setup {
+    Setup { features: Default::default(), ..Config::small(1).setup }
+}
+
+/// Instances with the defaults of a GPU node.
+fn gpus(instances: usize, cost: &str, block_tokens: u32, jobs: Vec<Job>) -> Config {
+    let cost = CostModel::preset(cost).unwrap().with_block_tokens(block_tokens);
+    let schedule = SchedulerConfig { move_blocks: 1, ..SchedulerConfig::GPU };
+    let setup = Setup { cost, schedule, lend: DEFAULT_LEND, host_blocks: 0, disk_blocks: 0, ..plain_setup() };
+    Config::new(1, instances, setup, jobs)
+}
