@@ -281,28 +281,6 @@ fn smollm2_matches_llama_cpp_except_at_near_ties() {
 }
 
 #[test]
-fn smollm2_fast_math_matches_float32_except_at_near_ties() {
-    let files = distkv_model::load::open(&crate::common::smollm2::path()).unwrap();
-    for nodes in [&[512][..], &[64, 64, 64, 64]] {
-        let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
-        // Planned moves happen at a step that depends on timing, which would change the rounding from run to run.
-        // `dist::moves` tests them in exact arithmetic.
-        (setup.threads, setup.math, setup.move_blocks) = (2, Math::Fast, 0);
-        let cluster = setup.start(&files);
-        let (mut same, mut all) = (0, 0);
-        for greedy in crate::common::smollm2::golden().greedy {
-            let found = tokens(cluster.submit(greedy.ids.clone(), greedy.float32.len(), false));
-            let (common, end) =
-                greedy.common(&found, &files.config.eos).unwrap_or_else(|e| panic!("on {nodes:?}: {e}"));
-            same += common;
-            all += end;
-        }
-        assert!(2 * same > all, "on {nodes:?} only {same} tokens of {all} match before divergence");
-        cluster.stop();
-    }
-}
-
-#[test]
 fn batch_invariant_output_is_identical_under_load() {
     let setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[]);
     let setup = Setup { threads: 2, math: Math::Fast, batch_invariant: true, ..setup };
@@ -320,4 +298,30 @@ fn batch_invariant_output_is_identical_under_load() {
     let setup = Setup { math: Math::Exact, ..setup };
     assert_eq!(crowd.others(&setup, &files), [0; 3]);
     assert_ne!(crowd.others(&Setup { batch_invariant: false, ..setup }, &files), [0; 3], "vacuous test");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn smollm2_fast_math_matches_float32_except_at_near_ties() {
+        let files = distkv_model::load::open(&crate::common::smollm2::path()).unwrap();
+        for nodes in [&[512][..], &[64, 64, 64, 64]] {
+            let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
+            // Planned moves happen at a step that depends on timing, which would change the rounding from run to run.
+            // `dist::moves` tests them in exact arithmetic.
+            (setup.threads, setup.math, setup.move_blocks) = (2, Math::Fast, 0);
+            let cluster = setup.start(&files);
+            let (mut same, mut all) = (0, 0);
+            for greedy in crate::common::smollm2::golden().greedy {
+                let found = tokens(cluster.submit(greedy.ids.clone(), greedy.float32.len(), false));
+                let (common, end) =
+                    greedy.common(&found, &files.config.eos).unwrap_or_else(|e| panic!("on {nodes:?}: {e}"));
+                same += common;
+                all += end;
+            }
+            assert!(2 * same > all, "on {nodes:?} only {same} tokens of {all} match before divergence");
+            cluster.stop();
+        }
+    }
 }

@@ -26,7 +26,6 @@ const FOREIGN_OPTIONS: &[&str] = &[
     "netns",
     "profile",
     "release",
-    "split",
     "tokens",
 ];
 

@@ -137,13 +137,6 @@ fn attention_with_wide_heads_fits_99_kib_of_shared_memory() {
     check_capability("89", "attention --models fused");
 }
 
-/// The driver has no batched copies and no `cuFuncLoad`, and cuBLASLt is `libcublasLt.so.12`.
-#[test]
-fn the_functions_of_cuda_12_suffice() {
-    let output = check_in(&libraries(AMPERE).join("cuda12"), &[], "copies copy_rates --models llama2-mha");
-    assert_eq!(output.matches("or newer batches the copies").count(), 1, "{output}");
-}
-
 /// Its batch call has another name and signature than in CUDA 13.
 #[test]
 fn a_driver_for_cuda_12_8_batches_copies() {
@@ -373,26 +366,6 @@ fn releasing_sliding_windows_is_opt_in_and_fits_a_longer_context() {
     let kept = generate("256", &[]).unwrap();
     assert!(generate("128", &[]).is_err_and(|stderr| stderr.contains("128")));
     assert_eq!(generate("128", &["--sliding-window-kv", "release"]), Ok(kept));
-}
-
-/// Hopper loads expert weights with TMA from GPU memory, and with ordinary loads from host memory.
-#[test]
-fn tma_is_not_used_for_experts_in_host_memory() {
-    let folder = tempfile::tempdir().unwrap();
-    let model = moe_model(folder.path(), json!({"num_hidden_layers": 2}));
-    let generate = |flags: &[&str]| {
-        let (mut command, prompt) = (distkv(), "a b ".repeat(45));
-        command.args(["generate", "--device", "cuda:0", "--max-tokens", "4", "--ignore-eos", "--chunk-tokens", "256"]);
-        command.args(["--max-sequences", "2", "--kv-tokens-per-node", "512", "--prompt", &prompt, "--model"]);
-        command.arg(&model).args(flags).env("LD_LIBRARY_PATH", libraries(HOPPER)).env("FAKE_CUDA_TRACE", "1");
-        let output = command.output().unwrap();
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{stderr}");
-        (output.stdout, stderr.contains("experts_many_"))
-    };
-    let (text, used_tma) = generate(&[]);
-    assert!(used_tma);
-    assert_eq!(generate(&["--host-experts", "all"]), (text, false));
 }
 
 fn complete(server: &Server, body: &Value) -> impl Read {
@@ -625,5 +598,41 @@ mod long {
     #[test]
     fn rdma_works_where_writes_need_a_flush() {
         check_rdma(&[("FAKE_CUDA_FLUSHED", "1")]);
+    }
+
+    /// The driver has no batched copies and no `cuFuncLoad`, and cuBLASLt is `libcublasLt.so.12`.
+    #[test]
+    fn the_functions_of_cuda_12_suffice() {
+        let output = check_in(&libraries(AMPERE).join("cuda12"), &[], "copies copy_rates --models llama2-mha");
+        assert_eq!(output.matches("or newer batches the copies").count(), 1, "{output}");
+    }
+
+    /// Hopper loads expert weights with TMA from GPU memory, and with ordinary loads from host memory.
+    #[test]
+    fn tma_is_not_used_for_experts_in_host_memory() {
+        let folder = tempfile::tempdir().unwrap();
+        let model = moe_model(folder.path(), json!({"num_hidden_layers": 2}));
+        let generate = |flags: &[&str]| {
+            let (mut command, prompt) = (distkv(), "a b ".repeat(45));
+            command.args([
+                "generate",
+                "--device",
+                "cuda:0",
+                "--max-tokens",
+                "4",
+                "--ignore-eos",
+                "--chunk-tokens",
+                "256",
+            ]);
+            command.args(["--max-sequences", "2", "--kv-tokens-per-node", "512", "--prompt", &prompt, "--model"]);
+            command.arg(&model).args(flags).env("LD_LIBRARY_PATH", libraries(HOPPER)).env("FAKE_CUDA_TRACE", "1");
+            let output = command.output().unwrap();
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(output.status.success(), "{stderr}");
+            (output.stdout, stderr.contains("experts_many_"))
+        };
+        let (text, used_tma) = generate(&[]);
+        assert!(used_tma);
+        assert_eq!(generate(&["--host-experts", "all"]), (text, false));
     }
 }

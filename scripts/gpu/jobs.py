@@ -51,8 +51,8 @@ def check(settings: Settings, name: str) -> Job:
     return Job(f"check-{name}", [settings.gpu_check(name)], estimate_s, 2 * estimate_s + 90, slots, needs)
 
 
-def checks(settings: Settings, names: Sequence[str]) -> list[Job]:
-    """`names` are all checks of `gpu_check`."""
+def checks(settings: Settings, names: Sequence[str]) -> tuple[list[Job], list[Job]]:
+    """The checks that are unproven, and the rest. `names` are all checks of `gpu_check`."""
     if unknown := {*UNPROVEN.split(), *ALONE.split(), *SLOW.split()} - set(names):
         raise ValueError(f"gpu_check has no checks {sorted(unknown)}")
     published = [
@@ -64,7 +64,7 @@ def checks(settings: Settings, names: Sequence[str]) -> list[Job]:
     ]
     rest = [check(settings, name) for name in names if name not in UNPROVEN.split()]
     rest.sort(key=lambda job: (job.slots, -job.estimate_s))
-    return [*(check(settings, name) for name in UNPROVEN.split()), *published, *rest]
+    return [*(check(settings, name) for name in UNPROVEN.split()), *published], rest
 
 
 def serving(
@@ -95,9 +95,9 @@ def current_models(settings: Settings) -> list[Job]:
 
     return [
         *compare("qwen3-30b-a3b-int4", f"--kinds {settings.size('64', '2')}", is_4_bit=True),
+        *compare("qwen3.5-9b"),
         *compare("gpt-oss-120b-12-layers", is_4_bit=True),
         *compare("qwen3-30b-a3b-fp8"),
-        *compare("qwen3.5-9b"),
     ]
 
 
@@ -206,10 +206,11 @@ def further_serving(settings: Settings) -> list[Job]:
 def table(settings: Settings, check_names: Sequence[str]) -> list[tuple[Job, bool]]:
     """All jobs, and for each whether it is a benchmark."""
     machine = Job("machine", ['"$DISTKV_BIN" doctor', 'df -h "$TMPDIR"'], 2, 60)
+    unproven, proven = checks(settings, check_names)
     groups = [
-        ([machine, *checks(settings, check_names)], False),
+        ([machine, *unproven], False),
         (current_models(settings), True),
-        (whole_nodes(settings), False),
+        (whole_nodes(settings) + proven, False),
         (kernel_benchmarks(settings) + further_serving(settings), True),
         (instrumented_checks(settings), False),
     ]

@@ -1,6 +1,6 @@
 //! `distkv run`: interactive chat in the terminal.
 
-use std::io::{BufRead, IsTerminal};
+use std::io::IsTerminal;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -138,16 +138,22 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Opti
     });
     let begin = || system.map(|text| json!({"role": "system", "content": text})).into_iter().collect::<Vec<_>>();
     let mut messages = begin();
+    let mut lines = text_file::lines(std::io::stdin().lock());
     loop {
         eprint!("{prompt}");
-        let mut line = Vec::new();
-        if std::io::stdin().lock().read_until(b'\n', &mut line).context("cannot read stdin")? == 0 {
-            if terminal {
-                eprintln!();
+        let input = match lines.next() {
+            Some(Err(error)) if terminal && error.kind() == std::io::ErrorKind::InvalidData => {
+                status_line(format_args!("the line is not UTF-8 text; check the terminal's encoding"));
+                continue;
             }
-            return Ok(());
-        }
-        let input = text_file::decode(&line).context("cannot read stdin")?;
+            Some(line) => line.context("cannot read stdin")?,
+            None => {
+                if terminal {
+                    eprintln!();
+                }
+                return Ok(());
+            }
+        };
         match input.trim() {
             "" => continue,
             "/clear" => {

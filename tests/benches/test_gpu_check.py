@@ -15,7 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "scripts"))
-from gpu.jobs import Settings, table
+from gpu.jobs import Settings, current_models, table
 from gpu.pack import SOURCES
 from gpu.parts import cut, restore
 from gpu.results import Results
@@ -49,13 +49,15 @@ class Schedule(unittest.TestCase):
         self.assertIn("62 GiB", obstacle(Job("", [], 1, 1, disk_gib=62), MACHINE, 60) or "")
         self.assertIn("--minutes", obstacle(Job("", [], 61, 90), MACHINE, 60) or "")
 
-    def test_every_check_precedes_the_benchmarks_and_every_script_is_packed(self) -> None:
+    def test_the_default_budget_reaches_each_current_model_and_every_script_is_packed(self) -> None:
         checks = re.findall(r'^    \("(\w+)", \w+::\w+\),$', (ROOT / "tests/gpu/check.rs").read_text(), re.MULTILINE)
-        rows = table(Settings("cuda:0", 20, is_tiny=False), checks)
+        settings = Settings("cuda:0", 20, is_tiny=False)
+        rows = table(settings, checks)
         names = [job.name for job, _ in rows]
         self.assertEqual(len(set(names)), len(names))
-        first_benchmark = next(index for index, (_, is_benchmark) in enumerate(rows) if is_benchmark)
-        self.assertLessEqual({f"check-{name}" for name in checks}, set(names[:first_benchmark]))
+        self.assertLessEqual({f"check-{name}" for name in checks}, set(names))
+        last = max(names.index(job.name) for job in current_models(settings) if job.name.startswith("serve-"))
+        self.assertLess(sum(job.estimate_s * job.slots / SLOTS for job, _ in rows[: last + 1]), 25 * 60)
         commands = "\n".join(command for job, _ in rows for command in job.commands)
         subprocess.run(["bash", "-n"], input=commands, text=True, check=True)
         for script in set(re.findall(r"\b(?:scripts|benches|tests)/[\w./-]+", commands)):

@@ -36,24 +36,6 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
 }
 
 #[test]
-fn ranks_and_borrowed_windows_give_the_drafts_of_one_device() {
-    const KEEP: &[&str] = &["--sliding-window-kv", "keep"];
-    for (model, layouts) in [("gemma4-moe", [TWO_BY_TWO, KEEP]), ("gemma4-e", [DIVIDED, KEEP])] {
-        let (dir, request) = (narrow_golden(model, 1), request(1, 400, 100));
-        let (expected, assistant) = (run(&assisted(dir.path(), &[]), &request), assistant_of(dir.path()));
-        assert!(expected.1.1 > 5, "{model}: {expected:?}");
-        for layout in layouts {
-            assert_eq!(run(&assisted(dir.path(), layout), &request), expected, "{model} {layout:?}");
-            let (cluster, args) =
-                (name(), [&["--assistant-model", assistant.to_str().unwrap()], ALWAYS, layout].concat());
-            let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "64MiB"]);
-            let (tokens, (_, accepted)) = run(&Node::start(dir.path(), &cluster, 128, Some(&lender), &args), &request);
-            assert!(tokens == expected.0 && accepted > 5, "{model} {layout:?} with borrowed KV: {tokens}, {accepted}");
-        }
-    }
-}
-
-#[test]
 fn an_update_keeps_the_assistant() {
     let ([old, new], request) = ([1, 2].map(|seed| narrow_golden("gemma4-e", seed)), request(1, 9, 80));
     add_assistant(new.path(), &assistant_config("gemma4-e"), 2);
@@ -107,4 +89,30 @@ fn a_listed_model_whose_assistant_is_missing_is_left_out() {
     let node = Node::serve(&name(), None, &["--config", list.path().to_str().unwrap()]);
     assert!(run(&node, &request(1, 5, 3)).1.0 > 0);
     assert!(node.log().contains("entry 2") && node.log().contains("--assistant-model"), "{}", node.log());
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn ranks_and_borrowed_windows_give_the_drafts_of_one_device() {
+        const KEEP: &[&str] = &["--sliding-window-kv", "keep"];
+        for (model, layouts) in [("gemma4-moe", [TWO_BY_TWO, KEEP]), ("gemma4-e", [DIVIDED, KEEP])] {
+            let (dir, request) = (narrow_golden(model, 1), request(1, 400, 100));
+            let (expected, assistant) = (run(&assisted(dir.path(), &[]), &request), assistant_of(dir.path()));
+            assert!(expected.1.1 > 5, "{model}: {expected:?}");
+            for layout in layouts {
+                assert_eq!(run(&assisted(dir.path(), layout), &request), expected, "{model} {layout:?}");
+                let (cluster, args) =
+                    (name(), [&["--assistant-model", assistant.to_str().unwrap()], ALWAYS, layout].concat());
+                let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "64MiB"]);
+                let (tokens, (_, accepted)) =
+                    run(&Node::start(dir.path(), &cluster, 128, Some(&lender), &args), &request);
+                assert!(
+                    tokens == expected.0 && accepted > 5,
+                    "{model} {layout:?} with borrowed KV: {tokens}, {accepted}"
+                );
+            }
+        }
+    }
 }

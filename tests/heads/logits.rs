@@ -342,25 +342,30 @@ fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_pla
     }
 }
 
-#[test]
-fn drafts_after_a_preemption_equal_those_of_a_plain_run() {
-    for name in ["glm4-moe", "qwen3.5", "gemma4-moe"] {
-        let dir = narrow_golden(name, 1);
-        let (files, prompts) = (open(dir.path()), Vec::from_iter((0..8).map(|seed| prompt(seed, 20 + seed as usize))));
-        let (plain, node) = (Drafting::plain(&files), Drafting::start(&setup(&[512]), &files));
-        // The engine waits for this lock, so all requests arrive before the first has ended.
-        let paused = node.cluster.logits.lock().unwrap();
-        let streams: Vec<_> = prompts.iter().map(|prompt| node.sample(prompt, 120)).collect();
-        drop(paused);
-        let outputs: Vec<_> = streams.into_iter().map(tokens).collect();
-        let compared = prompts.iter().zip(outputs).zip(node.take()).map(|((prompt, output), mut drafts)| {
-            // A wrong entry in the head's KV would show in all later drafts.
-            drafts.retain(|length, _| *length > prompt.len() + 60);
-            plain.assert_plain(&[&prompt[..], &output].concat(), &drafts, name)
-        });
-        assert!(compared.sum::<usize>() > 60, "{name}");
-        node.cluster.assert_all_returned();
-        assert!(node.cluster.node.stats().counters.preemptions > 0, "{name}");
-        [plain, node].into_iter().for_each(Drafting::stop);
+mod long {
+    use super::*;
+
+    #[test]
+    fn drafts_after_a_preemption_equal_those_of_a_plain_run() {
+        for name in ["glm4-moe", "qwen3.5", "gemma4-moe"] {
+            let dir = narrow_golden(name, 1);
+            let (files, prompts) =
+                (open(dir.path()), Vec::from_iter((0..8).map(|seed| prompt(seed, 20 + seed as usize))));
+            let (plain, node) = (Drafting::plain(&files), Drafting::start(&setup(&[512]), &files));
+            // The engine waits for this lock, so all requests arrive before the first has ended.
+            let paused = node.cluster.logits.lock().unwrap();
+            let streams: Vec<_> = prompts.iter().map(|prompt| node.sample(prompt, 120)).collect();
+            drop(paused);
+            let outputs: Vec<_> = streams.into_iter().map(tokens).collect();
+            let compared = prompts.iter().zip(outputs).zip(node.take()).map(|((prompt, output), mut drafts)| {
+                // A wrong entry in the head's KV would show in all later drafts.
+                drafts.retain(|length, _| *length > prompt.len() + 60);
+                plain.assert_plain(&[&prompt[..], &output].concat(), &drafts, name)
+            });
+            assert!(compared.sum::<usize>() > 60, "{name}");
+            node.cluster.assert_all_returned();
+            assert!(node.cluster.node.stats().counters.preemptions > 0, "{name}");
+            [plain, node].into_iter().for_each(Drafting::stop);
+        }
     }
 }

@@ -158,7 +158,7 @@ fn damaged_files_are_replaced_and_edited_settings_are_kept() {
         assert_cache_equals_hub(&setup);
         fs::remove_file(setup.cached(WEIGHTS)).unwrap();
     }
-    let edited = [&config[..], b"\n\n"].concat();
+    let edited = ["\u{feff}".as_bytes(), &config, b"\r\n"].concat();
     fs::write(setup.cached("config.json"), &edited).unwrap();
     let output = setup.download().output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("config.json differs from the published file"));

@@ -264,7 +264,7 @@ fn a_stream_with_two_choices_is_continued_when_its_runner_dies_freezes_or_drains
         (choices, events.last().unwrap()["usage"]["completion_tokens"].clone())
     };
     let mut expected = None;
-    for signal in crate::common::variants(&[Signal::TERM], &[Signal::KILL, Signal::STOP]) {
+    for signal in crate::common::variants(&[Signal::KILL], &[Signal::TERM, Signal::STOP]) {
         let (seen, survivor, _case) = interrupted("/v1/completions", &body, signal);
         assert!(seen.iter().all(|event| event["id"] == seen[0]["id"] && event["created"] == seen[0]["created"]));
         let expected = expected

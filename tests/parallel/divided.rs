@@ -111,14 +111,18 @@ fn traffic(shape: &str, layers: usize) -> f64 {
     1e3 * figure.unwrap_or_else(|| panic!("{report}")).parse::<f64>().unwrap()
 }
 
-/// `docs/results/ranks.md` derives the least.
-#[test]
-fn deepseek_sends_little_more_than_its_layout_needs() {
-    let (residual, queries, lse, values, selection) = (7168.0, 128.0 * 192.0, 128.0, 128.0 * 128.0, 2.0 * 2048.0);
-    for (shape, selections) in [("deepseek-v3", 0.0), ("deepseek-v3.2", 7.0 * selection)] {
-        // The embedding and two blocks are all-reduced. CPUs send f32.
-        let least = 2.0 * 4.0 * (7.0 / 8.0 * (3.0 * 2.0 * residual + queries + lse + values) + selections);
-        let ratio = traffic(shape, 1) / least;
-        assert!((1.0..1.1).contains(&ratio), "{shape}: {ratio}");
+mod long {
+    use super::*;
+
+    /// `docs/results/ranks.md` derives the least.
+    #[test]
+    fn deepseek_sends_little_more_than_its_layout_needs() {
+        let (residual, queries, lse, values, selection) = (7168.0, 128.0 * 192.0, 128.0, 128.0 * 128.0, 2.0 * 2048.0);
+        for (shape, selections) in [("deepseek-v3", 0.0), ("deepseek-v3.2", 7.0 * selection)] {
+            // The embedding and two blocks are all-reduced. CPUs send f32.
+            let least = 2.0 * 4.0 * (7.0 / 8.0 * (3.0 * 2.0 * residual + queries + lse + values) + selections);
+            let ratio = traffic(shape, 1) / least;
+            assert!((1.0..1.1).contains(&ratio), "{shape}: {ratio}");
+        }
     }
 }

@@ -230,7 +230,11 @@ fn requests_survive_the_death_of_a_rank_of_their_creditor() {
     }
 }
 
-#[test]
-fn requests_survive_a_rank_of_their_creditor_that_hangs() {
-    survives(TWO_BY_TWO, |creditor| kill_process(pids(creditor)[2], Signal::STOP).unwrap());
+mod long {
+    use super::*;
+
+    #[test]
+    fn requests_survive_a_rank_of_their_creditor_that_hangs() {
+        survives(TWO_BY_TWO, |creditor| kill_process(pids(creditor)[2], Signal::STOP).unwrap());
+    }
 }

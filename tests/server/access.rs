@@ -46,7 +46,12 @@ fn cors_allows_localhost_and_configured_origins() {
 fn a_tls_server_rejects_plaintext_requests() {
     let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/server/tls").join(name);
     assert!(tls_acceptor(&file("key.pem"), &file("key.pem")).is_err());
-    let acceptor = tls_acceptor(&file("cert.pem"), &file("key.pem")).unwrap();
+    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| {
+        let (text, saved) = (std::fs::read_to_string(file(name)).unwrap(), tempfile::NamedTempFile::new().unwrap());
+        std::fs::write(&saved, format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
+        saved
+    });
+    let acceptor = tls_acceptor(certificate.path(), key.path()).unwrap();
     let mut server = Server::with_tls(toy::state(Some(fixed_model("hello"))), acceptor);
 
     let mut roots = RootCertStore::empty();

@@ -114,12 +114,6 @@ fn openai_client_gets_structured_output_and_tool_calls() {
 }
 
 #[test]
-#[ignore = "needs python3 with tests/openai/requirements.txt; DISTKV_PYTHON selects the interpreter"]
-fn client_frameworks_work_unmodified() {
-    run_suite("test_clients.py");
-}
-
-#[test]
 fn a_completion_that_fills_the_kv_cache_ends_with_length() {
     let real = RealServer::start(128);
     for max_tokens in [Value::Null, json!(4096)] {
@@ -278,4 +272,14 @@ fn request_chat_templates_are_rejected_unless_trusted() {
     let body = json!({"messages": [{"role": "user", "content": "a"}], "chat_template": "{{ messages }}"});
     let reply = real.server.as_ref().unwrap().post("/v1/chat/completions", &body);
     assert_eq!((reply.status, reply.json()["error"]["param"].as_str()), (400, Some("chat_template")));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs python3 with tests/openai/requirements.txt; DISTKV_PYTHON selects the interpreter"]
+    fn client_frameworks_work_unmodified() {
+        run_suite("test_clients.py");
+    }
 }

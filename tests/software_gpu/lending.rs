@@ -75,7 +75,11 @@ fn launching_ahead_changes_no_token() {
     assert!(check_with(AMPERE, &env, "ahead_tokens --models llama2-mha").contains("[Tcp, Verbs]"));
 }
 
-#[test]
-fn a_context_spans_four_engines_and_host_memory() {
-    check(AMPERE, "longest --models fused");
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_context_spans_four_engines_and_host_memory() {
+        check(AMPERE, "longest --models fused");
+    }
 }

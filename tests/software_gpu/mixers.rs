@@ -87,20 +87,6 @@ fn compressed_attention_matches_the_reference() {
     check(AMPERE, "goldens --models deepseek-v4");
 }
 
-/// The heads are as large as the published ones, and do not fill the last thread block.
-#[test]
-fn the_self_test_passes_with_compressed_attention_and_hash_routing() {
-    let folder = tempfile::tempdir().unwrap();
-    let fields = json!({"num_hidden_layers": 3, "head_dim": 512, "num_attention_heads": 6, "o_groups": 2});
-    succeeds(generate(&golden(folder.path(), "deepseek-v4", fields), "a").args(["--kv-dtype", "fp8"]));
-}
-
-#[test]
-fn the_self_test_passes_with_index_keys_in_fp8() {
-    let folder = tempfile::tempdir().unwrap();
-    succeeds(generate(&golden(folder.path(), "glm5-next", json!({})), "a").args(["--kv-dtype", "fp8"]));
-}
-
 #[test]
 fn kernels_are_self_tested_on_hopper_too() {
     let folder = tempfile::tempdir().unwrap();
@@ -186,5 +172,19 @@ mod long {
     #[test]
     fn f16_and_fp8_kv_match_the_reference() {
         check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4,qwen4-exp,glm5-next,mistral-large4,deepseek-v4");
+    }
+
+    /// The heads are as large as the published ones, and do not fill the last thread block.
+    #[test]
+    fn the_self_test_passes_with_compressed_attention_and_hash_routing() {
+        let folder = tempfile::tempdir().unwrap();
+        let fields = json!({"num_hidden_layers": 3, "head_dim": 512, "num_attention_heads": 6, "o_groups": 2});
+        succeeds(generate(&golden(folder.path(), "deepseek-v4", fields), "a").args(["--kv-dtype", "fp8"]));
+    }
+
+    #[test]
+    fn the_self_test_passes_with_index_keys_in_fp8() {
+        let folder = tempfile::tempdir().unwrap();
+        succeeds(generate(&golden(folder.path(), "glm5-next", json!({})), "a").args(["--kv-dtype", "fp8"]));
     }
 }

@@ -182,18 +182,6 @@ fn mamba_heads_of_80_answer_by_default() {
     assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.2), "{found:?} instead of {expected:?}");
 }
 
-#[test]
-fn two_ranks_start_by_default_and_check_nccl_once() {
-    let machine = Machine::new(AMPERE, model);
-    let server = Server::start(machine.serve("-tp 2"));
-    assert_on(&server, &[Feature::Kernels, Feature::Graphs, Feature::Speculation, Feature::Nccl]);
-    ask(&server, 0, 20);
-    drop(server);
-    let again = Server::start(machine.serve("-tp 2"));
-    assert!(!again.said.contains(CHECKING), "{}", again.said);
-    assert_on(&again, &[Feature::Nccl]);
-}
-
 /// The variables that plant a fault, each with what its verdict says.
 const FAULTS: [(&str, &str); 3] =
     [("FAKE_CUDA_WRONG", ""), ("FAKE_CUDA_HANG", "did not end in 2 s"), ("FAKE_CUDA_CRASH", "")];
@@ -284,19 +272,6 @@ fn a_prediction_head_is_checked_and_a_faulty_one_is_not_loaded() {
 }
 
 #[test]
-fn an_assistant_is_checked() {
-    let features = [Feature::Graphs, Feature::Speculation, Feature::PredictionHead];
-    let machine = Machine::new(AMPERE, |folder| golden(folder, "gemma4-e", json!({})));
-    let (mut serve, dir) = (machine.serve_with(&features), crate::heads::assistant_of(&machine.model));
-    crate::heads::add_assistant(&machine.model, &crate::heads::assistant_config("gemma4-e"), 1);
-    serve.args(["--always-speculate", "--assistant-model"]).arg(dir);
-    let server = Server::start(serve);
-    assert_on(&server, &features);
-    ask(&server, 0, 20);
-    assert!(counts_of(&server).0 > 0);
-}
-
-#[test]
 fn a_timeout_is_not_kept() {
     let (machine, features) = (Machine::new(AMPERE, model), [Feature::Graphs]);
     drop(Server::start(machine.serve_with(&[])));
@@ -314,21 +289,6 @@ fn a_lack_of_memory_is_not_kept() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stderr.contains("`copies` did not pass its check"), "{stderr}");
     assert_on(&Server::start(machine.serve_with(&features)), &features);
-}
-
-#[test]
-fn a_timing_on_one_core_does_not_count_for_processes_with_more() {
-    let machine = Machine::new(AMPERE, model);
-    let checks = || Server::start(machine.serve_with(&[Feature::SharedPrefixes])).said.contains(CHECKING);
-    let all = rustix::thread::sched_getaffinity(None).unwrap();
-    assert!(all.count() > 1, "this test needs two cores");
-    let mut one = rustix::thread::CpuSet::new();
-    one.set(rustix::thread::sched_getcpu());
-    // A process inherits the cores of the thread that starts it.
-    rustix::thread::sched_setaffinity(None, &one).unwrap();
-    assert_eq!([checks(), checks()], [true, false]);
-    rustix::thread::sched_setaffinity(None, &all).unwrap();
-    assert_eq!([checks(), checks()], [true, false]);
 }
 
 #[test]
@@ -378,12 +338,6 @@ fn released_windows_are_checked_if_an_option_asks_for_them() {
 }
 
 #[test]
-fn a_sparse_model_passes_a_check_of_lending_although_its_index_keys_stay_in_a_small_pool() {
-    let machine = Machine::new(AMPERE, |folder| golden(folder, "deepseek-v3.2", json!({})));
-    assert_on(&Server::start(machine.serve_with(&[Feature::SplitSteps])), &[Feature::SplitSteps]);
-}
-
-#[test]
 fn an_option_overrides_a_verdict() {
     let machine = Machine::new(AMPERE, model);
     let start = |options: &[&str]| {
@@ -395,20 +349,6 @@ fn an_option_overrides_a_verdict() {
     assert!(status(&plain, Feature::Copies)["on"] == false && !plain.said.contains("(host tier"), "{}", plain.said);
     let forced = start(&["--host-kv-memory", "1MiB"]);
     assert!(forced.said.contains("may give wrong results") && forced.said.contains("(host tier"), "{}", forced.said);
-}
-
-#[test]
-fn a_default_host_tier_that_cannot_be_pinned_is_skipped() {
-    let machine = Machine::new(AMPERE, model);
-    let serve = || {
-        machine.serve("--kv-memory 16MiB --max-sequences 2 --chunk-tokens 32 --disable-gpu-features direct-exchanges,overlapped-transfers,split-steps,shared-prompts")
-    };
-    assert!(Server::start(serve()).said.contains("(host tier, 256.0 MiB)"));
-    let mut limited = serve();
-    limited.env("FAKE_CUDA_PINNED_MIB", "250");
-    let server = Server::start(limited);
-    assert!(server.said.contains("has no host tier") && !server.said.contains("(host tier"), "{}", server.said);
-    ask(&server, 0, 20);
 }
 
 #[test]
@@ -538,6 +478,66 @@ mod long {
     fn the_chunked_delta_rule_falls_back() {
         let machine = Machine::new(AMPERE, |folder| golden(folder, "qwen3.5", json!({})));
         assert_falls_back(&machine, &[Feature::ChunkedDelta], "delta_chunk_scan");
+    }
+
+    #[test]
+    fn two_ranks_start_by_default_and_check_nccl_once() {
+        let machine = Machine::new(AMPERE, model);
+        let server = Server::start(machine.serve("-tp 2"));
+        assert_on(&server, &[Feature::Kernels, Feature::Graphs, Feature::Speculation, Feature::Nccl]);
+        ask(&server, 0, 20);
+        drop(server);
+        let again = Server::start(machine.serve("-tp 2"));
+        assert!(!again.said.contains(CHECKING), "{}", again.said);
+        assert_on(&again, &[Feature::Nccl]);
+    }
+
+    #[test]
+    fn an_assistant_is_checked() {
+        let features = [Feature::Graphs, Feature::Speculation, Feature::PredictionHead];
+        let machine = Machine::new(AMPERE, |folder| golden(folder, "gemma4-e", json!({})));
+        let (mut serve, dir) = (machine.serve_with(&features), crate::heads::assistant_of(&machine.model));
+        crate::heads::add_assistant(&machine.model, &crate::heads::assistant_config("gemma4-e"), 1);
+        serve.args(["--always-speculate", "--assistant-model"]).arg(dir);
+        let server = Server::start(serve);
+        assert_on(&server, &features);
+        ask(&server, 0, 20);
+        assert!(counts_of(&server).0 > 0);
+    }
+
+    #[test]
+    fn a_timing_on_one_core_does_not_count_for_processes_with_more() {
+        let machine = Machine::new(AMPERE, model);
+        let checks = || Server::start(machine.serve_with(&[Feature::SharedPrefixes])).said.contains(CHECKING);
+        let all = rustix::thread::sched_getaffinity(None).unwrap();
+        assert!(all.count() > 1, "this test needs two cores");
+        let mut one = rustix::thread::CpuSet::new();
+        one.set(rustix::thread::sched_getcpu());
+        // A process inherits the cores of the thread that starts it.
+        rustix::thread::sched_setaffinity(None, &one).unwrap();
+        assert_eq!([checks(), checks()], [true, false]);
+        rustix::thread::sched_setaffinity(None, &all).unwrap();
+        assert_eq!([checks(), checks()], [true, false]);
+    }
+
+    #[test]
+    fn a_sparse_model_passes_a_check_of_lending_although_its_index_keys_stay_in_a_small_pool() {
+        let machine = Machine::new(AMPERE, |folder| golden(folder, "deepseek-v3.2", json!({})));
+        assert_on(&Server::start(machine.serve_with(&[Feature::SplitSteps])), &[Feature::SplitSteps]);
+    }
+
+    #[test]
+    fn a_default_host_tier_that_cannot_be_pinned_is_skipped() {
+        let machine = Machine::new(AMPERE, model);
+        let serve = || {
+            machine.serve("--kv-memory 16MiB --max-sequences 2 --chunk-tokens 32 --disable-gpu-features direct-exchanges,overlapped-transfers,split-steps,shared-prompts")
+        };
+        assert!(Server::start(serve()).said.contains("(host tier, 256.0 MiB)"));
+        let mut limited = serve();
+        limited.env("FAKE_CUDA_PINNED_MIB", "250");
+        let server = Server::start(limited);
+        assert!(server.said.contains("has no host tier") && !server.said.contains("(host tier"), "{}", server.said);
+        ask(&server, 0, 20);
     }
 }
 

@@ -120,13 +120,6 @@ fn the_kernels_of_a_rank_match_the_cpu() {
     check(AMPERE, "rank_kernels --models qwen3-moe");
 }
 
-/// Each rank has one head, and some rows select none of its keys.
-#[test]
-fn a_rank_of_a_sparse_model_raises_no_false_alarm() {
-    check(AMPERE, "rank_kernels --models deepseek-v3.2,glm5-next,mistral-large4");
-    check(HOPPER, "rank_kernels --models glm5-next");
-}
-
 /// Exhaustive variants of the tests above, for `scripts/test --long`.
 mod long {
     use super::*;
@@ -172,5 +165,12 @@ mod long {
         let model = synth(folder.path(), "int4");
         assert_covers(&model, &[]);
         assert_each_is_blamed(&model, &[], &["packed_few", "widen_packed"]);
+    }
+
+    /// Each rank has one head, and some rows select none of its keys.
+    #[test]
+    fn a_rank_of_a_sparse_model_raises_no_false_alarm() {
+        check(AMPERE, "rank_kernels --models deepseek-v3.2,glm5-next,mistral-large4");
+        check(HOPPER, "rank_kernels --models glm5-next");
     }
 }

@@ -78,13 +78,6 @@ fn an_old_nccl_is_refused() {
 }
 
 #[test]
-fn the_check_of_nccl_passes_with_a_version_that_hangs_in_non_blocking_mode() {
-    for variable in crate::common::variants(&[("FAKE_NCCL_VERSION", "22602")], &[("NCCL_COMM_BLOCKING", "0")]) {
-        check_with(AMPERE, &[variable], "collectives");
-    }
-}
-
-#[test]
 fn the_check_of_nccl_finds_a_wrong_result_and_a_crash() {
     let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("gpu_check");
     for (fault, message) in [("FAKE_CUDA_WRONG", "NCCL gave a wrong result"), ("FAKE_CUDA_CRASH", "FAILED")] {
@@ -226,24 +219,6 @@ fn latents_are_divided_by_tokens_locally_and_at_a_creditor() {
 }
 
 #[test]
-fn four_gpus_divide_the_tokens_of_two_kv_heads_also_at_a_lender_and_on_a_disk() {
-    let ((_, model), name, layout) = (crate::parallel::golden("llama-biases"), name(), "-tp 4 -dcp 2");
-    let (check, disk) = (checker(model.path()), tempfile::tempdir().unwrap());
-    let lender = node(model.path(), &name, None, "--kv-tokens 2048");
-    let debtor = node(model.path(), &name, Some(&lender), &format!("{layout} --kv-tokens 64"));
-    check(&debtor);
-    assert!(cluster(&debtor)["exchange_us"].as_object().is_some_and(|stages| !stages.is_empty()));
-    assert_eq!(cluster(&debtor)["recovery"]["recoveries"], 0);
-    drop((debtor, lender));
-    for expected in [0, 128] {
-        let mut server =
-            node(model.path(), &name, None, &format!("{layout} --kv-tokens 512 --kv-disk {}", disk.path().display()));
-        check(&server);
-        assert_eq!((hits(&server, "disk"), server.terminate()), (expected, Some(0)));
-    }
-}
-
-#[test]
 fn gpus_divide_the_tokens_of_windows_with_sinks() {
     let (folder, mut config) = (tempfile::tempdir().unwrap(), crate::parallel::golden("gpt-oss").0.config);
     // Every token has all experts, so that rounding selects none. Heads of this size have the tiled kernels.
@@ -311,16 +286,6 @@ fn an_abort_releases_a_rank_whose_peer_hangs() {
     check(AMPERE, "share_failures");
 }
 
-#[test]
-fn a_share_is_benchmarked_alone() {
-    let (folder, mut command) = (tempfile::tempdir().unwrap(), distkv());
-    command.args(["bench", "model", "--device", "cuda:0", "--prefill", "0", "--depth", "0", "--steps", "3"]);
-    command.args(["--tensor-parallel-size", "2"]).arg(model(folder.path()));
-    let output = command.env("LD_LIBRARY_PATH", libraries(AMPERE)).output().unwrap();
-    let [table, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-    assert!(table.contains("one of 2 ranks") && table.contains("of read bandwidth"), "{table}{stderr}");
-}
-
 /// Exhaustive variants of the tests above, for `scripts/test --long`.
 mod long {
     use super::*;
@@ -334,5 +299,44 @@ mod long {
     fn every_format_gives_the_logits_of_one_device() {
         check(AMPERE, "share_formats");
         check(HOPPER, "share_formats");
+    }
+
+    #[test]
+    fn four_gpus_divide_the_tokens_of_two_kv_heads_also_at_a_lender_and_on_a_disk() {
+        let ((_, model), name, layout) = (crate::parallel::golden("llama-biases"), name(), "-tp 4 -dcp 2");
+        let (check, disk) = (checker(model.path()), tempfile::tempdir().unwrap());
+        let lender = node(model.path(), &name, None, "--kv-tokens 2048");
+        let debtor = node(model.path(), &name, Some(&lender), &format!("{layout} --kv-tokens 64"));
+        check(&debtor);
+        assert!(cluster(&debtor)["exchange_us"].as_object().is_some_and(|stages| !stages.is_empty()));
+        assert_eq!(cluster(&debtor)["recovery"]["recoveries"], 0);
+        drop((debtor, lender));
+        for expected in [0, 128] {
+            let mut server = node(
+                model.path(),
+                &name,
+                None,
+                &format!("{layout} --kv-tokens 512 --kv-disk {}", disk.path().display()),
+            );
+            check(&server);
+            assert_eq!((hits(&server, "disk"), server.terminate()), (expected, Some(0)));
+        }
+    }
+
+    #[test]
+    fn a_share_is_benchmarked_alone() {
+        let (folder, mut command) = (tempfile::tempdir().unwrap(), distkv());
+        command.args(["bench", "model", "--device", "cuda:0", "--prefill", "0", "--depth", "0", "--steps", "3"]);
+        command.args(["--tensor-parallel-size", "2"]).arg(model(folder.path()));
+        let output = command.env("LD_LIBRARY_PATH", libraries(AMPERE)).output().unwrap();
+        let [table, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert!(table.contains("one of 2 ranks") && table.contains("of read bandwidth"), "{table}{stderr}");
+    }
+
+    #[test]
+    fn the_check_of_nccl_passes_with_a_version_that_hangs_in_non_blocking_mode() {
+        for variable in crate::common::variants(&[("FAKE_NCCL_VERSION", "22602")], &[("NCCL_COMM_BLOCKING", "0")]) {
+            check_with(AMPERE, &[variable], "collectives");
+        }
     }
 }

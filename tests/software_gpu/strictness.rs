@@ -215,22 +215,6 @@ fn load_from_host_tier(server: &Server) -> bool {
     succeeded
 }
 
-/// A large tier is pinned in pieces of 256 MiB. This one has 2²⁰ − 2 rBlocks of 2 KiB per layer, so that in the second
-/// layer each of the table's eight free lists begins two rBlocks before the end of a piece.
-#[test]
-fn blocks_come_back_from_both_sides_of_an_edge_between_pinned_pieces() {
-    let (folder, bytes) = (tempfile::tempdir().unwrap(), 3 * ((1u64 << 31) - 4096));
-    let flags = ["--host-kv-memory", &bytes.to_string(), "--log", "warn,distkv_cuda::driver=info"];
-    let mut server = node(&model_with(folder.path(), 3, 64), &flags, &[]);
-    if !server.said.contains("pinned host memory") {
-        server.wait_for_line(|line| line.contains("pinned host memory"));
-    }
-    let expected = conversation(&server, 0).unwrap();
-    assert!(load_from_host_tier(&server));
-    let found = conversation(&server, 0).unwrap();
-    assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.05), "{found:?} instead of {expected:?}");
-}
-
 /// The copier's thread reports its copies as finished without waiting for them.
 #[test]
 fn a_missing_wait_for_kv_blocks_is_a_race_with_a_kernel() {
@@ -244,40 +228,6 @@ fn a_missing_wait_for_kv_blocks_is_a_race_with_a_kernel() {
     // A race is reported when the later of its operations runs, and a late copy may outlast the requests.
     let is_race = |line: &str| line.starts_with("software GPU: race: ") && line.contains("a copy of blocks");
     server.wait_for_line(|line| is_race(line) && (line.contains("attention_") || line.contains("decode_")));
-}
-
-/// Blocks move to and from the host tier, to the disk, and to a peer when their node drains.
-#[test]
-fn cached_blocks_move_through_memory_that_was_pinned_before_the_node_was_ready() {
-    let folder = tempfile::tempdir().unwrap();
-    let model = model_with(folder.path(), 2, 64);
-    let start = |name: &str, flags: &[&str]| -> (Server, PathBuf, String) {
-        let log = folder.path().join(name);
-        let server = node(&model, flags, &[LATE_COPIES, ("FAKE_CUDA_PIN_LOG", log.to_str().unwrap())]);
-        let at_start = std::fs::read_to_string(&log).unwrap();
-        assert_eq!(at_start.matches(&format!("pinned {} bytes", 160 << 20)).count(), 1, "the host tier: {at_start}");
-        (server, log, at_start)
-    };
-    let (mut first, first_log, first_start) =
-        start("first", &["--kv-disk", folder.path().join("disk").to_str().unwrap()]);
-    let expected = conversation(&first, 0).unwrap();
-    assert!(load_from_host_tier(&first));
-    conversation(&first, 0).unwrap();
-    let fabric = first.said.split("fabric tcp://").nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
-    let (second, second_log, second_start) = start("second", &["--join", &fabric]);
-    until("the second node's row", || {
-        let is_known = |instance: &&Value| instance["blocks_total"].as_u64().is_some_and(|blocks| blocks > 0);
-        cluster(&first)["instances"].as_array().unwrap().iter().filter(is_known).count() == 2
-    });
-    assert_eq!(first.terminate(), Some(0), "{}", first.said);
-    let found = conversation(&second, 0).unwrap();
-    assert!(hit_tokens(&second, "local") + hit_tokens(&second, "host") > 0, "no blocks reached the second node");
-    assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.05), "{found:?} instead of {expected:?}");
-    for (log, at_start) in [(first_log, first_start), (second_log, second_start)] {
-        let log = std::fs::read_to_string(log).unwrap();
-        let is_of_cache = |line: &&str| ["transfer-", "disk-", "kv-copy"].iter().any(|thread| line.contains(thread));
-        assert_eq!(log[at_start.len()..].lines().find(is_of_cache), None);
-    }
 }
 
 #[test]
@@ -335,5 +285,60 @@ mod long {
         11 longest: AMPERE "longest --models fused",
         12 rdma: AMPERE "rdma --models llama2-mha",
         13 busy: HOPPER "busy --models fused",
+    }
+
+    /// A large tier is pinned in pieces of 256 MiB. This one has 2²⁰ − 2 rBlocks of 2 KiB per layer, so that in the second
+    /// layer each of the table's eight free lists begins two rBlocks before the end of a piece.
+    #[test]
+    fn blocks_come_back_from_both_sides_of_an_edge_between_pinned_pieces() {
+        let (folder, bytes) = (tempfile::tempdir().unwrap(), 3 * ((1u64 << 31) - 4096));
+        let flags = ["--host-kv-memory", &bytes.to_string(), "--log", "warn,distkv_cuda::driver=info"];
+        let mut server = node(&model_with(folder.path(), 3, 64), &flags, &[]);
+        if !server.said.contains("pinned host memory") {
+            server.wait_for_line(|line| line.contains("pinned host memory"));
+        }
+        let expected = conversation(&server, 0).unwrap();
+        assert!(load_from_host_tier(&server));
+        let found = conversation(&server, 0).unwrap();
+        assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.05), "{found:?} instead of {expected:?}");
+    }
+
+    /// Blocks move to and from the host tier, to the disk, and to a peer when their node drains.
+    #[test]
+    fn cached_blocks_move_through_memory_that_was_pinned_before_the_node_was_ready() {
+        let folder = tempfile::tempdir().unwrap();
+        let model = model_with(folder.path(), 2, 64);
+        let start = |name: &str, flags: &[&str]| -> (Server, PathBuf, String) {
+            let log = folder.path().join(name);
+            let server = node(&model, flags, &[LATE_COPIES, ("FAKE_CUDA_PIN_LOG", log.to_str().unwrap())]);
+            let at_start = std::fs::read_to_string(&log).unwrap();
+            assert_eq!(
+                at_start.matches(&format!("pinned {} bytes", 160 << 20)).count(),
+                1,
+                "the host tier: {at_start}"
+            );
+            (server, log, at_start)
+        };
+        let (mut first, first_log, first_start) =
+            start("first", &["--kv-disk", folder.path().join("disk").to_str().unwrap()]);
+        let expected = conversation(&first, 0).unwrap();
+        assert!(load_from_host_tier(&first));
+        conversation(&first, 0).unwrap();
+        let fabric = first.said.split("fabric tcp://").nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
+        let (second, second_log, second_start) = start("second", &["--join", &fabric]);
+        until("the second node's row", || {
+            let is_known = |instance: &&Value| instance["blocks_total"].as_u64().is_some_and(|blocks| blocks > 0);
+            cluster(&first)["instances"].as_array().unwrap().iter().filter(is_known).count() == 2
+        });
+        assert_eq!(first.terminate(), Some(0), "{}", first.said);
+        let found = conversation(&second, 0).unwrap();
+        assert!(hit_tokens(&second, "local") + hit_tokens(&second, "host") > 0, "no blocks reached the second node");
+        assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.05), "{found:?} instead of {expected:?}");
+        for (log, at_start) in [(first_log, first_start), (second_log, second_start)] {
+            let log = std::fs::read_to_string(log).unwrap();
+            let is_of_cache =
+                |line: &&str| ["transfer-", "disk-", "kv-copy"].iter().any(|thread| line.contains(thread));
+            assert_eq!(log[at_start.len()..].lines().find(is_of_cache), None);
+        }
     }
 }

@@ -174,13 +174,6 @@ fn assert_lanes_are_in_gpu_memory(host: &Host, model: &str, lend: f64) {
 }
 
 #[test]
-fn three_gpus_have_room_for_their_lanes() {
-    let host = Host::new("h100", 3, 1960);
-    // A token has 1 MiB of KV, so that a prompt of a few chunks fills a pool.
-    assert_lanes_are_in_gpu_memory(&host, &host.thin_model(64, 32), 0.0005);
-}
-
-#[test]
 fn inspect_plans_the_memory_of_a_gpu_that_is_not_there() {
     let folder = tempfile::tempdir().unwrap();
     let config = distkv_model::synth::shape("llama-3-70b").unwrap();
@@ -497,5 +490,12 @@ mod long {
         wait_until_pinned(&mut server);
         complete(&server.url, 5000).unwrap();
         assert_plan_holds(&server, 40 << 10);
+    }
+
+    #[test]
+    fn three_gpus_have_room_for_their_lanes() {
+        let host = Host::new("h100", 3, 1960);
+        // A token has 1 MiB of KV, so that a prompt of a few chunks fills a pool.
+        assert_lanes_are_in_gpu_memory(&host, &host.thin_model(64, 32), 0.0005);
     }
 }

@@ -164,7 +164,7 @@ fn every_row_finds_its_sliding_window_under_random_losses() {
 }
 
 fn random_losses(windows: fn(u64) -> Windows) {
-    let seeds = std::env::var("DISTKV_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(500);
+    let seeds = std::env::var("DISTKV_TEST_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(500);
     let (mut recoveries, mut recomputed, mut sent, mut home) = (0, 0, 0, 0);
     let first = std::env::var("DISTKV_SEED").ok().and_then(|s| s.parse().ok());
     for seed in first.map_or(0..seeds, |seed: u64| seed..seed + 1) {

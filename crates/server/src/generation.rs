@@ -319,7 +319,7 @@ impl<'a> Generation<'a> {
     }
 
     fn fail(&mut self, error: ApiError) {
-        tracing::warn!(message = %error.message, tokens = self.generated, "request failed");
+        tracing::warn!(error = %error.message, tokens = self.generated, "request failed");
         self.timings.failed();
         self.queued.push_back(Event::Failed(error));
     }

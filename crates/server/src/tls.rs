@@ -18,13 +18,13 @@ pub(super) const HANDSHAKE: u8 = 0x16;
 pub fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor> {
     let file_error =
         |path: &Path, problem: &dyn std::fmt::Display| Error::other(format!("{}: {problem}", path.display()));
-    let chain: Vec<_> = CertificateDer::pem_file_iter(certificate)
-        .and_then(Iterator::collect)
-        .map_err(|error| file_error(certificate, &error))?;
+    let read = |path| distkv_support::text_file::read(path).map_err(|error| file_error(path, &error));
+    let chain: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read(certificate)?.as_bytes()).collect();
+    let chain = chain.map_err(|error| file_error(certificate, &error))?;
     if chain.is_empty() {
         return Err(file_error(certificate, &"no certificate found in the PEM file"));
     }
-    let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, &error))?;
+    let private_key = PrivateKeyDer::from_pem_slice(read(key)?.as_bytes()).map_err(|error| file_error(key, &error))?;
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private_key))

@@ -1,19 +1,39 @@
 //! Reads text in UTF-8, or in UTF-16 with a byte order mark. CRLF line endings become LF.
 
-use std::io;
+use std::io::{self, BufRead};
 use std::path::Path;
 
 pub fn read(path: &Path) -> io::Result<String> {
     decode(&std::fs::read(path)?)
 }
 
+/// Each line as soon as it has arrived. UTF-16 is read to its end first, because other characters contain a newline's byte.
+pub fn lines(mut reader: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
+    let pieces = (1..).map_while(move |number| {
+        let mut bytes = Vec::new();
+        let read = reader.read_until(b'\n', &mut bytes).and_then(|count| match bytes[..] {
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Ok(count + reader.read_to_end(&mut bytes)?),
+            _ => Ok(count),
+        });
+        read.and_then(|count| (count > 0).then(|| decode_from(number, &bytes)).transpose()).transpose()
+    });
+    pieces.flat_map(|piece| match piece {
+        Ok(text) => text.lines().map(|line| Ok(line.to_owned())).collect(),
+        Err(error) => vec![Err(error)],
+    })
+}
+
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
+    decode_from(1, bytes)
+}
+
+fn decode_from(first_line: usize, bytes: &[u8]) -> io::Result<String> {
     let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
     // UTF-16 without a byte order mark is often valid UTF-8, with a NUL in every other byte.
     let Some(at) = text.find(|c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER)) else {
         return Ok(text.replace("\r\n", "\n"));
     };
-    let (line, encoding) = (text[..at].matches('\n').count() + 1, encoding.name());
+    let (line, encoding) = (text[..at].matches('\n').count() + first_line, encoding.name());
     let problem = format!("line {line} is not {encoding} text; save it as UTF-8, or as UTF-16 with a byte order mark");
     Err(io::Error::new(io::ErrorKind::InvalidData, problem))
 }
@@ -31,6 +51,7 @@ mod tests {
             [text.into(), windows.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)];
         for bytes in saved {
             assert_eq!(decode(&bytes).unwrap(), text);
+            assert!(lines(&bytes[..]).map(Result::unwrap).eq(text.lines()));
         }
     }
 
@@ -41,6 +62,8 @@ mod tests {
         {
             assert!(refused(&encoding.encode(text).0).starts_with("line 2 is not UTF-8 text; save it as UTF-8"));
         }
+        let third = lines(&b"a\n\nGr\xfc\xdfe\n"[..]).nth(2).unwrap();
+        assert!(third.unwrap_err().to_string().starts_with("line 3 is not UTF-8"));
         assert!(refused(b"h\0i\0").contains("UTF-16 with a byte order mark"));
         assert!(refused(b"\xff\xfeh\0\x00\xd8").starts_with("line 1 is not UTF-16LE text"));
         // The byte order mark of UTF-32 begins like UTF-16's.

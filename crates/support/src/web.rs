@@ -44,12 +44,13 @@ impl Trust {
         let roots = match &self.tls_ca {
             None => RootCerts::PlatformVerifier,
             Some(file) => {
-                let pem = std::fs::read(file).with_context(|| format!("cannot read --tls-ca {}", file.display()))?;
+                let pem =
+                    crate::text_file::read(file).with_context(|| format!("cannot read --tls-ca {}", file.display()))?;
                 let certificate = |item| match item {
                     Ok(PemItem::Certificate(certificate)) => Some(certificate),
                     _ => None,
                 };
-                let found: Vec<_> = parse_pem(&pem).filter_map(certificate).collect();
+                let found: Vec<_> = parse_pem(pem.as_bytes()).filter_map(certificate).collect();
                 ensure!(!found.is_empty(), "--tls-ca {} contains no PEM certificate", file.display());
                 RootCerts::from(found)
             }
@@ -80,7 +81,7 @@ pub fn follow(
         };
         url = url.join(&String::from_utf8_lossy(location.as_bytes())).context("a redirect has an invalid URL")?;
     }
-    bail!("the URL has more than {max_redirects} redirects")
+    bail!("more than {max_redirects} redirects, the last to {}", url.host_str().unwrap_or_default())
 }
 
 /// The proxy for `uri`, chosen as curl does. ureq would use any proxy variable for any scheme.

@@ -145,10 +145,10 @@ impl Repository {
         let path = self.in_snapshot(file);
         let is_well_formed = match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => |text: String| serde_json::from_str::<IgnoredAny>(&text).is_ok(),
-            Some("jinja") => |text: String| !text.is_empty() && !text.contains('\0'),
+            Some("jinja") => |text: String| !text.is_empty(),
             _ => return false,
         };
-        !self.is_intact(&path, file, check) && fs::read_to_string(path).is_ok_and(is_well_formed)
+        !self.is_intact(&path, file, check) && distkv_support::text_file::read(&path).is_ok_and(is_well_formed)
     }
 
     /// True if `path` has the content of `file`.

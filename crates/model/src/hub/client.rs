@@ -109,7 +109,7 @@ impl Client {
             Ok(config.build().into())
         };
         let (listing_agent, download_agent) = (agent(settings.listing_timeout)?, agent(settings.download_timeout)?);
-        Ok(Self { listing_agent, download_agent, endpoint, repository: repository.into(), token: settings.token() })
+        Ok(Self { listing_agent, download_agent, endpoint, repository: repository.into(), token: settings.token()? })
     }
 
     /// Resolves `revision` and lists its files. Files with unsafe paths are left out.

@@ -58,9 +58,17 @@ impl Settings {
         })
     }
 
-    pub fn token(&self) -> Option<String> {
-        let stored = || Some(distkv_support::text_file::read(self.token_file.as_ref()?).ok()?.trim().to_owned());
-        self.token.clone().or_else(stored).filter(|token| !token.is_empty())
+    pub fn token(&self) -> anyhow::Result<Option<String>> {
+        let Some(path) = self.token_file.as_ref().filter(|_| self.token.is_none()) else {
+            return Ok(self.token.clone());
+        };
+        match distkv_support::text_file::read(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                anyhow::bail!("{}: {error}", path.display())
+            }
+            // In a cache that accounts share, the file may be another's.
+            stored => Ok(stored.ok().map(|token| token.trim().to_owned()).filter(|token| !token.is_empty())),
+        }
     }
 }
 

@@ -26,7 +26,9 @@ pub(super) fn build(path: &Path, config: &Value) -> Result<Inner> {
         return Err(error(problem));
     }
     let mut tokens = Vec::new();
-    for line in std::fs::read_to_string(path).map_err(|e| ModelError::io(path, e))?.lines().filter(|l| !l.is_empty()) {
+    for line in
+        distkv_support::text_file::read(path).map_err(|e| ModelError::io(path, e))?.lines().filter(|l| !l.is_empty())
+    {
         let token = line.split_once(' ').filter(|(_, rank)| rank.parse() == Ok(tokens.len()));
         let bytes = token
             .and_then(|(token, _)| STANDARD.decode(token).ok())

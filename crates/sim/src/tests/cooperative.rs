@@ -19,7 +19,7 @@ fn config(instances: usize, prompt: u32) -> Config {
     (schedule.chunk_rows, schedule.max_rows, schedule.replicas) = (4096, 4096 + 16, 1);
     schedule.share_prompts = SharePrompts::Auto;
     let setup = Setup {
-        cost: CostModel::preset("h200").unwrap().with_block_tokens(if is_long() { 128 } else { 512 }),
+        cost: CostModel::preset("h200").unwrap().with_block_tokens(128),
         lend: 0.9,
         lease: Duration::from_secs(10),
         schedule,
@@ -133,6 +133,7 @@ fn most_instances_keep_helping_while_short_requests_arrive() {
         config.jobs.extend(short.clone());
         let report = run(config);
         assert!(report.between_ms.p90 <= 1.3 * without.between_ms.p90, "seed {seed}");
+        // Depending on the seed, this ratio is 1.26 to 1.52.
         assert!(report.between_ms.p99 <= 1.6 * without.between_ms.p99, "seed {seed}");
         assert!(report.first_token_ms.p99 <= without.first_token_ms.p99 + 300.0, "seed {seed}");
         assert!(report.seconds * 1e3 < alone / 5.0, "seed {seed}");

@@ -48,15 +48,16 @@ fn from_the_start(fault: Fault) -> Vec<Timed> {
     vec![Timed { at_ms: 0, fault }]
 }
 
-/// Only the long run takes more than the three smallest loads. Few clusters gain, so only it is sure to have one.
+/// Few clusters gain, so only the long run is sure to have one. The usual run takes the two smallest loads that borrow.
 fn assert_never_slower(seeds: impl Iterator<Item = u64>) {
     let mut configs = Vec::from_iter(seeds.map(Config::drawn));
-    if !is_long() {
-        configs.sort_by_key(|config| config.jobs.iter().map(|job| job.output).sum::<u32>());
-        configs.truncate(3);
-    }
-    let gains: Vec<_> = configs.into_iter().map(gain).collect();
-    assert!(gains.iter().all(|gain| *gain >= NEVER_WORSE), "{gains:?}");
+    configs.sort_by_key(|config| config.jobs.iter().map(|job| job.output).sum::<u32>());
+    let gain = |config: Config| {
+        let report = run(config.clone());
+        (is_long() || report.loans > 0).then(|| report.tokens_s / run(config.baseline(Baseline::NoLending)).tokens_s)
+    };
+    let gains = Vec::from_iter(configs.into_iter().filter_map(gain).take(if is_long() { usize::MAX } else { 2 }));
+    assert!(gains.len() >= 2 && gains.iter().all(|gain| *gain >= NEVER_WORSE), "{gains:?}");
     assert!(!is_long() || gains.iter().any(|gain| *gain > 1.02), "{gains:?}");
 }
 
@@ -119,7 +120,7 @@ fn an_idle_gpu_multiplies_the_throughput_of_one_that_its_weights_nearly_fill() {
 #[test]
 fn a_queue_does_not_wait_for_slow_cpus_or_late_replies() {
     let late = from_the_start(Fault::Slow { node: 1, ms: 1_500_000, reply_ms: 700 });
-    for config in [burst(120, &[Tier::Host]), Config { faults: late, ..burst(requests(), &[Tier::Device]) }] {
+    for config in [burst(120, &[Tier::Host]), Config { faults: late, ..burst(400, &[Tier::Device]) }] {
         let gain = gain(config);
         assert!(gain >= NEVER_WORSE, "{gain}");
     }

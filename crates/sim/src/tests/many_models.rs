@@ -10,27 +10,17 @@ use crate::many_models::{Policy, Scenario};
 fn scenario((models, nodes): (usize, usize), policy: Policy, seed: u64) -> Scenario {
     let (cost, load) = (CostModel::preset("h200").unwrap(), Duration::from_secs(13));
     // The popularity of the models first shifts after 600 s.
-    Scenario { models, nodes, skew: 2.0, load, cost, seed, policy, seconds: if is_long() { 900.0 } else { 300.0 } }
+    Scenario { models, nodes, skew: 2.0, load, cost, seed, policy, seconds: 900.0 }
 }
 
 /// Prices meet the objectives with every seed at 1.2 times `rate`, at which the baseline misses them with most seeds.
 fn assert_prices_beat(baseline: Policy, size: (usize, usize), rate: f64) {
     let meets = |policy, seed, rate| Objectives::INTERACTIVE.are_met(&run(scenario(size, policy, seed).at_rate(rate)));
-    let results = Vec::from_iter(seeds(2, 4).map(|seed| {
+    let results = Vec::from_iter(seeds(4, 4).map(|seed| {
         assert!(meets(Policy::Priced, seed + 1, 1.2 * rate), "seed {}", seed + 1);
         meets(baseline, seed + 1, rate)
     }));
     assert!(2 * results.iter().filter(|met| **met).count() < results.len(), "{results:?}");
-}
-
-#[test]
-fn prices_sustain_a_rate_that_a_gateway_misses() {
-    assert_prices_beat(Policy::Gateway, (5, 4), 4.0);
-}
-
-#[test]
-fn a_fixed_assignment_never_swaps() {
-    assert_eq!(run(scenario((3, 3), Policy::Fixed, 1).at_rate(1.0)).swaps, 0);
 }
 
 #[test]
@@ -50,9 +40,19 @@ fn many_equally_popular_models_neither_starve_nor_keep_the_nodes_swapping() {
 mod long {
     use super::*;
 
+    #[test]
+    fn a_fixed_assignment_never_swaps() {
+        assert_eq!(run(scenario((6, 6), Policy::Fixed, 1).at_rate(15.0)).swaps, 0);
+    }
+
     /// A fixed assignment loses only once the popularity has shifted.
     #[test]
     fn prices_sustain_a_rate_that_a_fixed_assignment_misses() {
         assert_prices_beat(Policy::Fixed, (6, 6), 15.0);
+    }
+
+    #[test]
+    fn prices_sustain_a_rate_that_a_gateway_misses() {
+        assert_prices_beat(Policy::Gateway, (5, 4), 4.0);
     }
 }

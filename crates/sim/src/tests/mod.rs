@@ -28,12 +28,10 @@ fn is_long() -> bool {
     std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long")
 }
 
-/// The first `usual` or `long` seeds. `DISTKV_TEST_SEEDS` gives another count, or a range such as `17..18`.
+/// The first `usual` or `long` seeds. `DISTKV_TEST_SEEDS` gives another count.
 fn seeds(usual: u64, long: u64) -> Range<u64> {
-    let Ok(text) = std::env::var("DISTKV_TEST_SEEDS") else { return 0..if is_long() { long } else { usual } };
-    let (start, end) = text.split_once("..").unwrap_or(("0", &text));
-    let number = |text: &str| text.parse().expect("DISTKV_TEST_SEEDS is a count or a range");
-    number(start)..number(end)
+    let default = if is_long() { long } else { usual };
+    0..std::env::var("DISTKV_TEST_SEEDS").map_or(default, |count| count.parse().expect("a count"))
 }
 
 /// Runs a simulation in which every request must finish.

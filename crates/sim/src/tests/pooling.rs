@@ -176,12 +176,6 @@ fn assert_pooling_does_not_lose(config: Config, latency: f64) {
     }
 }
 
-/// The prompts have a mean of 1,200 tokens and a standard deviation of 6,500.
-#[test]
-fn pooling_does_not_lose_on_a_heavy_tail_near_saturation() {
-    assert_pooling_does_not_lose(a100s(4, 2000, (20, 2000), 0.015, 0.8), 1.02);
-}
-
 #[test]
 fn pooling_does_not_lose_when_memory_is_short_everywhere() {
     assert_pooling_does_not_lose(a100s(8, 400, (1000, 60_000), 0.0, 1.2), 1.02);
@@ -284,5 +278,15 @@ fn the_steady_state_is_the_offered_load_until_the_ceiling() {
     ] {
         let fraction = fraction(load, baseline);
         assert!(expected.contains(&fraction), "{baseline:?} at {load}: {fraction}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    /// The prompts have a mean of 1,200 tokens and a standard deviation of 6,500.
+    #[test]
+    fn pooling_does_not_lose_on_a_heavy_tail_near_saturation() {
+        assert_pooling_does_not_lose(a100s(4, 2000, (20, 2000), 0.015, 0.8), 1.02);
     }
 }

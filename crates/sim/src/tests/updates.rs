@@ -38,7 +38,8 @@ mod planted {
             (Bug::NoPatience, "no reply"),
             (Bug::AskOnce, "disagree"),
         ];
-        for (bug, rule) in bugs {
+        // The two tests below find the last one.
+        for (bug, rule) in bugs.into_iter().take(if crate::tests::is_long() { 4 } else { 3 }) {
             let seed = (0..1000).find(|seed| broken(bug, Config::training(*seed)).contains(rule));
             println!("{bug:?}: seed {}", seed.unwrap_or_else(|| panic!("{bug:?} was not found")));
         }

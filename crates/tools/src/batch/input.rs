@@ -66,6 +66,8 @@ impl Input {
         let mut start = [0; 3];
         file.read_at(&mut start, 0)?;
         ensure!(!start.starts_with(b"\x1f\x8b"), "the file is compressed; use -i <(zcat {})", path.display());
+        let lacks_mark = matches!(start.map(|byte| byte == 0), [true, false, true] | [false, true, false]);
+        ensure!(!lacks_mark, "the file seems to be UTF-16 without a byte order mark; save it as UTF-8");
         if let Some((encoding, _)) = Encoding::for_bom(&start).filter(|(encoding, _)| *encoding != UTF_8) {
             file = transcode(file, encoding, scratch)?;
         }
@@ -146,6 +148,9 @@ fn object(span: Span, bytes: &[u8]) -> Result<Map<String, Value>, Invalid> {
     match serde_json::from_slice(content(bytes)) {
         Ok(Value::Object(fields)) => Ok(fields),
         Ok(_) => invalid("invalid_json_line", "the line is not a JSON object".into()),
+        Err(_) if str::from_utf8(bytes).is_err() => {
+            invalid("invalid_json_line", "the line is not UTF-8 text; save the file as UTF-8".into())
+        }
         Err(error) => {
             let problem = error.to_string().replace("at line 1 column", "at column");
             invalid("invalid_json_line", format!("the line is not valid JSON: {problem}"))

@@ -163,7 +163,7 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
             name: String::new(),
             pace: Pace::Timed,
             jobs,
-            time: None,
+            time,
             warm_up: args.warm_up.unwrap_or(1),
         }]);
     }
@@ -209,6 +209,11 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<
     let extra = args.fields.clone().unwrap_or_default();
     let model = args.model.as_deref();
     let template = RequestTemplate::probe(&clients[0], args.route, model, extra, args.natural_end).await?;
+    for client in &clients[1..] {
+        if let Err(error) = template.send(client, prompts::Prompt::Text("word".into()), 1).await {
+            bail!("probe request to {} failed: {error}", client.url(args.route.path()));
+        }
+    }
     let mut notes = Vec::new();
     if !args.natural_end && !template.optional.ignore_eos {
         notes.push("the server accepts neither ignore_eos nor min_tokens: responses may end early");
@@ -260,7 +265,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
                 break;
             }
         }
-        let endless = time.is_some() && args.requests.is_none();
+        let endless = pace != Pace::Timed && time.is_some() && args.requests.is_none();
         let count = if endless { 1 << 40 } else { jobs.len() };
         let bar = bar(&name, (!endless).then_some(count as u64));
         let (jobs, begin) = (numbered(jobs, count), Instant::now());

@@ -45,7 +45,7 @@ const AHEAD: usize = 64;
 /// Interval between samples of the event loop's lag.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Sends `jobs`; closed-loop clients start none after `begin + time`. Calls `watch` whenever the metrics change.
+/// Sends `jobs`; clients and sessions start none after `begin + time`. Calls `watch` whenever the metrics change.
 /// Returns true if `stop` resolved first.
 pub async fn drive(
     requester: &Arc<Requester>,
@@ -71,7 +71,7 @@ pub async fn drive(
                 tasks.spawn(closed_loop(requester.clone(), ready.clone(), end, outcomes.clone()));
             }
         }
-        Pace::Timed => drop(tasks.spawn(open_loop(requester.clone(), ready, outcomes.clone()))),
+        Pace::Timed => drop(tasks.spawn(open_loop(requester.clone(), ready, end, outcomes.clone()))),
     }
     drop(outcomes);
     let mut ticks = interval(TICK);
@@ -133,7 +133,12 @@ async fn closed_loop(
 }
 
 /// The open loop: sends each request concurrently as soon as it is queued, unless it waits for its session.
-async fn open_loop(requester: Arc<Requester>, mut requests: mpsc::Receiver<PreparedRequest>, outcomes: Outcomes) {
+async fn open_loop(
+    requester: Arc<Requester>,
+    mut requests: mpsc::Receiver<PreparedRequest>,
+    deadline: Option<Instant>,
+    outcomes: Outcomes,
+) {
     let mut in_flight = JoinSet::new();
     // For each session, the time at which its latest request ends.
     let mut ends = HashMap::new();
@@ -143,8 +148,11 @@ async fn open_loop(requester: Arc<Requester>, mut requests: mpsc::Receiver<Prepa
         let previous = request.job.session.and_then(|session| ends.insert(session, end));
         in_flight.spawn(async move {
             if let Some((previous, pause)) = previous.zip(request.job.pause) {
-                // The sender is dropped only if the measurement was stopped.
+                // The sender is dropped only if the measurement has ended.
                 let Ok(previous_end) = previous.await else { return };
+                if deadline.is_some_and(|deadline| previous_end + pause >= deadline) {
+                    return;
+                }
                 request.due = Some(previous_end + pause);
                 sleep_until((previous_end + pause).into()).await;
             }
@@ -251,6 +259,16 @@ mod tests {
         // A session's latencies and pauses do not overlap.
         let total = 6.0 * report.to_json()["latencies"][3]["mean"].as_f64().unwrap() / 1e9;
         assert!(total <= 2.0 * begin.elapsed().as_secs_f64(), "the latencies include the earlier turns");
+    }
+
+    #[tokio::test]
+    async fn a_session_starts_no_turn_after_the_time_is_up() {
+        let (requester, _) = requester(|_| stream(&["a"])).await;
+        let (begin, time) = (Instant::now(), Some(Duration::from_secs(1)));
+        let turns = jobs(3).map(move |(n, job)| (n, Job { session: Some(0), pause: time.filter(|_| n > 0), ..job }));
+        let mut metrics = Metrics::new(Limits::default(), begin);
+        drive(&requester, turns, Pace::Timed, time, &mut metrics, begin, pending(), |_| {}).await;
+        assert_eq!(metrics.ended(), 1);
     }
 
     #[tokio::test]
