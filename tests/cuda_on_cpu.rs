@@ -29,40 +29,44 @@ fn short_decode_attention_matches_reference() {
 }
 
 #[test]
-fn gemm_chain_matches_reference_under_any_schedule() {
-    run(HOPPER, "chain", 24);
-}
-
-#[test]
-fn hopper_gemm_is_invariant_to_tiling() {
-    run(HOPPER, "gemm_sm90", 48);
-}
-
-#[test]
-fn moe_grouped_gemm_matches_reference() {
-    run(HOPPER, "moe_gemm", 20);
-}
-
-#[test]
-fn moe_gemv_matches_reference() {
-    run(HOPPER, "moe_gemv", 48);
-}
-
-/// Runs both the Hopper (TMA) and the sm_80 (cp.async) code paths.
-#[test]
-fn decode_attention_matches_reference() {
-    run(HOPPER, "decode", 12);
-    run(AMPERE, "decode", 12);
-}
-
-/// Runs both the Hopper and the sm_80 kernel.
-#[test]
-fn prefill_attention_matches_reference() {
-    run(HOPPER, "prefill", 20);
-    run(AMPERE, "prefill", 12);
-}
-
-#[test]
 fn exchange_kernels_pack_queries_and_merge_partials() {
     run(HOPPER, "merge", 200);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn gemm_chain_matches_reference_under_any_schedule() {
+        run(HOPPER, "chain", 24);
+    }
+
+    #[test]
+    fn hopper_gemm_is_invariant_to_tiling() {
+        run(HOPPER, "gemm_sm90", 48);
+    }
+
+    #[test]
+    fn moe_grouped_gemm_matches_reference() {
+        run(HOPPER, "moe_gemm", 20);
+    }
+
+    #[test]
+    fn moe_gemv_matches_reference() {
+        run(HOPPER, "moe_gemv", 48);
+    }
+
+    /// Runs both the Hopper (TMA) and the sm_80 (cp.async) code paths.
+    #[test]
+    fn decode_attention_matches_reference() {
+        run(HOPPER, "decode", 12);
+        run(AMPERE, "decode", 12);
+    }
+
+    /// Runs both the Hopper and the sm_80 kernel.
+    #[test]
+    fn prefill_attention_matches_reference() {
+        run(HOPPER, "prefill", 20);
+        run(AMPERE, "prefill", 12);
+    }
 }

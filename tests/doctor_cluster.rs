@@ -24,25 +24,6 @@ pub fn job(size: u32, started: u32, configure: impl Fn(u32, &mut Command)) -> (i
 }
 
 #[test]
-fn every_path_is_checked_and_a_rank_without_rdma_is_a_fallback() {
-    let (code, report) = job(3, 3, |rank, command| {
-        command.args(["--ofi-provider", if rank == 2 { "none" } else { "tcp" }]);
-    });
-    let paths = report["paths"].as_array().unwrap();
-    let checked: Vec<_> =
-        paths.iter().map(|path| format!("{}{}", path["ranks"], path["transport"].as_str().unwrap())).collect();
-    assert_eq!(checked, ["[0,1]shm", "[0,1]ofi", "[0,1]tcp", "[1,2]shm", "[1,2]tcp", "[2,0]shm", "[2,0]tcp"]);
-    assert!(paths.iter().all(|path| path["error"].is_null() && path["attention"].is_object()), "{paths:?}");
-    let findings = report["findings"].as_array().unwrap();
-    assert!(findings.iter().all(|found| found["kind"] == "fallback" && found["ranks"] == json!([[2]])), "{findings:?}");
-    assert!(
-        findings.iter().any(|found| found["cause"].as_str().unwrap().contains("no provider `none`")),
-        "{findings:?}"
-    );
-    assert_eq!(code, 3);
-}
-
-#[test]
 fn a_rank_that_never_joins_is_named() {
     let (code, report) = job(2, 1, |_, command| _ = command.args(["--timeout", "2"]));
     let missing = report["findings"].as_array().unwrap().iter().find(|found| found["ranks"] == json!([[1]])).unwrap();
@@ -53,4 +34,30 @@ fn a_rank_that_never_joins_is_named() {
 fn without_a_launcher_the_error_shows_how_to_start_one() {
     let output = Command::new(env!("CARGO_BIN_EXE_distkv")).args(["doctor", "--cluster"]).output().unwrap();
     assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("mpirun -np"), "{output:?}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn every_path_is_checked_and_a_rank_without_rdma_is_a_fallback() {
+        let (code, report) = job(3, 3, |rank, command| {
+            command.args(["--ofi-provider", if rank == 2 { "none" } else { "tcp" }]);
+        });
+        let paths = report["paths"].as_array().unwrap();
+        let checked: Vec<_> =
+            paths.iter().map(|path| format!("{}{}", path["ranks"], path["transport"].as_str().unwrap())).collect();
+        assert_eq!(checked, ["[0,1]shm", "[0,1]ofi", "[0,1]tcp", "[1,2]shm", "[1,2]tcp", "[2,0]shm", "[2,0]tcp"]);
+        assert!(paths.iter().all(|path| path["error"].is_null() && path["attention"].is_object()), "{paths:?}");
+        let findings = report["findings"].as_array().unwrap();
+        assert!(
+            findings.iter().all(|found| found["kind"] == "fallback" && found["ranks"] == json!([[2]])),
+            "{findings:?}"
+        );
+        assert!(
+            findings.iter().any(|found| found["cause"].as_str().unwrap().contains("no provider `none`")),
+            "{findings:?}"
+        );
+        assert_eq!(code, 3);
+    }
 }

@@ -198,12 +198,6 @@ fn a_killed_follower_ends_its_instance_and_requests_continue_elsewhere() {
 }
 
 #[test]
-fn a_follower_that_hangs_ends_its_instance_and_requests_continue_elsewhere() {
-    let (code, log) = disturbed(1, Signal::STOP);
-    assert!(code == Some(1) && log.contains("because rank 1 on ") && log.contains("silent"), "{code:?}: {log}");
-}
-
-#[test]
 fn followers_exit_when_their_leader_is_killed_or_hangs() {
     assert_eq!(disturbed(0, Signal::KILL).0, None);
     assert_eq!(disturbed(0, Signal::STOP).0, Some(1));
@@ -301,4 +295,14 @@ fn a_size_that_cannot_work_is_one_error_that_lists_those_that_do() {
         assert!(message.contains(expected), "{message}");
     }
     assert!(refusal(&dir.path().join("missing"), TWO_BY_TWO, &[]).contains("No such file"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_follower_that_hangs_ends_its_instance_and_requests_continue_elsewhere() {
+        let (code, log) = disturbed(1, Signal::STOP);
+        assert!(code == Some(1) && log.contains("because rank 1 on ") && log.contains("silent"), "{code:?}: {log}");
+    }
 }

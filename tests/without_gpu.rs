@@ -342,45 +342,6 @@ fn running_out_of_gpu_memory_is_reported_with_advice() {
     assert!(stderr.contains(" of 100.0 MiB free); use a smaller model"), "{stderr}");
 }
 
-#[test]
-fn all_weights_reach_the_gpu_in_order_from_the_disk_and_from_the_cache() {
-    let folder = tempfile::tempdir().unwrap();
-    let libraries = libraries(folder.path(), &[]);
-    // The weights are larger than the staging buffer.
-    let model = model_of(folder.path(), &libraries, 1024, 32_000);
-    let path = Path::new(&model).join("model.safetensors");
-    let file = std::fs::File::open(&path).unwrap();
-    file.sync_all().unwrap();
-    // The first third of the file is in the page cache, if the filesystem honors `DontNeed`.
-    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
-    let mut third = vec![0; file.metadata().unwrap().len() as usize / 3];
-    std::os::unix::fs::FileExt::read_exact_at(&file, &mut third, 0).unwrap();
-
-    let (log, arguments) = (folder.path().join("loaded"), ["--device", "cuda:0", "--max-tokens", "1", "--log", "info"]);
-    let mut command =
-        distkv(&libraries, &["generate", "--model", &model, "--prompt", "a", "--kv-tokens-per-node", "64"]);
-    let output = run(command.args(arguments).env("FAKE_CUDA_LOADED", &log));
-    let (_, stderr) = text(&output);
-    assert!(output.status.success(), "{stderr}");
-    let line = stderr.lines().find(|line| line.contains("weights: 0.1")).unwrap_or_else(|| panic!("{stderr}"));
-    println!("{line}");
-
-    let files = load::open(Path::new(&model)).unwrap();
-    let mut expected = Vec::new();
-    let mut add = |param| expected.extend_from_slice(files.weights.get(param).unwrap().bytes);
-    [Param::Embedding, Param::LmHead].into_iter().for_each(&mut add);
-    for layer in 0..3 {
-        use LayerParam as P;
-        let params = [P::AttentionNorm, P::Q, P::K, P::V, P::O, P::MlpNorm, P::Gate, P::Up, P::Down];
-        params.into_iter().for_each(|param| add(Param::Layer(layer, param)));
-    }
-    add(Param::FinalNorm);
-    let loaded = std::fs::read(log).unwrap();
-    assert_eq!(loaded.len(), expected.len());
-    let wrong = loaded.iter().zip(&expected).position(|(a, b)| a != b);
-    assert_eq!(wrong, None, "offset of the first byte that differs from the file");
-}
-
 /// Runs distkv and returns the stub NVTX library's count of ranges by name; `open` counts the unclosed ones.
 fn ranges(libraries: &Path, arguments: &[&str]) -> std::collections::BTreeMap<String, i64> {
     let log = libraries.join("ranges");
@@ -513,4 +474,48 @@ fn graphs_have_their_memory_and_are_captured_before_the_node_is_ready() {
     assert!(responses.iter().all(Result::is_ok), "{responses:?}");
     assert!(at_start.matches(INSTANTIATED).count() >= 30, "{}", at_start.matches(INSTANTIATED).count());
     assert_eq!(said()[at_start.len()..].matches(INSTANTIATED).count(), 0);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn all_weights_reach_the_gpu_in_order_from_the_disk_and_from_the_cache() {
+        let folder = tempfile::tempdir().unwrap();
+        let libraries = libraries(folder.path(), &[]);
+        // The weights are larger than the staging buffer.
+        let model = model_of(folder.path(), &libraries, 1024, 32_000);
+        let path = Path::new(&model).join("model.safetensors");
+        let file = std::fs::File::open(&path).unwrap();
+        file.sync_all().unwrap();
+        // The first third of the file is in the page cache, if the filesystem honors `DontNeed`.
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        let mut third = vec![0; file.metadata().unwrap().len() as usize / 3];
+        std::os::unix::fs::FileExt::read_exact_at(&file, &mut third, 0).unwrap();
+
+        let (log, arguments) =
+            (folder.path().join("loaded"), ["--device", "cuda:0", "--max-tokens", "1", "--log", "info"]);
+        let mut command =
+            distkv(&libraries, &["generate", "--model", &model, "--prompt", "a", "--kv-tokens-per-node", "64"]);
+        let output = run(command.args(arguments).env("FAKE_CUDA_LOADED", &log));
+        let (_, stderr) = text(&output);
+        assert!(output.status.success(), "{stderr}");
+        let line = stderr.lines().find(|line| line.contains("weights: 0.1")).unwrap_or_else(|| panic!("{stderr}"));
+        println!("{line}");
+
+        let files = load::open(Path::new(&model)).unwrap();
+        let mut expected = Vec::new();
+        let mut add = |param| expected.extend_from_slice(files.weights.get(param).unwrap().bytes);
+        [Param::Embedding, Param::LmHead].into_iter().for_each(&mut add);
+        for layer in 0..3 {
+            use LayerParam as P;
+            let params = [P::AttentionNorm, P::Q, P::K, P::V, P::O, P::MlpNorm, P::Gate, P::Up, P::Down];
+            params.into_iter().for_each(|param| add(Param::Layer(layer, param)));
+        }
+        add(Param::FinalNorm);
+        let loaded = std::fs::read(log).unwrap();
+        assert_eq!(loaded.len(), expected.len());
+        let wrong = loaded.iter().zip(&expected).position(|(a, b)| a != b);
+        assert_eq!(wrong, None, "offset of the first byte that differs from the file");
+    }
 }

@@ -95,17 +95,17 @@ pub fn lost_creditor(settings: &Settings) -> Result<String, String> {
 
 /// Requests that outgrow the memory of two engines preempt each other and still complete correctly.
 pub fn preempted(settings: &Settings) -> Result<String, String> {
-    /// The output begins in the prompt's last rBlock and needs two more.
-    const PROMPT_TOKENS: usize = 62;
-    const REQUESTS: u64 = 6;
-    /// A fast GPU may finish some requests before the others are admitted, so it can take several rounds.
+    /// Six requests are admitted with two rBlocks, and grow to four each, but the two pools have 16. The last must borrow.
+    const PROMPT_TOKENS: [usize; 7] = [18, 18, 18, 18, 18, 18, 176];
+    const LONG_OUTPUT_TOKENS: usize = 40;
+    /// A fast GPU may finish some requests before the others have arrived.
     const ROUNDS: usize = 50;
     let checkpoint = Model::first(settings).write_conditioned(Format::BF16)?;
     let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
-    let cluster = Setup { device_lends: true, ..setup(settings, &[256, 64]) }.start(&checkpoint.files);
+    let cluster = Setup { device_lends: true, ..setup(settings, &[192, 64]) }.start(&checkpoint.files);
     for _ in 0..ROUNDS {
-        let submit = |number| Pending::submit(&cluster.node, request(number, PROMPT_TOKENS));
-        let pending: Vec<_> = (0..REQUESTS).map(submit).collect();
+        let longer = |(number, tokens)| Request { max_tokens: LONG_OUTPUT_TOKENS, ..request(number, tokens) };
+        let pending = Vec::from_iter((0..).zip(PROMPT_TOKENS).map(|it| Pending::submit(&cluster.node, longer(it))));
         pending.into_iter().try_for_each(|pending| reference.compare(&pending?.finish()?))?;
         cluster.assert_all_returned();
         let preemptions = cluster.node.stats().counters.preemptions;

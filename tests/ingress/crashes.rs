@@ -94,11 +94,6 @@ fn requests_survive_sigkill_of_the_runner() {
 }
 
 #[test]
-fn requests_survive_sigstop_of_the_runner() {
-    disturbed("SIGSTOP", |victim| victim.signal(Signal::STOP));
-}
-
-#[test]
 fn a_draining_runner_hands_over_its_requests_and_exits() {
     disturbed("SIGTERM", |victim| {
         victim.signal(Signal::TERM);
@@ -132,4 +127,13 @@ fn a_client_disconnect_cancels_the_request_on_the_runner() {
     let metrics = runner.get("/metrics");
     let generated = metrics.lines().find_map(|line| line.strip_prefix("generation_tokens_total ")).unwrap();
     assert!(generated.parse::<f64>().unwrap() < TOKENS as f64, "{generated}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn requests_survive_sigstop_of_the_runner() {
+        disturbed("SIGSTOP", |victim| victim.signal(Signal::STOP));
+    }
 }

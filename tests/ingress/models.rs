@@ -250,35 +250,6 @@ fn a_stored_response_at_a_silent_node_is_unavailable_rather_than_missing() {
 }
 
 #[test]
-fn a_stream_with_two_choices_is_continued_when_its_runner_dies_freezes_or_drains() {
-    let mut body = request("large", TOKENS);
-    let sampling = json!({"n": 2, "temperature": 1, "seed": 7, "ignore_eos": true, "logprobs": 1, "echo": true});
-    body.as_object_mut().unwrap().extend(sampling.as_object().unwrap().clone());
-    body["stream_options"] = json!({"include_usage": true});
-    let summary = |events: &[Value]| {
-        let of = |index: usize| {
-            let own = events.iter().map(|event| &event["choices"][0]).filter(|choice| choice["index"] == index);
-            own.map(|it| [&it["text"], &it["logprobs"], &it["finish_reason"]].map(Value::clone)).collect()
-        };
-        let choices: [Vec<_>; 2] = [of(0), of(1)];
-        (choices, events.last().unwrap()["usage"]["completion_tokens"].clone())
-    };
-    let mut expected = None;
-    for signal in crate::common::variants(&[Signal::KILL], &[Signal::TERM, Signal::STOP]) {
-        let (seen, survivor, _case) = interrupted("/v1/completions", &body, signal);
-        assert!(seen.iter().all(|event| event["id"] == seen[0]["id"] && event["created"] == seen[0]["created"]));
-        let expected = expected
-            .get_or_insert_with(|| summary(&events(&survivor, "/v1/completions", body.clone()).collect::<Vec<_>>()));
-        let (choices, tokens) = summary(&seen);
-        for (found, wanted) in choices.iter().zip(&expected.0) {
-            let difference = found.iter().zip(wanted).enumerate().find(|(_, (a, b))| a != b);
-            assert_eq!((difference, found.len()), (None, wanted.len()), "{signal:?}");
-        }
-        assert_eq!(tokens, 2 * TOKENS, "{signal:?}: {:?}", seen.last());
-    }
-}
-
-#[test]
 fn a_continued_response_keeps_its_ids_and_its_numbering() {
     let mut body = without_prompt(request("large", TOKENS));
     (body["temperature"], body["seed"], body["ignore_eos"]) = (1.into(), 7.into(), true.into());
@@ -329,4 +300,38 @@ fn a_batch_file_may_name_any_model_of_the_cluster() {
     let results = std::fs::read_to_string(&output).unwrap();
     let results: Vec<Value> = results.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(results.len() == 2 && results.iter().all(|it| it["custom_id"] == it["response"]["body"]["model"]));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_stream_with_two_choices_is_continued_when_its_runner_dies_freezes_or_drains() {
+        let mut body = request("large", TOKENS);
+        let sampling = json!({"n": 2, "temperature": 1, "seed": 7, "ignore_eos": true, "logprobs": 1, "echo": true});
+        body.as_object_mut().unwrap().extend(sampling.as_object().unwrap().clone());
+        body["stream_options"] = json!({"include_usage": true});
+        let summary = |events: &[Value]| {
+            let of = |index: usize| {
+                let own = events.iter().map(|event| &event["choices"][0]).filter(|choice| choice["index"] == index);
+                own.map(|it| [&it["text"], &it["logprobs"], &it["finish_reason"]].map(Value::clone)).collect()
+            };
+            let choices: [Vec<_>; 2] = [of(0), of(1)];
+            (choices, events.last().unwrap()["usage"]["completion_tokens"].clone())
+        };
+        let mut expected = None;
+        for signal in [Signal::KILL, Signal::TERM, Signal::STOP] {
+            let (seen, survivor, _case) = interrupted("/v1/completions", &body, signal);
+            assert!(seen.iter().all(|event| event["id"] == seen[0]["id"] && event["created"] == seen[0]["created"]));
+            let expected = expected.get_or_insert_with(|| {
+                summary(&events(&survivor, "/v1/completions", body.clone()).collect::<Vec<_>>())
+            });
+            let (choices, tokens) = summary(&seen);
+            for (found, wanted) in choices.iter().zip(&expected.0) {
+                let difference = found.iter().zip(wanted).enumerate().find(|(_, (a, b))| a != b);
+                assert_eq!((difference, found.len()), (None, wanted.len()), "{signal:?}");
+            }
+            assert_eq!(tokens, 2 * TOKENS, "{signal:?}: {:?}", seen.last());
+        }
+    }
 }

@@ -28,20 +28,6 @@ fn an_adapter_cannot_take_the_name_of_a_model_or_of_another_models_adapter() {
 }
 
 #[test]
-fn a_stream_that_is_held_for_its_client_outlives_its_adapter() {
-    let case = Case::new();
-    let node = case.node("a", None, &["--enable-lora"]);
-    assert_eq!(node.post_to("/v1/load_lora_adapter", &adapter("tuned")).0, 200);
-    let (front, mut body) = (case.front(&node, "a* tuned*"), request("tuned", 900));
-    (body["n"], body["logprobs"], body["stream"]) = (32.into(), 20.into(), true.into());
-    let (mut socket, mut text) = (front.open("POST", "/v1/completions", &body.to_string()), String::new());
-    until("all choices to be held", || front.requests("held") == 32 && node.busy() == 0);
-    assert_eq!(node.post_to("/v1/unload_lora_adapter", &adapter("tuned")).0, 200);
-    socket.read_to_string(&mut text).unwrap();
-    assert_eq!(text.matches(r#""finish_reason":"length""#).count(), 32, "{}", &text[text.len() - 500..]);
-}
-
-#[test]
 fn a_choice_that_moves_before_its_start_outlives_its_adapter() {
     let (case, options) = (Case::new(), ["--enable-lora", "--max-sequences", "1"]);
     let first = case.node("a", None, &options);
@@ -177,4 +163,22 @@ fn a_stored_response_is_used_through_any_node_with_any_model_and_outlives_its_fr
     respond(&a, "a", json!({"input": [reference, {"role": "user", "content": "Hello"}]}));
     let route = format!("/v1/responses/{}", latest["id"].as_str().unwrap());
     assert_eq!([&a, &b, &front].map(|node| node.get(&route)), [(); 3].map(|()| latest.to_string()));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_stream_that_is_held_for_its_client_outlives_its_adapter() {
+        let case = Case::new();
+        let node = case.node("a", None, &["--enable-lora"]);
+        assert_eq!(node.post_to("/v1/load_lora_adapter", &adapter("tuned")).0, 200);
+        let (front, mut body) = (case.front(&node, "a* tuned*"), request("tuned", 900));
+        (body["n"], body["logprobs"], body["stream"]) = (32.into(), 20.into(), true.into());
+        let (mut socket, mut text) = (front.open("POST", "/v1/completions", &body.to_string()), String::new());
+        until("all choices to be held", || front.requests("held") == 32 && node.busy() == 0);
+        assert_eq!(node.post_to("/v1/unload_lora_adapter", &adapter("tuned")).0, 200);
+        socket.read_to_string(&mut text).unwrap();
+        assert_eq!(text.matches(r#""finish_reason":"length""#).count(), 32, "{}", &text[text.len() - 500..]);
+    }
 }

@@ -2,14 +2,6 @@
 
 use super::{AMPERE, check_with};
 
-/// A reference that does not round is 0.011 away in these cases, and beyond the limit at published sizes.
-#[test]
-fn the_reference_rounds_as_the_gpu_does() {
-    let output = check_with(AMPERE, &[], "delta --models fused");
-    let worst: f64 = output.split_once("rows within ").unwrap().1.split_once(';').unwrap().0.parse().unwrap();
-    assert!(worst < 0.006, "{output}");
-}
-
 /// Exhaustive variants of the tests above, for `scripts/test --long`.
 mod long {
     use super::*;
@@ -29,5 +21,13 @@ mod long {
         {
             assert!(trace.contains(kernel), "{kernel} was not launched");
         }
+    }
+
+    /// A reference that does not round is 0.011 away in these cases, and beyond the limit at published sizes.
+    #[test]
+    fn the_reference_rounds_as_the_gpu_does() {
+        let output = check_with(AMPERE, &[], "delta --models fused");
+        let worst: f64 = output.split_once("rows within ").unwrap().1.split_once(';').unwrap().0.parse().unwrap();
+        assert!(worst < 0.006, "{output}");
     }
 }

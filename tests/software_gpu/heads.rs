@@ -28,25 +28,6 @@ fn drafts_do_not_change_the_tokens_and_are_the_same_in_every_layout() {
     assert_same_in_every_layout(dir.path(), "--prediction-head");
 }
 
-#[test]
-fn an_assistant_does_not_change_the_tokens_and_drafts_the_same_in_every_layout() {
-    let (mut config, mut assistant) = (with_head("gemma4").config, assistant_config("gemma4"));
-    for config in [&mut config, &mut assistant["text_config"]] {
-        (config["num_key_value_heads"], config["global_head_dim"]) = (1.into(), 128.into());
-    }
-    assistant["text_config"]["num_attention_heads"] = 2.into();
-    let dir = narrow(config, 1);
-    add_assistant(dir.path(), &assistant, 2);
-    // Gemma 4 does not scale its attention scores, and large ones would amplify the rounding of each layout.
-    for dir in [dir.path(), &assistant_of(dir.path())] {
-        tensors::edit(dir, |tensors| {
-            let norms = tensors.iter_mut().filter(|(name, _)| name.contains("q_norm"));
-            norms.flat_map(|(_, (_, values))| values).for_each(|value| *value /= 8.0);
-        });
-    }
-    assert_same_in_every_layout(dir.path(), &format!("--assistant-model {}", assistant_of(dir.path()).display()));
-}
-
 fn assert_same_in_every_layout(model: &Path, head: &str) {
     let head = format!("{head} --always-speculate --speculative-tokens 2");
     let expected = run(model, &format!("--kv-tokens 256 {head}"));
@@ -57,4 +38,27 @@ fn assert_same_in_every_layout(model: &Path, head: &str) {
     }
     let (text, (_, accepted)) = run(model, &format!("--kv-tokens 64 --host-kv-memory 4MiB {head}"));
     assert!(text == expected.0 && accepted > 2, "with KV in host memory: {text}, {accepted}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn an_assistant_does_not_change_the_tokens_and_drafts_the_same_in_every_layout() {
+        let (mut config, mut assistant) = (with_head("gemma4").config, assistant_config("gemma4"));
+        for config in [&mut config, &mut assistant["text_config"]] {
+            (config["num_key_value_heads"], config["global_head_dim"]) = (1.into(), 128.into());
+        }
+        assistant["text_config"]["num_attention_heads"] = 2.into();
+        let dir = narrow(config, 1);
+        add_assistant(dir.path(), &assistant, 2);
+        // Gemma 4 does not scale its attention scores, and large ones would amplify the rounding of each layout.
+        for dir in [dir.path(), &assistant_of(dir.path())] {
+            tensors::edit(dir, |tensors| {
+                let norms = tensors.iter_mut().filter(|(name, _)| name.contains("q_norm"));
+                norms.flat_map(|(_, (_, values))| values).for_each(|value| *value /= 8.0);
+            });
+        }
+        assert_same_in_every_layout(dir.path(), &format!("--assistant-model {}", assistant_of(dir.path()).display()));
+    }
 }

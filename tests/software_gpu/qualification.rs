@@ -281,17 +281,6 @@ fn a_timeout_is_not_kept() {
 }
 
 #[test]
-fn a_lack_of_memory_is_not_kept() {
-    let (machine, features) = (Machine::new(AMPERE, model), [Feature::Copies]);
-    drop(Server::start(machine.serve_with(&[])));
-    // Other programs have pinned the host's memory, so the node cannot load its model either.
-    let output = machine.serve_with(&features).env("FAKE_CUDA_PINNED_MIB", "20").output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("`copies` did not pass its check"), "{stderr}");
-    assert_on(&Server::start(machine.serve_with(&features)), &features);
-}
-
-#[test]
 fn a_feature_that_an_option_rules_out_is_reported() {
     const REASON: &str = "it has no kernel for FP8 KV";
     let machine = Machine::new(AMPERE, model);
@@ -538,6 +527,17 @@ mod long {
         let server = Server::start(limited);
         assert!(server.said.contains("has no host tier") && !server.said.contains("(host tier"), "{}", server.said);
         ask(&server, 0, 20);
+    }
+
+    #[test]
+    fn a_lack_of_memory_is_not_kept() {
+        let (machine, features) = (Machine::new(AMPERE, model), [Feature::Copies]);
+        drop(Server::start(machine.serve_with(&[])));
+        // Other programs have pinned the host's memory, so the node cannot load its model either.
+        let output = machine.serve_with(&features).env("FAKE_CUDA_PINNED_MIB", "20").output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains("`copies` did not pass its check"), "{stderr}");
+        assert_on(&Server::start(machine.serve_with(&features)), &features);
     }
 }
 

@@ -65,22 +65,6 @@ impl Gated {
 }
 
 #[test]
-fn an_update_succeeds_while_another_node_falls_asleep() {
-    let case = Case::new();
-    let first = case.node(None, &[]);
-    let sleeper = case.node(Some(&first), &["--enable-sleep-mode"]);
-    std::thread::scope(|scope| {
-        // An update has to meet the moment between the end of the engine and that of its instance.
-        let routes = ["/sleep", "/wake_up"].into_iter().cycle().take(120);
-        let sleeping = scope.spawn(|| routes.for_each(|route| drop(call(&sleeper, route, json!({})))));
-        for round in (0..).take_while(|_| !sleeping.is_finished()) {
-            let (status, reply) = named(&first, &case.checkpoint(0), &format!("step-{round}"));
-            assert_eq!(status, 200, "{reply}");
-        }
-    });
-}
-
-#[test]
 fn the_same_update_succeeds_at_every_node() {
     let case = Case::new();
     let first = case.node(None, &[]);
@@ -234,4 +218,24 @@ fn a_step_that_hangs_fails_the_health_check_and_a_signal_ends_the_node() {
     rustix::process::kill_process(follower, Signal::KILL).ok();
     assert_eq!(status.code(), Some(1));
     until("the reason", || node.log().contains("exiting because a step has made no progress"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn an_update_succeeds_while_another_node_falls_asleep() {
+        let case = Case::new();
+        let first = case.node(None, &[]);
+        let sleeper = case.node(Some(&first), &["--enable-sleep-mode"]);
+        std::thread::scope(|scope| {
+            // An update has to meet the moment between the end of the engine and that of its instance.
+            let routes = ["/sleep", "/wake_up"].into_iter().cycle().take(120);
+            let sleeping = scope.spawn(|| routes.for_each(|route| drop(call(&sleeper, route, json!({})))));
+            for round in (0..).take_while(|_| !sleeping.is_finished()) {
+                let (status, reply) = named(&first, &case.checkpoint(0), &format!("step-{round}"));
+                assert_eq!(status, 200, "{reply}");
+            }
+        });
+    }
 }

@@ -66,11 +66,6 @@ fn lending_never_makes_a_drawn_cluster_slower() {
     assert_never_slower(1..=12);
 }
 
-#[test]
-fn lending_between_models_never_makes_a_drawn_cluster_slower() {
-    assert_never_slower((201..=215).step_by(2));
-}
-
 /// Adds a GPU with an 8B model and its `jobs`.
 fn beside_another_model(mut config: Config, jobs: Vec<Job>) -> Config {
     let cost = CostModel::preset("h100-8b").unwrap().with_block_tokens(128);
@@ -120,7 +115,8 @@ fn an_idle_gpu_multiplies_the_throughput_of_one_that_its_weights_nearly_fill() {
 #[test]
 fn a_queue_does_not_wait_for_slow_cpus_or_late_replies() {
     let late = from_the_start(Fault::Slow { node: 1, ms: 1_500_000, reply_ms: 700 });
-    for config in [burst(120, &[Tier::Host]), Config { faults: late, ..burst(400, &[Tier::Device]) }] {
+    let further = is_long().then(|| Config { faults: late, ..burst(400, &[Tier::Device]) });
+    for config in [burst(120, &[Tier::Host])].into_iter().chain(further) {
         let gain = gain(config);
         assert!(gain >= NEVER_WORSE, "{gain}");
     }
@@ -158,5 +154,14 @@ fn a_silent_or_lossy_creditor_is_avoided_and_short_requests_go_on() {
         // The long request is refused until the fault has ended, and is tried ever more rarely.
         assert!((3..=6).contains(&report.avoidances) && report.unavailable > 100, "{fault:?}: {report:?}");
         assert!(report.whole_ms.p50 < 2000.0, "{fault:?}: {report:?}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn lending_between_models_never_makes_a_drawn_cluster_slower() {
+        assert_never_slower((201..=215).step_by(2));
     }
 }

@@ -37,33 +37,6 @@ fn with_missing_rows(world: &World) -> Vec<usize> {
     alive().filter(|node| !alive().all(|of| has_row(*node, of))).collect()
 }
 
-/// Overloaded hosts lose and delay datagrams, so their nodes declare each other dead. Some are restarted.
-#[test]
-fn every_ledger_is_complete_again_after_an_overload() {
-    for seed in 0..200 {
-        let mut world = World::new(seed);
-        for i in 0..2 + seed % 3 {
-            world.start(NodeSpec::new(&format!("node-{i}"), &["node-0"], 8));
-        }
-        for _ in 0..world.rng.random_range(1..6) {
-            world.loss = [2, 60, 100][world.rng.random_range(0..3)];
-            world.max_delay = [30, 500, 3000][world.rng.random_range(0..3)];
-            let node = world.rng.random_range(0..world.nodes.len());
-            world.cut = Vec::from_iter(world.rng.random_bool(0.3).then_some(node));
-            // Node 0 is the only address that the others are given, and is not restarted.
-            if node > 0 && world.nodes[node].alive && world.rng.random_bool(0.2) {
-                world.kill(node);
-                world.start(world.nodes[node].plan.clone());
-            }
-            let duration = ms(world.rng.random_range(200..4000));
-            world.run_for(duration);
-        }
-        (world.loss, world.max_delay, world.cut) = (0, 30, Vec::new());
-        world.run_for(ms(15_000));
-        assert_eq!(with_missing_rows(&world), [0; 0], "seed {seed}");
-    }
-}
-
 #[test]
 fn isolated_node_does_not_evict_healthy_members() {
     for (seed, away) in
@@ -165,4 +138,35 @@ fn ranks_probing_many_ports_join_only_their_own_job() {
     world.start(NodeSpec::new("by-hand", &["node-a"], 8));
     world.run_for(ms(3000));
     assert_eq!((world.nodes[0].control.members(), world.nodes[1].control.members()), (3, 1));
+}
+
+mod long {
+    use super::*;
+
+    /// Overloaded hosts lose and delay datagrams, so their nodes declare each other dead. Some are restarted.
+    #[test]
+    fn every_ledger_is_complete_again_after_an_overload() {
+        for seed in 0..200 {
+            let mut world = World::new(seed);
+            for i in 0..2 + seed % 3 {
+                world.start(NodeSpec::new(&format!("node-{i}"), &["node-0"], 8));
+            }
+            for _ in 0..world.rng.random_range(1..6) {
+                world.loss = [2, 60, 100][world.rng.random_range(0..3)];
+                world.max_delay = [30, 500, 3000][world.rng.random_range(0..3)];
+                let node = world.rng.random_range(0..world.nodes.len());
+                world.cut = Vec::from_iter(world.rng.random_bool(0.3).then_some(node));
+                // Node 0 is the only address that the others are given, and is not restarted.
+                if node > 0 && world.nodes[node].alive && world.rng.random_bool(0.2) {
+                    world.kill(node);
+                    world.start(world.nodes[node].plan.clone());
+                }
+                let duration = ms(world.rng.random_range(200..4000));
+                world.run_for(duration);
+            }
+            (world.loss, world.max_delay, world.cut) = (0, 30, Vec::new());
+            world.run_for(ms(15_000));
+            assert_eq!(with_missing_rows(&world), [0; 0], "seed {seed}");
+        }
+    }
 }

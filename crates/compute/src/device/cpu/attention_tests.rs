@@ -199,7 +199,7 @@ impl Case {
 }
 
 fn cases() -> u32 {
-    if std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long") { 80 } else { 24 }
+    if std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long") { 80 } else { 12 }
 }
 
 proptest! {
