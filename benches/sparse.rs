@@ -84,6 +84,7 @@ impl MemoryNode {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
         command.args(["serve", "--no-model", "--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0"]);
         command.args(["--cluster", &cluster.name, "--join", cluster.node.control_address()]);
+        command.envs([distkv_command::cluster_key::for_child(cluster::KEY)]);
         command.args(["--fabric", "shm", "--kv-memory", &bytes.to_string()]);
         Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }

@@ -13,6 +13,7 @@ The first node must be able to read the output directory. The others get the ada
 import argparse
 import itertools
 import json
+import os
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -28,7 +29,8 @@ ADAPTER = "policy"
 
 
 def post(url: str, body: dict[str, Any]) -> bytes:
-    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {os.environ.get('DISTKV_API_KEY', 'none')}"}
+    request = urllib.request.Request(url, json.dumps(body).encode(), headers)
     with urllib.request.urlopen(request) as response:
         return bytes(response.read())
 

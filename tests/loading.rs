@@ -67,7 +67,7 @@ impl Drop for Loading {
 
 /// Sends a request on a connection that stays open. Returns the status, `Retry-After` and the body.
 fn exchange(mut stream: impl Read + Write, target: &str, body: &str) -> (u16, Option<String>, Value) {
-    write!(stream, "{target} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    write!(stream, "{target} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     let mut reader = BufReader::new(stream);
     let head: Vec<String> = reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
     let header = |name: &str| head.iter().find_map(|line| line.strip_prefix(name)).map(str::to_owned);

@@ -78,7 +78,7 @@ fn a_loan_that_is_granted_during_the_failing_step_is_repaid() {
 
 fn get(address: SocketAddr, path: &str) -> (u16, Value) {
     let mut socket = TcpStream::connect(address).unwrap();
-    write!(socket, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
+    write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
     let mut reply = String::new();
     socket.read_to_string(&mut reply).unwrap();
     let status = reply.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap();

@@ -221,7 +221,7 @@ fn a_model_in_the_hugging_face_cache_is_served_by_name() {
     let instance = lines.find(|line| line.contains("http://") || !line.starts_with("distkv: ")).unwrap();
     let address = instance.split("http://").nth(1).unwrap_or_else(|| panic!("{instance}")).split(' ').next().unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
-    write!(stream, "GET /v1/models HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").unwrap();
+    write!(stream, "GET /v1/models HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     let models: Value = serde_json::from_str(response.split("\r\n\r\n").nth(1).unwrap()).unwrap();

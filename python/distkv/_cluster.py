@@ -19,6 +19,8 @@ from .lora.request import LoRARequest
 MAX_SEQUENCES, MAX_WAITING = 256, 1024
 # As for `distkv batch --url`.
 SEQUENCES_AT_URL = 256
+# With one of these, the script asks for other nodes.
+PEER_OPTIONS = "join", "min_members", "nnodes", "config"
 
 
 class Cluster:
@@ -70,6 +72,8 @@ class Cluster:
     def _start(self, model: str, options: dict[str, Any]) -> None:
         rank, environment = _job.rank(), {}
         key = _api_key(options)
+        # The default key is only for clients, and this object is its node's operator.
+        key = None if key and key.startswith("distkv-default-") else key
         sequences = _number(options, "DISTKV_MAX_SEQUENCES", "max_num_seqs", "max_sequences") or MAX_SEQUENCES
         queue = _number(options, "DISTKV_MAX_WAITING", "max_num_queued_reqs", "max_waiting")
         words = [f"--max-waiting={queue or max(2 * sequences, MAX_WAITING)}", "--trust-request-chat-template"]
@@ -84,8 +88,10 @@ class Cluster:
             if Cluster._has_run_in_job:
                 raise NodeError("under a launcher, a script can start only one `LLM`, with which the other ranks end")
             Cluster._has_run_in_job = True
-            key_file = options.get("cluster_key_file") or os.environ.get("DISTKV_CLUSTER_KEY_FILE") or _job.key_file()
-            options["cluster_key_file"], key = key_file, key or _job.api_key(key_file)
+            key = key or _job.api_key(options.get("cluster_key_file"))
+        elif not any(options.get(name) or os.environ.get(f"DISTKV_{name.upper()}") for name in PEER_OPTIONS):
+            # A cluster key that nobody else has.
+            environment["DISTKV_PARENT_KEY"] = secrets.token_hex(32)
         if not is_alone:
             words += ["--host=127.0.0.1" if rank is None else "--host=0.0.0.0", "--port=0"]
         environment["DISTKV_API_KEY"] = key = key or secrets.token_hex(32)

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import os
-import secrets
+import subprocess
 import sys
-import tempfile
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NoReturn
 
 from ._http import Server
-from ._node import Node
+from ._node import Node, binary
 from .errors import NodeError, Silence
 
 # The variables with the rank and the size, in the order of crates/engine/src/node/rank.rs.
@@ -47,23 +43,13 @@ def rank() -> int | None:
     return None
 
 
-def key_file() -> Path:
-    """The user's cluster key, which the first rank that needs it creates. All hosts see it if they share the home."""
-    path = Path.home() / ".config/distkv/cluster.key"
-    if not path.exists():
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:
-            file.write(secrets.token_hex(32))
-            file.flush()
-            os.fsync(file.fileno())
-            # Unlike a rename, a link does not replace the key of a rank that was faster.
-            with suppress(FileExistsError):
-                os.link(file.name, path)
-    return path
-
-
-def api_key(cluster_key_file: str | os.PathLike[str]) -> str:
-    return hmac.new(Path(cluster_key_file).read_bytes().strip(), b"api key", hashlib.sha256).hexdigest()
+def api_key(cluster_key_file: str | os.PathLike[str] | None) -> str:
+    """The same on all ranks, because it is derived from the cluster key."""
+    words = [f"--cluster-key-file={os.fspath(cluster_key_file)}"] if cluster_key_file else []
+    done = subprocess.run([binary(), "key", "--of-script", *words], capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise NodeError(done.stderr.strip())
+    return done.stdout.strip()
 
 
 def instances(server: Server, timeout_s: float | None = None) -> list[dict[str, Any]]:

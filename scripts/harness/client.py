@@ -42,14 +42,15 @@ def until(what: str, condition: Callable[[], T | None], timeout_s: float = TIMEO
 class Client:
     """Opens a connection for each request, so threads can share a client. It uses no proxy."""
 
-    def __init__(self, url: str, timeout_s: float = TIMEOUT_S) -> None:
-        self.url, self.timeout_s = url, timeout_s
+    def __init__(self, url: str, timeout_s: float = TIMEOUT_S, key: str = "") -> None:
+        self.url, self.timeout_s, self.key = url, timeout_s, key
 
     def send(self, route: str, body: Json | None = None) -> http.client.HTTPConnection:
         """Sends a GET, or a POST of `body`, without waiting for the response."""
         connection = http.client.HTTPConnection(urlsplit(self.url).netloc, timeout=self.timeout_s)
         method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
-        connection.request(method, route, data, {"Content-Type": "application/json", "Connection": "close"})
+        headers = {"Content-Type": "application/json", "Connection": "close"}
+        connection.request(method, route, data, headers | ({"Authorization": f"Bearer {self.key}"} if self.key else {}))
         return connection
 
     def request(self, route: str, body: Json | None = None) -> http.client.HTTPResponse:

@@ -69,6 +69,12 @@ def find_binary(profile: str = "release") -> str:
 
 
 @functools.cache
+def default_key() -> str:
+    """For the clients of a node that listens on the network."""
+    return subprocess.run([find_binary(), "key"], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+
+
+@functools.cache
 def scratch() -> Path:
     """A folder that is removed when this process exits."""
     folder = tempfile.TemporaryDirectory(prefix="distkv.")
@@ -230,7 +236,7 @@ class Node(Server, Client):
         cwd: Path | None = None,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
-        self.id = self.url = self.fabric = ""
+        self.id = self.url = self.fabric = self.key = ""
         self.host, self._serve = host, [*map(str, prefix), str(binary or find_binary()), "serve"]
         self.options = list(map(str, options))
         super().__init__(self._command(), name=name, log=log, env=env, cwd=cwd, timeout_s=timeout_s)
@@ -244,6 +250,7 @@ class Node(Server, Client):
 
     def await_addresses(self) -> None:
         self.id, self.url, self.fabric = self.await_line(r"^distkv: instance (\S+) .*; (\S+) fabric (\S+)\n").groups()
+        self.key = default_key() if "clients need the API key" in self.output() else ""
 
     def await_ready(self) -> None:
         try:

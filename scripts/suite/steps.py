@@ -111,6 +111,7 @@ def full(is_long: bool) -> list[Step]:
         scenario("conflicts", "conflicts over memory", f"tests/chaos/conflicts{long}", unittest, LIGHT),
         scenario("creditors", "slow, silent and lossy creditors", f"tests/chaos/creditors{long}", unittest, LIGHT),
         script("swaps", "the resources of a node that swaps", "swaps --swaps 40", share=LIGHT),
+        script("accounts", "a second account against default options", "accounts", unittest, LIGHT),
         script("doctor", "the cluster check under mpirun", "doctor-cluster", unittest, LIGHT),
         script("api-specs", "requests generated from the API specifications", "api-clients descriptions", unittest),
         script("cluster", "nodes that leave during requests", "cluster", unittest),
@@ -137,6 +138,7 @@ def long_only() -> list[Step]:
     return [
         docs(),
         on_software_gpu(script("gpu-rehearsal", "scripts/gpu-check from a pack, without a network", "gpu-rehearsal")),
+        script("recipes", "the manual's tunnel, proxy and container", "accounts --recipes", unittest),
         script("container", "three containers under mpirun", "container", unittest),
         script("real-tools", "tool calls with real weights", "api-clients agents --real-weights", unittest),
         script("real-npm", "JavaScript clients with real weights", "api-clients npm --real-weights", node),

@@ -24,7 +24,7 @@ use super::serve;
 #[command(mut_group("what", |group| group.arg("url")))]
 #[command(after_help = "Examples:
   distkv batch smollm2.gguf -i in.jsonl -o out.jsonl
-  srun distkv batch DIR --device cuda -i in.jsonl -o out.jsonl --cluster-key-file cluster.key
+  srun distkv batch DIR --device cuda -i in.jsonl -o out.jsonl
   distkv batch --url http://127.0.0.1:8000 -i in.jsonl -o out.jsonl
 
 Run the same command again to resume. The exit code is 0 once every line has a result or an error record.")]
@@ -71,7 +71,7 @@ impl Args {
         remote::Options {
             url: url.into(),
             trust: self.trust.clone(),
-            api_key: self.node.api_key.clone(),
+            api_key: self.node.access.api_key.clone(),
             model: self.node.model.explicit_path().map(|name| name.to_string_lossy().into_owned()),
             concurrency: self.concurrency.map(|n| n as usize),
             request_timeout: Duration::from_secs(self.request_timeout.into()),
@@ -81,7 +81,7 @@ impl Args {
     }
 }
 
-pub fn run(args: Args) -> anyhow::Result<ExitCode> {
+pub fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     host::raise_file_limit();
     ensure!(!args.node.can_unload(), "--enable-sleep-mode and --always-resident are only for `distkv serve`");
     if let Some(url) = &args.url {
@@ -92,6 +92,9 @@ pub fn run(args: Args) -> anyhow::Result<ExitCode> {
             Some(rank) if rank.rank > 0 => Ok(ExitCode::SUCCESS),
             rank => with_plan(&args, |plan| remote::run(&args.remote_options(url, rank.is_some()), plan)),
         };
+    }
+    if distkv_command::rank()?.is_none_or(|rank| rank.size == 1) {
+        args.node.keep_to_itself();
     }
     let mut role = distkv_lifecycle::Role::form(&args.node)?;
     if role.is_follower() {

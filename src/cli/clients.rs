@@ -1,4 +1,4 @@
-//! HTTP server options for authentication, CORS, TLS and chat templates.
+//! HTTP server options for stored responses, TLS and chat templates.
 
 use std::path::PathBuf;
 
@@ -6,18 +6,12 @@ use anyhow::{Context, anyhow};
 use distkv_command::args::json_object;
 use distkv_model::chat::ChatTemplate;
 use distkv_model::load::ModelFiles;
-use distkv_server::{Listener, ServerState, tls_acceptor};
+use distkv_server::{Listener, tls_acceptor};
 use distkv_support::Bytes;
 use serde_json::{Map, Value};
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClientOptions {
-    /// File of additional API keys, one per line; reloaded when it changes.
-    #[arg(long, env = "DISTKV_API_KEY_FILE", value_name = "FILE", help_heading = "Requests")]
-    pub(super) api_key_file: Option<PathBuf>,
-    /// Keep a separate prefix cache for each API key, so that response times reveal nothing about others' prompts.
-    #[arg(long, env = "DISTKV_CACHE_PER_API_KEY", help_heading = "Requests")]
-    cache_per_api_key: bool,
     /// Memory for recent responses, which `previous_response_id` refers to; 0 stores none.
     #[arg(
         long,
@@ -27,9 +21,6 @@ pub struct ClientOptions {
         help_heading = "Requests"
     )]
     pub response_store: Bytes,
-    /// Allowed CORS origins, e.g. https://chat.example, or * for all. Localhost origins are always allowed.
-    #[arg(long, env = "DISTKV_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', help_heading = "Requests")]
-    pub allow_origin: Vec<String>,
     /// TLS certificate chain (PEM); enables HTTPS.
     #[arg(long, env = "DISTKV_TLS_CERT", value_name = "FILE", requires = "tls_key", help_heading = "Requests")]
     tls_cert: Option<PathBuf>,
@@ -54,19 +45,6 @@ impl ClientOptions {
         let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) else { return Ok((listener, address)) };
         let acceptor = tls_acceptor(certificate, key).context("--tls-cert, --tls-key")?;
         Ok((listener.with_tls(acceptor), address.replacen("http://", "https://", 1)))
-    }
-
-    /// Applies the CORS origins and the options for API keys.
-    pub fn apply_access_control(&self, state: ServerState) -> anyhow::Result<ServerState> {
-        let mut state = state.with_origins(self.allow_origin.clone());
-        if let Some(path) = &self.api_key_file {
-            state =
-                state.with_api_key_file(path.clone()).with_context(|| format!("--api-key-file {}", path.display()))?;
-        }
-        if self.cache_per_api_key {
-            state = state.with_cache_per_api_key().context("--cache-per-api-key needs --api-key or --api-key-file")?;
-        }
-        Ok(state)
     }
 
     pub fn has_template(&self) -> bool {

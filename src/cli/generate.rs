@@ -289,11 +289,10 @@ fn complete(args: &Args, node: &Instance, tokenizer: &Tokenizer, request: Reques
     Ok(Completion { ids, text, finish, ttft: ttft.unwrap_or(total), total })
 }
 
-/// Configuration for an in-process cluster. Its random name keeps outside nodes from joining.
+/// Configuration for an in-process cluster, which no other node can join.
 pub fn private_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
     let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-    let mut config = fabric.node(anywhere, 1.0, 1, false)?;
-    config.trust.cluster = format!("generate-{:016x}", rand::random::<u64>());
+    let mut config = FabricOptions { is_private: true, ..fabric.clone() }.node(anywhere, 1.0, 1, false)?;
     // The nodes of one process cannot die separately, so a silent one is only waiting for a core.
     config.tuning.suspicion = config.tuning.suspicion.max(NODE_TIMEOUT);
     config.tuning.lost_after = config.tuning.lost_after.max(NODE_TIMEOUT);

@@ -1,11 +1,9 @@
 //! `distkv keygen`: creates key files.
 
-use std::fs::File;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use distkv_command::cluster_key;
 
 /// Arguments of `distkv keygen`.
 #[derive(clap::Args)]
@@ -24,11 +22,7 @@ pub fn run(args: &Args) -> Result<()> {
         ensure!(path.symlink_metadata().is_err(), "{} exists; remove it to replace the key", path.display());
     }
     for path in &args.files {
-        // This generator is cryptographically secure, and seeded by the operating system.
-        let key = blake3::Hash::from_bytes(rand::random()).to_hex();
-        let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-        let written = file.and_then(|mut file| writeln!(file, "{key}").and_then(|()| file.sync_all()));
-        written.with_context(|| format!("cannot create {}", path.display()))?;
+        cluster_key::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     }
     Ok(())
 }

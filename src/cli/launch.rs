@@ -27,7 +27,7 @@ pub use host::{HostArgs, run as run_host};
 /// Arguments of `distkv launch`.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
-  distkv launch -n 4 --hostfile hosts -- serve DIR --cluster-key-file cluster.key
+  distkv launch -n 4 --hostfile hosts -- serve DIR
   distkv launch -n 2 -- serve --no-model            # both on this host
 
 The hostfile has one line per host: `node1 slots=2` or `node1:2`. The program must be at the same path on

@@ -1,11 +1,13 @@
 //! The command line, with one module per subcommand.
 
+mod access;
 pub mod batch;
 pub mod bench;
 pub mod chat_backend;
 mod clients;
 pub mod generate;
 pub mod http;
+pub mod key;
 pub mod keygen;
 pub mod launch;
 mod media;
@@ -52,6 +54,8 @@ enum Command {
     Batch(Box<batch::Args>),
     /// Start a distkv command on several hosts, without mpirun or srun.
     Launch(launch::Args),
+    /// Print the API key that your nodes accept by default.
+    Key(key::Args),
     /// Create key files for a cluster and its clients.
     Keygen(keygen::Args),
     /// Internal: run the ranks of one host for `launch`.
@@ -126,6 +130,7 @@ pub fn main(line: CommandLine) -> ExitCode {
         Command::Batch(args) => return batch::run(*args).unwrap_or_else(|error| fail(&error)),
         Command::Doctor(args) => return doctor::run(*args, VERSION).unwrap_or_else(|error| fail(&error)),
         Command::CheckGpu => distkv_engine::self_test::child::run(),
+        Command::Key(args) => key::run(&args),
         Command::Keygen(args) => keygen::run(&args),
         Command::Bench(args) => bench::run(*args),
         Command::Model(args) => model::run(args),

@@ -19,7 +19,6 @@ use distkv_command::args::model::ModelArg;
 use distkv_command::args::options::{EngineOptions, FabricOptions};
 use distkv_command::args::tower::TowerOptions;
 use distkv_command::join::JoinOptions;
-use distkv_engine::node::ApiKeys;
 use distkv_support::Bytes;
 
 use self::catalog::ResidencyOptions;
@@ -27,6 +26,7 @@ use self::hosts::HostOptions;
 use self::parallel::ParallelOptions;
 use self::pooling::PoolingOptions;
 use self::updates::UpdateOptions;
+use super::access::AccessOptions;
 use super::clients::ClientOptions;
 use super::http::HttpOptions;
 use super::vllm::{Source, VllmOptions};
@@ -45,8 +45,8 @@ pub use self::hosts::launch_ranks;
   distkv serve --config models.yaml  # the same, with options for each in the list `models`
   distkv serve DIR -tp 2 -pp 2       # one instance of four ranks on this host
 
-Traffic between nodes is encrypted with the cluster key. Without --cluster-key-file, anyone who
-knows the cluster name can join; `distkv keygen FILE` creates a key.")]
+Only your account can join these nodes or call them. Nodes use the cluster key in
+~/.config/distkv/cluster.key, and other clients need the API key that `distkv key` prints.")]
 pub struct Args {
     #[command(flatten)]
     pub(super) model: ModelArg,
@@ -89,9 +89,8 @@ pub struct Args {
     #[arg(long, env = "DISTKV_CREDITOR_THREADS", value_parser = clap::value_parser!(u16).range(1..=1024))]
     #[arg(help_heading = "Computing")]
     creditor_threads: Option<u16>,
-    /// API key that clients must send as a bearer token.
-    #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true, display_order = 5)]
-    pub(super) api_key: Option<String>,
+    #[command(flatten)]
+    pub(super) access: AccessOptions,
     #[command(flatten)]
     tower: TowerOptions,
     #[command(flatten)]
@@ -118,7 +117,7 @@ pub struct Args {
     #[command(flatten)]
     pooling: PoolingOptions,
     #[command(flatten)]
-    fabric: FabricOptions,
+    pub(super) fabric: FabricOptions,
     #[command(flatten)]
     vllm: VllmOptions,
     #[command(flatten)]
@@ -143,11 +142,11 @@ impl Args {
         Self { source, ..self }
     }
 
-    fn api_keys(&self) -> ApiKeys {
-        match (&self.api_key, &self.clients.api_key_file) {
-            (Some(key), _) => ApiKeys::operator(key),
-            (None, Some(_)) => ApiKeys::OnlyFile,
-            (None, None) => ApiKeys::None,
+    /// Makes the node accept no peers, unless the options ask for some.
+    pub(super) fn keep_to_itself(&mut self) {
+        self.fabric.is_private = self.join.join.is_empty() && self.min_members.unwrap_or(0) == 0;
+        if self.fabric.is_private && self.join.fabric_listen.is_some() {
+            distkv_support::log::status_line(format_args!("this node accepts no peers; --min-members asks for some"));
         }
     }
 

@@ -25,6 +25,9 @@ use distkv_model::synth::synth_to;
 use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use serde_json::{Value, json};
 
+/// The cluster key of all nodes in a test's own process.
+pub const KEY: [u8; 32] = [7; 32];
+
 /// All but those that [`Setup::gpu_lending`] selects.
 const GPU_FEATURES: Features = Features::ALL.without(Feature::OverlappedTransfers).without(Feature::ReservedSms);
 
@@ -244,8 +247,8 @@ impl Setup {
             retained: None,
             kept_adapters: None,
             disk: None,
-            trust: Trust { cluster: format!("test-{}", unique_name()), key: None, insecure_fabric: false },
-            api_keys: Default::default(),
+            trust: Trust { key: KEY, ..Trust::private(format!("test-{}", unique_name())) },
+            access: Default::default(),
             rdma: Default::default(),
             // libfabric's tcp provider is available on every machine.
             ofi: ofi::Selection { provider: Some("tcp".into()), ..Default::default() },

@@ -260,6 +260,7 @@ impl Process {
             .args(["serve", "--no-model", "--listen", any, "--fabric-listen", any, "--fabric", fabric])
             .args(["--cluster", &cluster.name, "--kv-memory", &bytes.to_string()])
             .args(["--join", cluster.node.control_address()])
+            .envs([distkv_command::cluster_key::for_child(crate::common::cluster::KEY)])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()

@@ -132,7 +132,10 @@ fn a_cache_that_another_program_filled_in_part_is_completed() {
         let mut offline = setup.command(&["generate", NAME, "-p", "a", "--max-tokens", "1", "--threads", "1"]);
         let output = offline.env("HF_HUB_OFFLINE", "1").output().unwrap();
         let warning = if has_listing { "lacks chat_template.jinja" } else { "cannot check that the cached model" };
-        assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains(warning), "{output:?}");
+        assert!(
+            output.status.success() != has_listing && String::from_utf8_lossy(&output.stderr).contains(warning),
+            "{output:?}"
+        );
         drop(Server::start(setup.serve(NAME)));
         assert_eq!(fs::read(setup.cached(template)).unwrap(), files[template]);
         assert_eq!(setup.hub.offsets(WEIGHTS), [0]);

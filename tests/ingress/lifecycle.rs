@@ -408,10 +408,27 @@ fn a_node_with_keys_takes_no_update_and_no_clearing_from_a_peer_without_them() {
         until("the warning", || keyed.log().contains("this node keeps its cache"));
         let after = ask();
         assert_eq!((&after["choices"][0]["text"], cached_tokens(&after)), (&before["choices"][0]["text"], 96));
-        match option[0] {
-            "--api-key" => assert_eq!(post_as("secret", &keyed, "/cache/clear", &json!({}))["cleared"], 2),
-            _ => assert!(keyed.log().contains("give all nodes the same --api-key")),
+        if option[0] == "--api-key" {
+            assert_eq!(post_as("secret", &keyed, "/cache/clear", &json!({}))["cleared"], 2);
         }
+    }
+}
+
+#[test]
+fn a_node_that_is_open_to_all_opens_no_default_node() {
+    let case = Case::new();
+    let own = case.node("a", None, &[]);
+    let open = case.node("a", Some(&own), &["--no-auth"]);
+    complete(&own, "a");
+    assert_eq!(call(&open, "/cache/clear", json!({}))["pending"], json!([own.instance]));
+    assert_eq!(cached_tokens(&complete(&own, "a")), 96);
+}
+
+#[test]
+fn an_empty_api_key_stops_the_start() {
+    for key in ["", " \r"] {
+        let output = distkv(&["serve", "--no-model", "--port", "0", "--api-key", key]);
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("the API key is empty"));
     }
 }
 

@@ -9,9 +9,9 @@ use distkv_cluster::dispatch::Loss;
 use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Message};
 use distkv_engine::engine::{Output, Rejected};
 use distkv_kv::rblock::NodeId;
-use distkv_server::ServerState;
 use distkv_server::dispatch::work::decode_frame;
 use distkv_server::peer::channel::{self, Hello, PATH, Purpose};
+use distkv_server::{CacheSeparation, ServerState};
 use serde_json::{Value, json};
 
 use super::cluster::until;
@@ -99,7 +99,7 @@ fn a_runner_applies_its_own_keys_and_its_own_isolation() {
     });
     let pair = Pair::with(false, |at, state| {
         let state = state.with_api_key(Some("operator")).with_api_key_file(files[at].path().into()).unwrap();
-        if at == 1 { state.with_cache_per_api_key().unwrap() } else { state }
+        if at == 0 { state.with_cache_separation(CacheSeparation::None) } else { state }
     });
     let post = |at: usize, key| {
         pair.servers[at].send("POST", "/v1/completions", &[("x-api-key", key)], body().to_string().as_bytes())

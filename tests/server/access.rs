@@ -42,6 +42,30 @@ fn cors_allows_localhost_and_configured_origins() {
 }
 
 #[test]
+fn a_web_page_or_a_proxy_needs_a_key_although_it_connects_from_the_nodes_account() {
+    let state = || toy::state(Some(fixed_model("x"))).with_origins(vec!["https://chat.example".into()]);
+    let (own, open) =
+        (Server::with(state().with_default_api_key("key")), Server::with(state().without_authentication()));
+    for (header, is_owner) in [
+        (("Host", "LOCALHOST:8000"), true),
+        (("Host", "[::1]:8000"), true),
+        (("Origin", "http://localhost:3000"), true),
+        (("Origin", "https://chat.example"), true),
+        (("Host", "ads.example:8000"), false),
+        (("Host", "localhost.ads.example"), false),
+        (("Origin", "https://ads.example"), false),
+        (("Origin", "null"), false),
+        (("Forwarded", "for=10.0.0.1"), false),
+        (("X-Forwarded-For", "127.0.0.1"), false),
+    ] {
+        let status = |server: &Server, path, key| server.send("GET", path, &[header, ("x-api-key", key)], b"").status;
+        assert_eq!(status(&own, "/v1/models", "placeholder"), if is_owner { 200 } else { 401 }, "{header:?}");
+        let others = [status(&own, "/v1/models", "key"), status(&own, "/health", ""), status(&open, "/v1/models", "")];
+        assert_eq!(others, [200; 3], "{header:?}");
+    }
+}
+
+#[test]
 #[expect(deprecated, reason = "the alternative to ring is a C library that would have to be built")]
 fn a_tls_server_rejects_plaintext_requests() {
     let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/server/tls").join(name);

@@ -7,7 +7,7 @@ use distkv_engine::engine::{FinishReason, Output};
 use distkv_engine::node::ClearReport;
 use distkv_kv::name::Salt;
 use distkv_kv::rblock::InstanceId;
-use distkv_server::ServerState;
+use distkv_server::{CacheSeparation, ServerState};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
@@ -66,7 +66,7 @@ fn salt_of(server: &Server, salts: &Salts, key: &str, cache_salt: Option<&str>) 
 fn cache_salt_reaches_the_engine_from_every_route() {
     let (state, salts) = recording();
     let (state, _file) = with_keys(state);
-    let server = Server::with(state);
+    let server = Server::with(state.with_cache_separation(CacheSeparation::None));
     for key in ["north", "south"] {
         assert_eq!(salt_of(&server, &salts, key, None), Salt::NONE);
         assert_eq!(salt_of(&server, &salts, key, Some("team")), Salt::NONE.with(b"team"));
@@ -90,10 +90,9 @@ fn an_invalid_cache_salt_is_refused_without_being_quoted() {
 
 #[test]
 fn no_cache_salt_reaches_the_cache_of_another_api_key() {
-    assert!(recording().0.with_cache_per_api_key().is_none(), "there are no keys to separate");
     let (state, salts) = recording();
     let (state, _file) = with_keys(state);
-    let server = Server::with(state.with_cache_per_api_key().unwrap());
+    let server = Server::with(state.with_cache_separation(CacheSeparation::AllKeys));
     let mut seen = vec![Salt::NONE, Salt::NONE.with(b"north")];
     for key in ["operator", "north", "south"] {
         for cache_salt in [None, Some("north"), Some("south")] {

@@ -17,7 +17,7 @@ use super::http::{HttpResponse, Server, TIMEOUT, read_chunk, read_head};
 use super::toy::{self, Submitted, fixed_model};
 
 /// A raw request with `Connection: close`.
-const RAW_REQUEST: &str = "POST /v1/completions HTTP/1.1\r\nHost: toy\r\nConnection: close\r\n\
+const RAW_REQUEST: &str = "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
                     Content-Length: 14\r\n\r\n{\"prompt\":\"a\"}";
 
 /// A server whose engine output is driven by the test.

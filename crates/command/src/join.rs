@@ -111,6 +111,8 @@ pub struct Bootstrap {
     pub job: Option<Job>,
     /// The rendezvous file, and whether this is rank 0, which writes it.
     pub file: Option<(PathBuf, bool)>,
+    /// Set if the job's ranks have not all met before: the number of the others, and how long to wait for them.
+    pub patience: Option<(usize, Duration)>,
     pmi: Option<PmiState>,
 }
 
@@ -227,15 +229,16 @@ fn keep_family(join: &mut Vec<SocketAddr>, ip: IpAddr) {
 impl Bootstrap {
     /// A bootstrap without a rendezvous file or PMI.
     fn new(listen: SocketAddr, join: Vec<SocketAddr>, job: Option<Job>) -> Self {
-        Self { listen, join, job, file: None, pmi: None }
+        Self { listen, join, job, file: None, patience: None, pmi: None }
     }
 
     /// Rank 0 listens on `ip`; the other ranks contact rank 0 at `masters`. The ranks scan a port range if no port was
     /// given and the job has a name that distinguishes it from other jobs in that range.
     fn of_rank(rank: &Rank, ip: IpAddr, port: Option<u16>, masters: &[IpAddr], job: Option<&str>) -> Self {
         let given = port.filter(|port| *port != 0);
-        let ports = if given.is_some() { 1 } else { PORTS };
-        let job = job.map(|job| Job { id: job_id(job), ports });
+        let ports = if given.is_some() || job.is_none() { 1 } else { PORTS };
+        // Even a rank of a job without a name must not pass for a node that was told to join.
+        let job = Some(Job { id: job_id(job.unwrap_or_default()), ports });
         let first = given.unwrap_or(PORT);
         if rank.rank == 0 {
             // Rank 0 can take any port if the other ranks learn its address from the rendezvous file or through PMI.
@@ -243,7 +246,7 @@ impl Bootstrap {
             return Self::new(SocketAddr::new(ip, if any { 0 } else { first }), Vec::new(), job);
         }
         let seeds = |n: u16| masters.iter().map(move |ip| SocketAddr::new(*ip, first.saturating_add(n)));
-        let mut join = (0..job.map_or(1, |job| job.ports)).flat_map(seeds).collect();
+        let mut join = (0..ports).flat_map(seeds).collect();
         keep_family(&mut join, ip);
         Self::new(SocketAddr::new(ip, 0), join, job)
     }
@@ -311,30 +314,37 @@ impl Bootstrap {
                     {
                         bail!(
                             "cannot read rank 0's address from {} ({error}); set --rendezvous file:PATH to a file that \
-                         all hosts share, or --master to the host of rank 0",
-                            path.display()
+                         all hosts share, or --master to the host of rank 0; {}",
+                            path.display(),
+                            node.key_advice()
                         )
                     }
                     _ => {}
                 }
             }
-            if view.members() == 0 && begun.elapsed() > next_warning {
+            let missing = self.patience.filter(|(others, _)| view.members() < *others);
+            if let Some((others, limit)) = missing.filter(|(_, limit)| begun.elapsed() > *limit) {
+                let (count, seconds, advice) = (others - view.members(), limit.as_secs(), node.key_advice());
+                bail!("{count} ranks of the job have not joined in {seconds} s; {advice}");
+            }
+            if (view.members() == 0 || missing.is_some()) && begun.elapsed() > next_warning {
                 next_warning = begun.elapsed() + Duration::from_secs(60);
                 let seeds: Vec<SocketAddr> = self.join.iter().copied().chain(discovered).collect();
-                let waited = begun.elapsed().as_secs();
+                let (waited, advice) = (begun.elapsed().as_secs(), node.key_advice());
                 match (&self.file, seeds.is_empty()) {
+                    _ if view.members() > 0 => tracing::warn!(waited, "some ranks have not joined yet; {advice}"),
                     _ if self.pmi.is_some() => {
                         tracing::warn!(waited, "still waiting for all ranks of the job to start")
                     }
                     (Some((path, false)), true) => tracing::warn!(
                         waited, file = %path.display(), "no peer found: rank 0 has not written its address yet"
                     ),
-                    (_, true) => tracing::warn!(waited, address = own, "no peer has joined this node yet"),
+                    (_, true) => tracing::warn!(waited, address = own, "no peer has joined this node yet; {advice}"),
                     (_, false) => tracing::warn!(
                         waited,
                         asked = addresses(&seeds),
                         "no peer found: check that a node listens there, that TCP and UDP are not blocked, and that \
-                         the release, cluster name and key match"
+                         the release and the cluster name match; {advice}"
                     ),
                 }
             }

@@ -2,6 +2,7 @@
 //! launched job, and the signals that end it.
 
 pub mod args;
+pub mod cluster_key;
 pub mod join;
 pub mod pmi;
 pub mod rendezvous;

@@ -54,14 +54,14 @@ impl Entrance {
             }
             None => (settings.join.bootstrap(rank, &settings.fabric.cluster)?, None, None),
         };
-        // All ranks have the same options, so one speaks for them.
-        if rank.is_none_or(|rank| rank.rank == 0) {
-            options.report_exposure(bootstrap.listen);
-        }
         let is_for_peers = purpose != Purpose::Server && !settings.has_http_address;
         // Bind before loading the model: a port in use fails at once, and probes see the progress.
         let (listener, url) = runtime.block_on(options.listen(rank, is_for_peers.then(|| bootstrap.listen.ip())))?;
         let (address, progress) = (listener.address(), Arc::new(LoadProgress::default()));
+        // All ranks have the same options, so one speaks for them.
+        if !is_for_peers && rank.is_none_or(|rank| rank.rank == 0) {
+            options.report_access(address)?;
+        }
         let server = runtime.block_on(async { Server::loading(listener, progress.clone(), settings.origins.to_vec()) });
         tracing::info!(address = address.map(tracing::field::display), "accepting connections");
 

@@ -7,20 +7,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use distkv_command::join::{Bootstrap, JoinOptions};
-use distkv_command::rendezvous;
+use distkv_command::{cluster_key, rendezvous};
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::weights::{self, Loaders};
 use distkv_engine::node::{NodeConfig, host, parallel};
 use distkv_engine::parallel::formation::{Assignment, Coordinator, Member, divisors, introduce};
 use distkv_engine::parallel::{Group, Patience};
 use distkv_fabric::Address;
+use distkv_support::log::status_line;
 
 use crate::Settings;
 
 /// Holds the coordinator's address in the ranks that `serve` starts itself.
 const COORDINATOR_VARIABLE: &str = "DISTKV_COORDINATOR";
 /// How long rank 0 waits for the other ranks to start.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long those ranks may take to exit before they are killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -118,8 +119,11 @@ fn meet(
             meeting.remove_file();
             seed?
         }
-        None => children.start(size, &address, || coordinator.admit()).map(|()| None)?,
+        None => children.start(size, &address, config.trust.key, || coordinator.admit()).map(|()| None)?,
     };
+    if !coordinator.admit() {
+        status_line(format_args!("{}", config.trust.key_advice));
+    }
     coordinator.assign(seed).map_err(|error| anyhow!(error))
 }
 
@@ -129,12 +133,19 @@ pub struct Children(Vec<Child>);
 
 impl Children {
     /// Starts ranks 1 and up with this process's arguments, and waits until `all_joined` or the time is up.
-    fn start(&mut self, size: u32, coordinator: &Address, mut all_joined: impl FnMut() -> bool) -> Result<()> {
+    fn start(
+        &mut self,
+        size: u32,
+        coordinator: &Address,
+        key: [u8; 32],
+        mut all_joined: impl FnMut() -> bool,
+    ) -> Result<()> {
         let program = std::env::current_exe().context("cannot find the distkv program")?;
         for rank in 1..size {
             let place = [("RANK", rank), ("LOCAL_RANK", rank), ("SIZE", size), ("LOCAL_SIZE", size)];
             let mut command = Command::new(&program);
             command.args(std::env::args_os().skip(1)).env(COORDINATOR_VARIABLE, &coordinator.0);
+            command.envs([cluster_key::for_child(key)]);
             command.envs(place.map(|(name, value)| (format!("DISTKV_{name}"), value.to_string())));
             // A terminal's Ctrl-C reaches only the leader, which stops the ranks after it has drained.
             command.stdin(Stdio::null()).process_group(0);

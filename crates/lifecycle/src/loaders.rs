@@ -15,7 +15,7 @@ use distkv_engine::parallel::formation::{Coordinator, Member, introduce};
 use distkv_model::share::Layout;
 
 use crate::Settings;
-use crate::formation::meeting_config;
+use crate::formation::{JOIN_TIMEOUT, meeting_config};
 
 /// How long the ranks wait for each other. One that comes later, or is restarted alone, reads the weights itself.
 const MEETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +25,7 @@ pub fn meet(settings: &Settings, rank: &Rank, bootstrap: &mut Bootstrap) -> Opti
     if rank.size == 1 || rank.is_single_host() || !settings.join.join.is_empty() {
         return None;
     }
+    bootstrap.patience = Some((rank.size as usize - 1, JOIN_TIMEOUT));
     try_to_meet(settings, rank, bootstrap).unwrap_or_else(|error| {
         tracing::warn!(reason = format!("{error:#}"), "this rank has not met the others, and reads the weights itself");
         None
@@ -56,7 +57,10 @@ fn try_to_meet(settings: &Settings, rank: &Rank, bootstrap: &mut Bootstrap) -> R
         bootstrap.follow_seed(rank, seed);
         coordinator.assign(Some(seed)).map_err(|error| anyhow!(error))?
     };
-    if rank.rank == 0 && assignment.instances < rank.size as usize {
+    if assignment.instances == rank.size as usize {
+        // All have the cluster key, so one that is late only takes long to load.
+        bootstrap.patience = None;
+    } else if rank.rank == 0 {
         tracing::warn!(ranks = assignment.instances, "only some ranks have started in time to divide the weights");
     }
     Ok(Loaders::new(listeners, assignment.loaders, rank.rank))

@@ -77,8 +77,8 @@ pub trait Options: Clone + Send + Sync + 'static {
     /// Refuses the options that contradict each other, before anything is started or downloaded.
     fn check(&self) -> Result<()>;
 
-    /// Says what a node that `listens` for peers at this address exposes.
-    fn report_exposure(&self, listens: SocketAddr);
+    /// Says what the clients of a server at `http`, or else on a Unix socket, need. Fails if it can have none.
+    fn report_access(&self, http: Option<SocketAddr>) -> Result<()>;
 
     /// Binds the HTTP server's socket, and returns it with its URL. With `any_port_of`, that replaces the user's address.
     fn listen(

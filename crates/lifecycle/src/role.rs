@@ -26,6 +26,9 @@ impl Role {
         let (rank, settings) = (distkv_command::rank()?, options.settings());
         options.check()?;
         let nodes = rank.as_ref().map_or(1, |rank| rank.size as usize);
+        if nodes > 1 || !settings.join.join.is_empty() || settings.min_members.is_some_and(|count| count > 0) {
+            settings.fabric.key()?.shared()?;
+        }
         let alone = Self { rank, nodes, formation: None, is_follower: false, _children: Children::default() };
         if settings.layout.ranks() == 1 {
             return Ok(alone);

@@ -264,7 +264,6 @@ fn member(settings: &Settings, node: &Node, config: &NodeConfig) -> Member {
     Member {
         directory: node.directory().clone(),
         key: config.authority_key(),
-        trusts_peers: config.trusts_peers(),
         takes_links: config.peers.is_some(),
         places_locally: settings.places_locally,
         publish: Box::new(move |row| publishing.publish_listing(row)),

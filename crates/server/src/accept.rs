@@ -21,6 +21,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
+use super::account::LocalClient;
 use super::tls;
 
 /// Time limit for receiving a complete request header, which also closes idle connections. Longer than the usual idle
@@ -44,7 +45,6 @@ pub(super) struct Routes {
 pub enum Listener {
     Tcp(TcpListener),
     Tls(TcpListener, TlsAcceptor),
-    /// Local clients only; file permissions control access.
     Unix(UnixListener),
 }
 
@@ -84,7 +84,8 @@ impl Listener {
     /// Serves `routes` until `stop` resolves, then waits for the open connections to finish.
     pub(super) async fn serve(self, routes: watch::Receiver<Routes>, stop: impl Future<Output = ()>) {
         let (closing, closed) = watch::channel(false);
-        let dispatcher = Dispatcher { routes, closed };
+        let loopback = self.address().filter(|address| address.ip().to_canonical().is_loopback());
+        let dispatcher = Dispatcher { routes, closed, loopback };
         let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
@@ -143,6 +144,8 @@ impl Listener {
 struct Dispatcher {
     routes: watch::Receiver<Routes>,
     closed: watch::Receiver<bool>,
+    /// The listener's address, if only this host reaches it.
+    loopback: Option<SocketAddr>,
 }
 
 impl Dispatcher {
@@ -152,7 +155,7 @@ impl Dispatcher {
             tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
         match tls {
-            None => tokio::spawn(serve_http(socket, Some(client), self.clone(), |routes| &routes.app)),
+            None => tokio::spawn(serve_http(socket, Client::Tcp(client), self.clone(), |routes| &routes.app)),
             Some(acceptor) => tokio::spawn(handshake(socket, client, acceptor.clone(), self.clone())),
         };
     }
@@ -166,8 +169,15 @@ impl Dispatcher {
     }
 
     fn spawn_unix(&self, socket: UnixStream) {
-        tokio::spawn(serve_http(socket, None, self.clone(), |routes| &routes.app));
+        let client = Client::Unix(socket.peer_cred().ok().map(|credentials| credentials.uid()));
+        tokio::spawn(serve_http(socket, client, self.clone(), |routes| &routes.app));
     }
+}
+
+enum Client {
+    Tcp(SocketAddr),
+    /// With its user ID.
+    Unix(Option<u32>),
 }
 
 /// Detects TLS from the first byte, performs the handshake if needed, and serves the connection.
@@ -188,8 +198,8 @@ async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor,
         () = grace_expired => return,
     };
     match result {
-        Ok(Ok(Ok(socket))) => serve_http(socket, Some(client), dispatcher, |routes| &routes.app).await,
-        Ok(Ok(Err(socket))) => serve_http(socket, Some(client), dispatcher, |routes| &routes.plaintext).await,
+        Ok(Ok(Ok(socket))) => serve_http(socket, Client::Tcp(client), dispatcher, |routes| &routes.app).await,
+        Ok(Ok(Err(socket))) => serve_http(socket, Client::Tcp(client), dispatcher, |routes| &routes.plaintext).await,
         Ok(Err(error)) => tracing::debug!(%error, "client TLS handshake failed"),
         Err(_) => tracing::debug!("client TLS handshake timed out"),
     }
@@ -197,10 +207,16 @@ async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor,
 
 async fn serve_http(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    client: Option<SocketAddr>,
-    Dispatcher { routes, mut closed }: Dispatcher,
+    client: Client,
+    Dispatcher { routes, mut closed, loopback }: Dispatcher,
     select: fn(&Routes) -> &Router,
 ) {
+    let (client, local) = match client {
+        Client::Tcp(client) => {
+            (Some(client), loopback.map(|server| LocalClient::Tcp { client, server, uid: Default::default() }))
+        }
+        Client::Unix(uid) => (None, uid.map(|uid| LocalClient::Unix { uid })),
+    };
     let mut builder = Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let (request_seen_tx, mut request_seen) = watch::channel(false);
@@ -208,6 +224,9 @@ async fn serve_http(
         request_seen_tx.send_replace(true);
         if let Some(client) = client {
             request.extensions_mut().insert(ConnectInfo(client));
+        }
+        if let Some(local) = &local {
+            request.extensions_mut().insert(local.clone());
         }
         TowerToHyperService::new(select(&routes.borrow()).clone()).call(request)
     });

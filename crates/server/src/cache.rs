@@ -37,9 +37,7 @@ pub(super) async fn clear(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Value>, ApiError> {
     if !caller.is_operator {
-        return Err(ApiError::forbidden(
-            "clearing the cache affects all clients, so it needs the key set with --api-key",
-        ));
+        return Err(ApiError::not_operator());
     }
     let report = clear_all(&state).await?;
     let pending: Vec<String> = report.pending.iter().map(ToString::to_string).collect();

@@ -8,9 +8,7 @@ use super::messages::ANTHROPIC_REQUEST_ID;
 
 /// Builds the CORS layer. `origins` holds entries such as `https://chat.example`, or `*` for all.
 pub(super) fn layer(origins: Vec<String>) -> CorsLayer {
-    let allowed = move |origin: &HeaderValue, _: &axum::http::request::Parts| {
-        origin.to_str().is_ok_and(|origin| is_local(origin) || origins.iter().any(|name| name == "*" || name == origin))
-    };
+    let allowed = move |origin: &HeaderValue, _: &axum::http::request::Parts| allows(&origins, origin);
     CorsLayer::new()
         .allow_origin(AllowOrigin::predicate(allowed))
         .allow_methods([Method::GET, Method::POST, Method::DELETE])
@@ -19,10 +17,17 @@ pub(super) fn layer(origins: Vec<String>) -> CorsLayer {
         .max_age(std::time::Duration::from_secs(600))
 }
 
-/// Whether `origin` is localhost or a loopback address.
+pub(super) fn allows(origins: &[String], origin: &HeaderValue) -> bool {
+    origin.to_str().is_ok_and(|origin| is_local(origin) || origins.iter().any(|name| name == "*" || name == origin))
+}
+
 fn is_local(origin: &str) -> bool {
-    let Ok(uri) = origin.parse::<Uri>() else { return false };
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    origin.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_loopback))
+}
+
+/// Whether the host of a URL is localhost or a loopback address.
+pub(super) fn is_loopback(host: &str) -> bool {
+    let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
     host == "localhost"
         || host.ends_with(".localhost")
         || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())

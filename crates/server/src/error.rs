@@ -67,6 +67,14 @@ impl ApiError {
         Self { code: "forbidden", ..Self::new(StatusCode::FORBIDDEN, "invalid_request_error", message) }
     }
 
+    /// 403, for a client's key.
+    pub(crate) fn not_operator() -> Self {
+        Self::forbidden(
+            "this route affects all clients, so it needs the key set with --api-key; on a node that has none and \
+             listens only on its own host, call it from the node's account, without a key",
+        )
+    }
+
     /// 404.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self { status: StatusCode::NOT_FOUND, code: "not_found", ..Self::invalid(message) }

@@ -173,7 +173,7 @@ pub(super) async fn tokenize(
     let mut conversation =
         fields.get("messages").map(|_| Conversation::read(&fields, &*text, model.policy)).transpose()?;
     if let Some(conversation) = &mut conversation {
-        let salt = cache::salts(&fields, caller)?.of(model.isolates_keys);
+        let salt = cache::salts(&fields, caller)?.of(model.separation);
         conversation.load_images(&state, caller, model, salt).await?;
     }
     blocking(move || {

@@ -242,7 +242,7 @@ impl Host {
             is_fixed: state.residence.is_fixed,
             is_local: state.member.places_locally,
             stores_responses: state.responses.is_enabled(),
-            isolates_keys: state.api_keys.separates_caches(),
+            separation: state.api_keys.separation,
             created: self.started,
         };
         listing.get_or_insert_with(|| build().into()).clone()

@@ -8,7 +8,9 @@
 //! `ResponseFormatter` writes the JSON. A client disconnect drops the choices, which cancels them.
 
 mod accept;
+mod access;
 mod access_log;
+mod account;
 mod arrival;
 mod blocks;
 mod budget;
@@ -30,6 +32,7 @@ mod health;
 mod host;
 mod instance;
 mod job;
+mod key_file;
 mod keys;
 mod length;
 mod lifecycle;
@@ -80,7 +83,7 @@ pub use description::{Description, DescriptionError, DescriptionParts, Outline, 
 pub use error::ApiError;
 pub use host::OwnModel;
 pub use instance::{Activity, Instance, Monitor, Stats};
-pub use keys::{Presented, Salts};
+pub use keys::{CacheSeparation, Presented, Salts};
 pub use lifecycle::{Server, serve};
 pub use loading::LoadProgress;
 pub use metrics::{Latency, Metrics};
@@ -128,7 +131,7 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
 fn router(state: Arc<ServerState>) -> Router {
     guarded_routes(&state)
         .layer(middleware::from_fn_with_state(state.clone(), unless_cut_off))
-        .layer(middleware::from_fn_with_state(state.clone(), authorize))
+        .layer(middleware::from_fn_with_state(state.clone(), access::authorize))
         // No API key: probes and scrapers send none, and these routes expose nothing private.
         .route("/", get(page::page))
         .route("/health", get(health::health))
@@ -172,12 +175,6 @@ fn peer_router(state: Arc<ServerState>, refusal: &'static str) -> Router {
 }
 
 type HandlerResult = Result<Response, ApiError>;
-
-async fn authorize(State(state): State<Arc<ServerState>>, mut request: Request, next: Next) -> HandlerResult {
-    let caller = state.authorize(Presented::of(request.headers())).await?;
-    request.extensions_mut().insert(caller);
-    Ok(next.run(request).await)
-}
 
 /// Covers a request until its response begins. A stream reports the cut-off itself, as an event.
 async fn unless_cut_off(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> HandlerResult {

@@ -62,7 +62,7 @@ pub(super) async fn count_tokens(
     let conversation =
         Conversation::translated(&request.fields, &*model.text, model.policy, &request.tools, request.images);
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
-    let salt = super::cache::salts(&fields, caller)?.of(model.isolates_keys);
+    let salt = super::cache::salts(&fields, caller)?.of(model.separation);
     conversation.load_images(&state, caller, model, salt).await?;
     let (text, purpose) = (model.text.clone(), model.counting());
     let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;

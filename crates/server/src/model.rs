@@ -15,7 +15,7 @@ use crate::conversation::images::Attachments;
 use crate::description::{Description, MAX_PACKED_BYTES, Settings};
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::keys::Caller;
+use crate::keys::{CacheSeparation, Caller};
 use crate::metrics::Metrics;
 use crate::peer::{self, Call};
 use crate::state::ServerState;
@@ -41,8 +41,8 @@ pub(crate) struct Model {
     pub updates: Option<(u64, Mark)>,
     /// Those of this node's instance of it. Without one, the runner records the latencies.
     pub metrics: Weak<Metrics>,
-    /// This node or one of the model's gives each API key its own cache.
-    pub isolates_keys: bool,
+    /// The strictest of this node and the model's.
+    pub separation: CacheSeparation,
     /// With `pin`: keeps the adapter, whatever becomes of its name.
     _adapter: Option<Arc<Adapter>>,
 }
@@ -96,21 +96,10 @@ impl Model {
             pin = Some(instance.source(adapter.as_ref().map(|adapter| adapter.id())));
         }
         let Description { text, settings } = describe(state, &target.site).await?;
-        let is_isolated = |site: &Site| site.group.listing.isolates_keys;
-        let isolates_keys = state.api_keys.separates_caches() || table.holders(&target).any(is_isolated);
+        let separation = table.holders(&target).map(|site| site.group.listing.separation);
+        let separation = separation.fold(state.api_keys.separation, Ord::max);
         let name = target.adapter.as_ref().map_or(target.site.name(), |adapter| &adapter.name).to_owned();
-        Ok(Arc::new(Self {
-            name,
-            text,
-            settings,
-            target,
-            own,
-            pin,
-            updates,
-            metrics,
-            isolates_keys,
-            _adapter: adapter,
-        }))
+        Ok(Arc::new(Self { name, text, settings, target, own, pin, updates, metrics, separation, _adapter: adapter }))
     }
 
     /// An empty list for the images of a request.

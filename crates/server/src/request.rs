@@ -166,7 +166,7 @@ impl Options {
         stop_tokens.sort_unstable();
         stop_tokens.dedup();
         let work = common_work(fields, caller, model)?;
-        let salt = work.salts.of(model.isolates_keys);
+        let salt = work.salts.of(model.separation);
         let include_in_output = fields.bool("include_stop_str_in_output")?.unwrap_or(false);
         let mut sampling = sampling(fields, model)?;
         sampling.keeps_stop_token |= is_raw;

@@ -24,7 +24,8 @@ use super::error::ApiError;
 use super::host::{Host, OwnModel};
 use super::instance::{Active, Activity, Instance, Monitor, NOT_JOINED};
 use super::job::blocking;
-use super::keys::{ApiKeys, Caller, Presented};
+use super::key_file::KeyFile;
+use super::keys::{ApiKeys, CacheSeparation, Caller, Presented};
 use super::peer::Member;
 use super::request::derive_seed;
 use super::residence::{KnownModel, Residence};
@@ -115,6 +116,7 @@ impl ServerState {
         catalog::current(self);
         dispatch::start(self);
         tokio::spawn(catalog::follow(self.clone()));
+        self.api_keys.file.iter().for_each(|file| drop(tokio::spawn(file.clone().watch())));
         self.follow_updates();
     }
 
@@ -173,19 +175,31 @@ impl ServerState {
 
     /// Clients must send `key` as a bearer token.
     pub fn with_api_key(mut self, key: Option<&str>) -> Self {
-        self.api_keys.set(key);
+        self.api_keys.operator = key.map(|key| blake3::hash(key.as_bytes()));
+        self
+    }
+
+    /// For a node without other keys: those who are not its own account may send `key`.
+    pub fn with_default_api_key(mut self, key: &str) -> Self {
+        self.api_keys.default = Some(blake3::hash(key.as_bytes()));
+        self
+    }
+
+    /// Anyone may use all routes.
+    pub fn without_authentication(mut self) -> Self {
+        self.api_keys.is_open = true;
         self
     }
 
     /// Also accepts the keys in this file, one per line. The file is reloaded when it changes.
     pub fn with_api_key_file(mut self, path: PathBuf) -> std::io::Result<Self> {
-        self.api_keys.set_file(path)?;
+        self.api_keys.file = Some(Arc::new(KeyFile::open(path)?));
         Ok(self)
     }
 
-    /// Gives each API key its own prefix cache. Returns `None` if no keys have been set.
-    pub fn with_cache_per_api_key(mut self) -> Option<Self> {
-        self.api_keys.separate_caches().then_some(self)
+    pub fn with_cache_separation(mut self, separation: CacheSeparation) -> Self {
+        self.api_keys.separation = separation;
+        self
     }
 
     /// Allows these CORS origins; `*` allows all. Localhost is always allowed.
@@ -323,12 +337,8 @@ impl ServerState {
 
     /// Fails unless a request with this key is authorized.
     pub(super) async fn authorize(self: &Arc<Self>, key: Presented) -> Result<Caller, ApiError> {
-        // Only other nodes present this, and anyone can pose as one unless the node's authority is secret.
-        if key == Presented::Exempt && !self.member.trusts_peers {
-            return Err(ApiError::unauthorized());
-        }
         let state = self.clone();
-        let caller = match self.api_keys.has_file() {
+        let caller = match self.api_keys.file.is_some() {
             // A file system that hangs must not take the threads that serve `/health` and signals.
             true => blocking(move || Ok(state.api_keys.caller(key))).await?,
             false => self.api_keys.caller(key),

@@ -164,7 +164,7 @@ pub(super) async fn require_operator(
     next: Next,
 ) -> Result<Response, ApiError> {
     if !caller.is_operator {
-        return Err(ApiError::forbidden("this route affects all clients, so it needs the key set with --api-key"));
+        return Err(ApiError::not_operator());
     }
     Ok(next.run(request).await)
 }

@@ -28,7 +28,7 @@ pub struct Args {
     /// Refresh every second until interrupted.
     #[arg(long)]
     pub watch: bool,
-    /// API key, if the server was started with --api-key.
+    /// API key, unless the server is your own on this host; `distkv key` prints the default one.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true)]
     pub api_key: Option<String>,
     #[command(flatten)]

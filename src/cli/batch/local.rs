@@ -65,7 +65,8 @@ fn run(
         while !state.is_ready() {
             tokio::time::sleep(Duration::from_millis(10)).await;
             if Instant::now() > deadline && !state.is_ready() {
-                bail!("only {} other nodes have joined within --wait-seconds {}", view.members(), args.wait_seconds);
+                let (members, limit, advice) = (view.members(), args.wait_seconds, args.node.fabric.key()?.advice());
+                bail!("only {members} other nodes have joined within --wait-seconds {limit}; {advice}");
             }
         }
         let members = view.members();

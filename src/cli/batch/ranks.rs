@@ -21,15 +21,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub fn follow(args: &Args, role: &mut Role, rank: u32) -> anyhow::Result<ExitCode> {
     let runtime = distkv_lifecycle::runtime(2).build().context("cannot start the server's threads")?;
     let mut serving = Serving::start(std::slice::from_ref(&args.node), &runtime, role, Purpose::BatchRunner)?;
-    let view = serving.node.view().clone();
-    let outcome = runtime.block_on(serving.run(wait_for_end(&view, args.wait_limit())))?;
+    let (view, advice) = (serving.node.view().clone(), serving.node.key_advice().to_owned());
+    let outcome = runtime.block_on(serving.run(wait_for_end(&view, args.wait_limit(), &advice)))?;
     status_line(format_args!("rank {rank} generated {} tokens", serving.state.stats().generated_tokens));
     serving.stop(&runtime, async {})?;
     outcome.unwrap_or(Ok(())).map(|()| ExitCode::SUCCESS)
 }
 
 /// Resolves when rank 0 drains. Fails if it does not join within `wait_limit`, or disappears.
-async fn wait_for_end(view: &ClusterView, wait_limit: Duration) -> anyhow::Result<()> {
+async fn wait_for_end(view: &ClusterView, wait_limit: Duration, key_advice: &str) -> anyhow::Result<()> {
     let (mut leader, mut seen) = (None, Instant::now());
     loop {
         let service = view.read(|_, ledger| {
@@ -44,7 +44,7 @@ async fn wait_for_end(view: &ClusterView, wait_limit: Duration) -> anyhow::Resul
             (None, None) => {
                 ensure!(
                     seen.elapsed() < wait_limit,
-                    "rank 0 has not joined within --wait-seconds {}",
+                    "rank 0 has not joined within --wait-seconds {}; {key_advice}",
                     wait_limit.as_secs()
                 )
             }

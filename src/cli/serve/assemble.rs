@@ -7,7 +7,7 @@ use distkv_command::join::Bootstrap;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host::{self, HostMemory, Launcher};
 use distkv_engine::node::memory_plan::Peers;
-use distkv_engine::node::{ApiKeys, HostTierConfig, MemorySettings, ModelParts, NodeConfig, numa, rank::Rank};
+use distkv_engine::node::{HostTierConfig, MemorySettings, ModelParts, NodeConfig, numa, rank::Rank};
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_model::load::ModelFiles;
 use distkv_schedule::interface::DEFAULT_LEND;
@@ -66,36 +66,10 @@ pub fn node_config(
     config.device = if args.no_model { DeviceName::Cpu } else { args.engine.device };
     config.rank = rank.map_or(0, |r| r.rank);
     config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
-    (config.job, config.api_keys) = (bootstrap.job, args.api_keys());
+    (config.job, config.access) = (bootstrap.job, args.access.access());
     config.is_isolated = args.isolate_model;
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     Ok(config)
-}
-
-/// Says what the lack of a cluster key means for a node that `listens` for peers at this address.
-pub fn report_exposure(args: &Args, listens: SocketAddr) {
-    if args.fabric.cluster_key_file.is_some() {
-        return;
-    }
-    let keys = args.api_keys();
-    if !listens.ip().is_loopback() {
-        let more = if keys == ApiKeys::None {
-            ", run requests, clear the cache and make any update that is enabled"
-        } else {
-            ""
-        };
-        status_line(format_args!(
-            "the cluster has no key, so anyone who reaches {} and guesses the cluster's name can join it, read and \
-             supply KV{more}; create a key with `distkv keygen FILE`, and pass --cluster-key-file FILE to all nodes",
-            listens.ip()
-        ));
-    }
-    if keys == ApiKeys::OnlyFile {
-        status_line(format_args!(
-            "this node takes no updates and no requests to clear its cache from other nodes, because --api-key-file \
-             gives them no secret to prove; to allow that, give all nodes the same --api-key"
-        ));
-    }
 }
 
 /// Address at which other nodes can forward requests to this one, or ask for the updates that it keeps.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use distkv_cluster::control::residency_row::Room;
+use distkv_command::cluster_key::Origin;
 use distkv_command::join::{Bootstrap, Endpoint};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::parallel::RankParts;
@@ -18,6 +19,7 @@ use distkv_model::load::ModelFiles;
 use distkv_model::vision::ImageLayout;
 use distkv_server::{DescriptionParts, ImageReader, Listener, ServerState, UpdateApi};
 use distkv_support::Bytes;
+use distkv_support::log::status_line;
 
 use super::catalog::{self, Entry};
 use super::{Args, Placement, assemble, description, group, parallel, updates};
@@ -53,7 +55,7 @@ impl Options for Args {
             can_sleep: self.residency.enable_sleep_mode,
             places_locally: self.place == Placement::Local,
             has_http_address: self.http.address.is_some(),
-            origins: &self.clients.allow_origin,
+            origins: &self.access.allow_origin,
             min_members: self.min_members,
             max_waiting: self.engine.max_waiting,
             drain_limit: Duration::from_secs(self.drain_seconds.into()),
@@ -61,6 +63,7 @@ impl Options for Args {
     }
 
     fn check(&self) -> Result<()> {
+        self.access.check()?;
         self.parallel.check()?;
         if self.parallel.has_several_ranks() {
             parallel::refuse_unsupported(self)?;
@@ -73,8 +76,12 @@ impl Options for Args {
         self.vllm.spare(self.engine.device).map(drop)
     }
 
-    fn report_exposure(&self, listens: SocketAddr) {
-        assemble::report_exposure(self, listens);
+    fn report_access(&self, http: Option<SocketAddr>) -> Result<()> {
+        let key = self.fabric.key()?;
+        if self.join.fabric_listen.is_some() && matches!(key.origin, Origin::NoHome(_)) {
+            status_line(format_args!("no node can join this one: {}", key.advice()));
+        }
+        self.access.report(&key, http)
     }
 
     async fn listen(&self, rank: Option<&Rank>, any_port_of: Option<IpAddr>) -> Result<(Listener, String)> {
@@ -97,14 +104,13 @@ impl Options for Args {
         let (media, memory) = (self.media.clone(), host::allocatable_memory());
         let fetch = Arc::new(move |url: &str, deadline| media.fetch(url, deadline));
         let state = state
-            .with_api_key(self.api_key.as_deref())
             .with_response_store(self.clients.response_store.0)
             .with_request_memory(memory.unwrap_or(0) / REQUEST_MEMORY_DIVISOR)
             .with_description_memory(memory.unwrap_or(0) / REQUEST_MEMORY_DIVISOR)
             .with_image_reader(ImageReader::new(fetch, memory.map_or(usize::MAX, |it| it / DECODING_MEMORY_DIVISOR)))
             .with_seed(self.vllm.seed)
             .with_drain_limit(self.settings().drain_limit.mul_f64(REQUEST_DRAIN_FRACTION));
-        self.clients.apply_access_control(state)
+        self.access.apply(state, &self.fabric.key()?)
     }
 
     fn lendable_bytes(&self, rank: Option<&Rank>) -> Result<usize> {

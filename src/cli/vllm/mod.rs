@@ -213,8 +213,7 @@ impl CommandLine {
         }
         let mut defaults = Vec::new();
         if !has("--api-key") {
-            let key = env("VLLM_API_KEY").filter(|key| !key.is_empty());
-            defaults.extend(key.map(|key| Given::new("--api-key", [key])));
+            defaults.extend(env("VLLM_API_KEY").map(|key| Given::new("--api-key", [key])));
         }
         let is_unset = !has("--batch-invariant") && !self.overrides("--batch-invariant");
         if is_unset && env("VLLM_BATCH_INVARIANT").is_some_and(|value| value == "1") {

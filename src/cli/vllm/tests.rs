@@ -159,7 +159,7 @@ fn vllms_variables_yield_to_ours() {
         ("VLLM_API_KEY=v DISTKV_API_KEY= distkv serve M", "M --api-key=v"),
         ("VLLM_API_KEY=v DISTKV_API_KEY=d distkv serve M", "M"),
         ("VLLM_API_KEY=v distkv serve M --api_key k", "M --api-key=k"),
-        ("VLLM_API_KEY= VLLM_BATCH_INVARIANT=0 distkv serve M", "M"),
+        ("VLLM_API_KEY= VLLM_BATCH_INVARIANT=0 distkv serve M", "M --api-key="),
         ("VLLM_API_KEY=v distkv batch --url u -i a -o b", "--url=u --input=a --output=b"),
     ] {
         assert_eq!(run(line, false).unwrap().0, expected, "{line}");

@@ -8,22 +8,26 @@ pub type Proof = [u8; 8];
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub enum Authority {
-    /// The node has no API key, so anyone may change it.
+    /// Anyone may change the node, so its requests have no proof.
     #[default]
     Open,
-    /// Derived from its cluster key and its API keys, of which at least one is a secret that its peers can share.
+    /// The node has no API key of its own, and follows every member that is not open.
+    Account([u8; 32]),
+    /// Derived from its cluster key and its API keys.
     Secret([u8; 32]),
-    /// It has only a file of clients' keys, and no cluster key. No peer can prove anything to it.
-    Unprovable,
 }
 
 impl Authority {
     pub(super) fn prove_clear(&self, at_ms: u64) -> Option<Proof> {
-        let Self::Secret(key) = self else { return None };
+        let (Self::Account(key) | Self::Secret(key)) = self else { return None };
         blake3::keyed_hash(key, &[&b"clear"[..], &at_ms.to_le_bytes()].concat()).as_bytes().first_chunk().copied()
     }
 
     pub(super) fn accepts_clear(&self, at_ms: u64, proof: Option<Proof>) -> bool {
-        *self == Self::Open || proof.is_some() && proof == self.prove_clear(at_ms)
+        match self {
+            Self::Open => true,
+            Self::Account(_) => proof.is_some(),
+            Self::Secret(_) => proof == self.prove_clear(at_ms),
+        }
     }
 }

@@ -493,15 +493,15 @@ impl Controller {
 
     fn handle_datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) {
         match self.peers.open_datagram(now, from, bytes) {
-            Some(Packet::Swim(bytes)) => self.handle_swim(now, &bytes),
-            Some(Packet::Join { job, swim }) if self.peers.config.job == Some(job) => self.handle_swim(now, &swim),
+            Some(Packet::Swim(bytes)) if self.peers.admits(None, &bytes) => self.handle_swim(now, &bytes),
+            Some(Packet::Join { job, swim }) if self.peers.admits(Some(job), &swim) => self.handle_swim(now, &swim),
             Some(Packet::Digest(digest)) => {
                 self.peers.gossip.compare(&digest).iter().for_each(|packet| self.peers.send_datagram(from, packet));
             }
             Some(Packet::Rows(rows)) => rows.into_iter().for_each(|row| self.learn(now, row)),
             Some(Packet::Hints(delta)) => Caching::receive_hints(from, &delta, &mut self.peers),
             Some(Packet::HintsMissing { node, version }) => self.caching.advertiser.rewind(node, version),
-            Some(Packet::Join { .. }) | None => {}
+            Some(Packet::Swim(_) | Packet::Join { .. }) | None => {}
         }
     }
 

@@ -13,7 +13,7 @@ use distkv_codec::{Protocol, at_most, check_shape, ensure};
 pub use distkv_codec::DecodeError;
 
 /// Wire format version. Peers with a different version are rejected.
-pub const VERSION: u8 = 18;
+pub const VERSION: u8 = 19;
 const PROTOCOL: Protocol = Protocol { name: "control protocol", version: VERSION };
 /// Maximum number of loans renewed per heartbeat; additional loans go into further heartbeats.
 pub const MAX_RENEWALS: usize = 1024;
@@ -165,7 +165,7 @@ pub enum Message {
 pub enum Packet {
     /// A SWIM membership message.
     Swim(Vec<u8>),
-    /// A SWIM join request that only members of the same launcher job accept.
+    /// A SWIM join request from a rank of a launched job.
     Join {
         job: u64,
         swim: Vec<u8>,

@@ -16,7 +16,7 @@ use super::links::{Links, Route};
 use super::message::{DecodeError, Message, Packet, Role};
 use super::row::Row;
 use super::seal::{NONCE_BYTES, Seal};
-use super::swim::{Member, Swim};
+use super::swim::{self, Member, Swim};
 
 /// Rejected datagrams are logged at most once per host in this interval.
 const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -179,7 +179,22 @@ impl Peers {
 
     pub fn flush_swim(&mut self) {
         while let Some((to, bytes)) = self.swim.next_datagram() {
-            self.send_datagram(to, &Packet::Swim(bytes));
+            let packet = match self.config.job.filter(|_| swim::join_addressee(&bytes).is_some()) {
+                Some(job) => Packet::Join { job, swim: bytes },
+                None => Packet::Swim(bytes),
+            };
+            self.send_datagram(to, &packet);
+        }
+    }
+
+    /// Whether to process a SWIM `message` from a node of this `job`. The ranks of a job try several ports, and all nodes
+    /// keep calling the addresses of lost members, which another job may have taken since.
+    pub fn admits(&self, job: Option<u64>, message: &[u8]) -> bool {
+        match swim::join_addressee(message) {
+            // The sender was told to join this address.
+            Some(swim::ANY_NODE) if job.is_none() => true,
+            Some(node) => node == self.swim.me().node || job == self.config.job,
+            None => true,
         }
     }
 
@@ -195,13 +210,8 @@ impl Peers {
             self.config.join = known;
             return;
         }
-        self.flush_swim();
         unknown.into_iter().for_each(|address| self.swim.announce(now, address));
-        if let Some(job) = self.config.job {
-            while let Some((to, swim)) = self.swim.next_datagram() {
-                self.send_datagram(to, &Packet::Join { job, swim });
-            }
-        }
+        self.flush_swim();
         if alone {
             self.swim.announce_to_lost(now);
         }
@@ -210,8 +220,8 @@ impl Peers {
     /// Asks a random member for its list of members, unless this node has got such a list.
     pub fn ask_for_members(&mut self, now: Duration) {
         let members = self.swim.up().values().filter(|_| !self.swim.is_introduced());
-        if let Some(address) = members.map(|member| member.address).choose(&mut self.rng) {
-            self.swim.announce(now, address);
+        if let Some(member) = members.choose(&mut self.rng).cloned() {
+            self.swim.announce_to(now, member);
             self.flush_swim();
         }
     }

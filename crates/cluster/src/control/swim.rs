@@ -33,6 +33,15 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum size of a SWIM message before encryption.
 pub const MAX_PACKET: usize = 1200;
 
+/// The addressee of a join request to a seed address.
+pub const ANY_NODE: NodeId = NodeId(0);
+
+/// The node for which a message is meant, if it is a join request. foca accepts those by their address alone.
+pub fn join_addressee(message: &[u8]) -> Option<NodeId> {
+    let header: Header<Member> = PostcardCodec.decode_header(message).ok()?;
+    (header.message == Message::Announce).then_some(header.dst.node)
+}
+
 const fn nonzero(n: usize) -> NonZeroUsize {
     NonZeroUsize::new(n).expect("the argument is a nonzero constant")
 }
@@ -176,13 +185,15 @@ impl Swim {
         self.refused
     }
 
-    /// Sends a join request to `address`.
+    /// Sends a join request to whichever node has `address`.
     pub fn announce(&mut self, now: Duration, address: SocketAddr) {
+        self.announce_to(now, Member { address, node: ANY_NODE, incarnation: 0 });
+    }
+
+    pub fn announce_to(&mut self, now: Duration, member: Member) {
         self.io.now = now;
-        // The seed node's id is unknown; the receiver accepts a join request by its address alone.
-        let seed = Member { address, node: NodeId(0), incarnation: 0 };
-        if address != self.me().address {
-            let done = self.foca.announce(seed, &mut self.io);
+        if member.address != self.me().address {
+            let done = self.foca.announce(member, &mut self.io);
             self.count(done);
         }
     }
@@ -191,8 +202,8 @@ impl Swim {
     pub fn announce_to_lost(&mut self, now: Duration) {
         let count = self.dropped.len().min(3);
         self.dropped.rotate_left(count);
-        let lost: Vec<_> = self.dropped.iter().take(count).map(|member| member.address).collect();
-        lost.into_iter().for_each(|address| self.announce(now, address));
+        let lost: Vec<_> = self.dropped.iter().take(count).cloned().collect();
+        lost.into_iter().for_each(|member| self.announce_to(now, member));
     }
 
     /// Records traffic from another member, which proves that this node is not isolated. Pending suspicions are

@@ -1,11 +1,11 @@
 //! Options that several subcommands share.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::ValueEnum;
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::tensor::DType;
@@ -32,6 +32,7 @@ use indicatif::ProgressBar;
 
 use super::gpu::GpuOptions;
 use super::speculation::SpeculationOptions;
+use crate::cluster_key::ClusterKey;
 
 pub const MAX_CHUNK_TOKENS: u32 = 32768;
 pub const MAX_SEQUENCES: u32 = 4096;
@@ -370,7 +371,7 @@ pub struct FabricOptions {
     #[arg(long, env = "DISTKV_CLUSTER", default_value = "default", help_heading = "Cluster")]
     pub cluster: String,
     /// File containing the cluster key, any secret of at least 16 bytes (`distkv keygen` creates one); nodes with a
-    /// different key are ignored. Without a key, anyone who knows the cluster name can join.
+    /// different key are ignored. The default file is created if it is missing [default: ~/.config/distkv/cluster.key].
     #[arg(long, env = "DISTKV_CLUSTER_KEY_FILE", help_heading = "Cluster")]
     pub cluster_key_file: Option<PathBuf>,
     /// Disable encryption and authentication of connections between nodes; for trusted networks only. Must be the same
@@ -399,6 +400,9 @@ pub struct FabricOptions {
     #[arg(long, env = "DISTKV_SUSPICION_MS", default_value_t = 1000, help_heading = "Cluster")]
     #[arg(value_parser = clap::value_parser!(u64).range(500..=600_000))]
     pub suspicion_ms: u64,
+    /// The process and its children form a cluster that nobody can join.
+    #[arg(skip)]
+    pub is_private: bool,
 }
 
 impl Default for FabricOptions {
@@ -414,11 +418,16 @@ impl Default for FabricOptions {
             exchange_deadline_ms: 5000,
             lost_after_ms: 2000,
             suspicion_ms: 1000,
+            is_private: false,
         }
     }
 }
 
 impl FabricOptions {
+    pub fn key(&self) -> anyhow::Result<ClusterKey> {
+        ClusterKey::find(self.cluster_key_file.as_deref(), self.is_private)
+    }
+
     /// Builds a node configuration; the caller fills in rank, join and HTTP addresses.
     pub fn node(
         &self,
@@ -427,9 +436,9 @@ impl FabricOptions {
         creditor_threads: usize,
         pin: bool,
     ) -> anyhow::Result<NodeConfig> {
-        let key = self.cluster_key_file.as_deref().map(cluster_key).transpose()?;
+        let (key, cluster) = (self.key()?, self.cluster.clone());
         Ok(NodeConfig {
-            trust: Trust { cluster: self.cluster.clone(), key, insecure_fabric: self.insecure_fabric },
+            trust: Trust { cluster, key: key.secret, key_advice: key.advice(), insecure_fabric: self.insecure_fabric },
             rdma: self.rdma.config()?,
             ofi: self.rdma.ofi(),
             require_rdma: self.require_rdma || self.rdma.require_gpudirect,
@@ -581,37 +590,9 @@ fn near(text: &str) -> Result<Near, String> {
     }
 }
 
-/// Derives the cluster key from a file's contents, ignoring trailing whitespace.
-fn cluster_key(path: &Path) -> anyhow::Result<[u8; 32]> {
-    let bytes = std::fs::read(path).with_context(|| format!("--cluster-key-file {}", path.display()))?;
-    // A secret may also be raw random bytes, which no editor has saved.
-    let bytes = distkv_support::text_file::decode(&bytes).map_or(bytes, String::into_bytes);
-    let secret = bytes.trim_ascii_end();
-    if secret.len() < 16 {
-        bail!(
-            "--cluster-key-file {}: the secret has only {} bytes; write at least 16, or create the file with `distkv keygen`",
-            path.display(),
-            secret.len()
-        );
-    }
-    Ok(blake3::derive_key("distkv cluster key v1", secret))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_cluster_key_is_text_or_raw_bytes() {
-        let key = |bytes: &[u8]| {
-            let file = tempfile::NamedTempFile::new().unwrap();
-            std::fs::write(&file, bytes).unwrap();
-            cluster_key(file.path()).unwrap()
-        };
-        let derived = |secret: &[u8]| blake3::derive_key("distkv cluster key v1", secret);
-        assert_eq!(key("\u{feff}0123456789abcdef\r\n".as_bytes()), derived(b"0123456789abcdef"));
-        assert_eq!(key(b"\x80\r\n3456789abcdef"), derived(b"\x80\r\n3456789abcdef"));
-    }
 
     #[test]
     fn only_plain_dense_weights_on_a_gpu_take_light_steps() {

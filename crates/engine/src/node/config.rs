@@ -82,24 +82,36 @@ impl Default for HostTierConfig {
 pub struct Trust {
     /// Cluster name; nodes with a different name are ignored.
     pub cluster: String,
-    /// Cluster key; nodes with a different key are ignored. `None` derives it from the name, which is not secret.
-    pub key: Option<[u8; KEY_BYTES]>,
+    /// Cluster key; nodes with a different key are ignored.
+    pub key: [u8; KEY_BYTES],
+    /// Tells the user of a node that finds no peer how other nodes get the key.
+    pub key_advice: String,
     /// Disables encryption and authentication of fabric connections. Must be the same on all nodes.
     pub insecure_fabric: bool,
 }
 
-/// The keys that a node asks of its clients.
+impl Trust {
+    /// A new cluster, which only the nodes with a copy of this value can join.
+    pub fn private(cluster: String) -> Self {
+        Self { cluster, key: rand::random(), key_advice: String::new(), insecure_fabric: false }
+    }
+}
+
+/// Who may call a node's HTTP server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ApiKeys {
+pub enum Access {
+    /// Its own account, and the holders of the key that is derived from the cluster key.
     #[default]
-    None,
+    Account,
+    /// Anyone.
+    Open,
     /// A file of clients' keys. Its contents may differ between nodes, so they prove nothing to a peer.
     OnlyFile,
     /// A hash of the key that may use all routes.
     Operator([u8; 32]),
 }
 
-impl ApiKeys {
+impl Access {
     pub fn operator(key: &str) -> Self {
         Self::Operator(derive("distkv operator key v1", key))
     }
@@ -109,7 +121,7 @@ impl ApiKeys {
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     pub trust: Trust,
-    pub api_keys: ApiKeys,
+    pub access: Access,
     /// RDMA ports to use.
     pub rdma: VerbsConfig,
     /// libfabric provider and domain selection.
@@ -160,11 +172,11 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
-    /// A node of the cluster with this name that joins nobody and may lend all its memory.
+    /// The first node of a [private](Trust::private) cluster with this name. It may lend all its memory.
     pub fn new(cluster: String, fabric_listen: SocketAddr) -> Self {
         Self {
-            trust: Trust { cluster, key: None, insecure_fabric: false },
-            api_keys: ApiKeys::None,
+            trust: Trust::private(cluster),
+            access: Access::Account,
             rdma: VerbsConfig::default(),
             ofi: ofi::Selection::default(),
             require_rdma: false,
@@ -195,36 +207,30 @@ impl NodeConfig {
 
     /// The cluster's ID and key.
     pub(super) fn credentials(&self) -> ([u8; 16], [u8; KEY_BYTES]) {
-        let key = self.trust.key.unwrap_or_else(|| derive("distkv cluster key from its name v1", &self.trust.cluster));
-        (derive("distkv cluster id v1", &self.trust.cluster), key)
+        (derive("distkv cluster id v1", &self.trust.cluster), self.trust.key)
     }
 
-    /// Only nodes with the same one run each other's requests and take each other's changes. It includes the API key,
-    /// because the cluster key is not secret by default.
+    /// Only nodes with the same one run each other's requests and take each other's changes. It covers who may call the
+    /// node, because its peers take its word for a caller.
     pub fn authority_key(&self) -> [u8; KEY_BYTES] {
         let ((cluster, key), mut hasher) =
             (self.credentials(), blake3::Hasher::new_derive_key("distkv authority key v1"));
         hasher.update(&cluster).update(&key);
-        match &self.api_keys {
-            ApiKeys::None => hasher.update(&[0]),
-            ApiKeys::OnlyFile => hasher.update(&[1]),
-            ApiKeys::Operator(hash) => hasher.update(&[2]).update(hash),
+        match &self.access {
+            Access::Open => hasher.update(&[0]),
+            Access::OnlyFile => hasher.update(&[1]),
+            Access::Operator(hash) => hasher.update(&[2]).update(hash),
+            Access::Account => hasher.update(&[3]),
         };
         hasher.finalize().into()
     }
 
-    /// False if anyone can compute the [`authority_key`](Self::authority_key), although the node has API keys.
-    pub fn trusts_peers(&self) -> bool {
-        self.api_keys != ApiKeys::OnlyFile || self.trust.key.is_some()
-    }
-
     pub(super) fn authority(&self) -> Authority {
-        match self.api_keys {
-            ApiKeys::None => Authority::Open,
-            _ if self.trusts_peers() => {
-                Authority::Secret(blake3::derive_key("distkv clear key v1", &self.authority_key()))
-            }
-            _ => Authority::Unprovable,
+        let key = blake3::derive_key("distkv clear key v1", &self.authority_key());
+        match self.access {
+            Access::Open => Authority::Open,
+            Access::Account => Authority::Account(key),
+            Access::OnlyFile | Access::Operator(_) => Authority::Secret(key),
         }
     }
 

@@ -431,7 +431,7 @@ fn log(note: &Note) {
         Note::ClearRefused(instance) => tracing::warn!(
             %instance,
             "this node keeps its cache although that member has cleared its own, and the two share no cached KV until \
-             their caches are cleared together; give both the same --api-key"
+             their caches are cleared together; give both the same --api-key or --no-auth"
         ),
         Note::CreditorRefused(instance, reason) => tracing::debug!(%instance, ?reason, "a creditor refused a loan"),
         Note::CreditorAvoided { creditor, time, reason } => {

@@ -84,7 +84,7 @@ impl Node {
     pub fn add_seat(&self) -> Result<Self, NodeError> {
         let seat = Self::bind(&NodeConfig {
             join: vec![self.control_address().into()],
-            job: None,
+            job: self.0.config.job.map(|job| super::Job { ports: 1, ..job }),
             fabric_listen: SocketAddr::new(self.0.config.fabric_listen.ip(), 0),
             peers: None,
             // The node reports the members that are lost.
@@ -99,6 +99,11 @@ impl Node {
     /// Address that other nodes join.
     pub fn control_address(&self) -> &str {
         &self.0.control_address
+    }
+
+    /// See [`Trust::key_advice`](super::Trust::key_advice).
+    pub fn key_advice(&self) -> &str {
+        &self.0.config.trust.key_advice
     }
 
     pub fn view(&self) -> &ClusterView {

@@ -44,7 +44,7 @@ pub mod weights;
 pub use cache::Cache;
 pub use cache_status::CacheMetrics;
 pub use clear::ClearReport;
-pub use config::{ApiKeys, HostTierConfig, Job, NodeConfig, Trust, Tuning};
+pub use config::{Access, HostTierConfig, Job, NodeConfig, Trust, Tuning};
 pub use encoder::EncoderParts;
 pub use member::Node;
 pub use model_parts::{GpuSettings, MemorySettings, ModelParts};

@@ -300,8 +300,8 @@ impl Coordinator {
         // Instances of one rank do not need each other.
         if let Some(first) = (0..self.size).find(is_missing).filter(|_| self.members[0].0.layout() != Layout::SINGLE) {
             return Err(Problem(format!(
-                "only {} of {} ranks have joined, and rank {first} has not; all need the same --tensor-parallel-size, \
-                 --pipeline-parallel-size and cluster key",
+                "only {} of {} ranks have joined, and rank {first} has not; all need the same --tensor-parallel-size \
+                 and --pipeline-parallel-size",
                 self.members.len(),
                 self.size
             )));

@@ -27,8 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(600);
 
 /// A node of a new cluster on this host.
 pub fn node_config() -> NodeConfig {
-    let cluster = format!("gpu-check-{:032x}", rand::random::<u128>());
-    let config = NodeConfig::new(cluster, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+    let config = NodeConfig::new("gpu-check".into(), SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let tuning =
         Tuning { deadline: PATIENCE, lost_after: PATIENCE, suspicion: PATIENCE, lease: PATIENCE, ..config.tuning };
     NodeConfig { fabric: FabricChoice::Shm, tuning: Tuning { gate_timeout: PATIENCE, ..tuning }, ..config }

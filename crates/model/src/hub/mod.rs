@@ -78,12 +78,22 @@ fn complete(model: &HubModel, check: Check) -> Result<PathBuf> {
         (true, []) if !cached.is_listed => {
             status_line(format_args!("cannot check that the cached model is complete: {error:#}"));
         }
+        (true, missing) if missing.iter().any(|file| changes_results(file)) => {
+            return downloaded.with_context(|| format!("the cached model lacks {}", missing.join(", ")));
+        }
         (true, missing @ [_, ..]) if check == Check::Size => {
             tracing::warn!("the cached model lacks {}, and downloading failed: {error:#}", missing.join(", "));
         }
         _ => return downloaded,
     }
     Ok(cached.accept())
+}
+
+/// True for the files without which a model would load, but give other results.
+fn changes_results(file: &str) -> bool {
+    file.contains("chat_template")
+        || file.ends_with("modules.json")
+        || file.ends_with("config.json") && !file.contains("processor")
 }
 
 /// Returns the vision tower that accompanies a cached GGUF model, if its repository has one. It is downloaded unless it

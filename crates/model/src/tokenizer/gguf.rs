@@ -133,14 +133,9 @@ fn merges(gguf: &Gguf<'_>) -> Result<Vec<(String, String)>> {
 }
 
 fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Inner, bool)> {
-    let name = gguf.get("tokenizer.ggml.pre").and_then(|v| v.as_str()).unwrap_or_else(|| {
-        tracing::warn!(
-            "{}: `tokenizer.ggml.pre` is missing: using the default pre-tokenizer, which may degrade output; \
-             convert the model again",
-            gguf.file
-        );
-        "default"
-    });
+    // A guess would split text differently than the model was trained.
+    let missing = || ModelError::field(gguf.file, "tokenizer.ggml.pre", "it is missing; convert the model again");
+    let name = gguf.get("tokenizer.ggml.pre").and_then(|v| v.as_str()).ok_or_else(missing)?;
     let pre = pre_tokenizer(name)
         .ok_or_else(|| ModelError::field(gguf.file, "tokenizer.ggml.pre", format!("\"{name}\" is not supported")))?;
     let builder = BPE::builder().vocab_and_merges(bpe::vocab(tokens), merges(gguf)?).ignore_merges(pre.ignore_merges);

@@ -9,6 +9,7 @@ use distkv_kv::name::AdapterId;
 use serde::{Deserialize, Serialize};
 
 use crate::description::Outline;
+use crate::keys::CacheSeparation;
 
 pub(super) const MAX_LISTING_BYTES: usize = 64 << 20;
 /// For the names of a model, and for its adapters.
@@ -25,8 +26,7 @@ pub struct Listing {
     /// It runs no requests of other nodes, and lists its models only so that they get the updates that it keeps.
     pub is_local: bool,
     pub stores_responses: bool,
-    /// Each API key has its own prefix cache.
-    pub isolates_keys: bool,
+    pub separation: CacheSeparation,
     /// When the node has started, in seconds since the Unix epoch. The [digest](Self::digest) does not cover it.
     pub created: u64,
 }
@@ -117,11 +117,9 @@ impl Listing {
 
     /// Keyed, because a ledger row reaches nodes that must not learn the names.
     pub(crate) fn digest(&self, key: &[u8; 32]) -> Digest {
-        let Self { models, is_fixed, is_local, stores_responses, isolates_keys, created: _ } = self;
-        let hash = blake3::keyed_hash(
-            key,
-            &distkv_codec::to_vec(&(models, is_fixed, is_local, stores_responses, isolates_keys)),
-        );
+        let Self { models, is_fixed, is_local, stores_responses, separation, created: _ } = self;
+        let hash =
+            blake3::keyed_hash(key, &distkv_codec::to_vec(&(models, is_fixed, is_local, stores_responses, separation)));
         std::array::from_fn(|at| hash.as_bytes()[at])
     }
 }

@@ -160,7 +160,7 @@ impl Run<'_> {
             let compiled = blocking(move || Ok(text.compile(given.grammar()).ok())).await;
             *constraint = compiled.ok().flatten().ok_or(Refusal::OtherModel)?;
         }
-        let salt = work.salts.of(state.api_keys.separates_caches());
+        let salt = work.salts.of(state.api_keys.separation);
         let reuses_prefixes = state.host.own(instance.model).reuses_prefixes;
         Ok(Request {
             prompt: work.prompt.clone(),

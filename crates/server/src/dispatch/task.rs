@@ -7,7 +7,7 @@ use distkv_cluster::dispatch::message::{MAX_TOKENS, Output, Status};
 use distkv_cluster::dispatch::{Cluster, Holder, Payload};
 use distkv_cluster::policy::routing::Prompt;
 use distkv_cluster::updates::state::Hash;
-use distkv_kv::name::{BlockHash, Chain, Variant};
+use distkv_kv::name::{BlockHash, Chain, Salt, Variant};
 use distkv_kv::rblock::NodeId;
 
 use super::work::{Detail, Work};
@@ -43,7 +43,7 @@ struct Naming {
     has_head: bool,
     variant: Option<Hash>,
     tower: Option<Hash>,
-    isolates_keys: bool,
+    salt: Salt,
     reuses_prefixes: bool,
 }
 
@@ -56,7 +56,7 @@ impl Naming {
             has_head: facts.identity.has_head,
             variant: facts.variant,
             tower: facts.tower.filter(|_| !work.images.is_empty()),
-            isolates_keys: site.group.listing.isolates_keys && work.salts.of(true) != work.salts.of(false),
+            salt: work.salts.of(site.group.listing.separation),
             reuses_prefixes: site.reuses_prefixes,
         })
     }
@@ -70,7 +70,7 @@ impl Task {
         let chain = blocks.chain.get_or_init(|| {
             let variant =
                 Variant { weights: naming.variant, adapter: model.target.adapter.as_ref().and_then(|it| it.id) };
-            let root = BlockHash::root(&naming.fingerprint, work.salts.of(naming.isolates_keys).for_variant(variant));
+            let root = BlockHash::root(&naming.fingerprint, naming.salt.for_variant(variant));
             let layout = model.text.images().zip(naming.tower).map(|(it, tower)| it.clone().with_fingerprint(tower));
             let images = layout.and_then(|layout| layout.locate(&work.prompt, &work.images).ok()).unwrap_or_default();
             let chain = Chain::new(root, naming.sizes.block_tokens as usize).with_head(naming.has_head);

@@ -26,7 +26,7 @@ const ask = async (path) => (await request(path, { signal: AbortSignal.timeout(P
 function wantKey(wanted) {
   const form = $("key");
   if (wanted && form.hidden) {
-    say($("key-why"), key ? "This server does not accept that API key." : "This server asks for its API key.");
+    say($("key-why"), key ? "This server does not accept that API key." : "This server asks for its API key. By default, `distkv key` prints it.");
     form.hidden = false;
     $("key-field").focus();
   } else if (!wanted) {

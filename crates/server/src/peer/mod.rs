@@ -33,8 +33,6 @@ pub struct Member {
     pub directory: Directory,
     /// Only nodes with the same key list each other's models and run each other's requests.
     pub key: [u8; 32],
-    /// False if that key is no secret although the node has API keys. It then exchanges no updates.
-    pub trusts_peers: bool,
     /// Its row has an address at which other nodes open channels.
     pub takes_links: bool,
     /// The requests for its own models run only here.
@@ -47,7 +45,7 @@ impl Default for Member {
     /// A server without a cluster.
     fn default() -> Self {
         let (directory, key) = (Directory::new(InstanceId::from_bits(rand::random())), rand::random());
-        Self { directory, key, trusts_peers: true, takes_links: false, places_locally: false, publish: Box::new(drop) }
+        Self { directory, key, takes_links: false, places_locally: false, publish: Box::new(drop) }
     }
 }
 

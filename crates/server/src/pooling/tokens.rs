@@ -133,7 +133,7 @@ impl Tokenizing {
             keep,
             side: side.filter(|_| keep.is_some()),
             add_special: fields.bool("add_special_tokens")?.unwrap_or(true),
-            salt: work.salts.of(model.isolates_keys),
+            salt: work.salts.of(model.separation),
             variables: Map::new(),
             _reservation: fields.reservation(),
         })

@@ -104,8 +104,7 @@ impl Keeping<'_> {
                 contents.ledger.node(node).and_then(|row| row.residency.as_ref()).is_some_and(|it| it.serves(id));
             Some(Peer { node, kept, is_fixed: listing.is_fixed, is_loaded: listing.is_fixed || serves })
         };
-        let mut peers =
-            Vec::from_iter(listings.into_iter().filter(|_| self.state.member.trusts_peers).filter_map(peer));
+        let mut peers = Vec::from_iter(listings.into_iter().filter_map(peer));
         peers.shuffle(&mut rand::rng());
         peers
     }
@@ -211,14 +210,14 @@ impl Keeping<'_> {
 
 /// The reply to [`Call::State`].
 pub(crate) fn kept_state(state: &ServerState, model: ModelId, group: u64) -> Vec<u8> {
-    let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
+    let model = state.host.index_of(model);
     let kept = model.and_then(|model| state.host.with_keeper(model, |keeper| Some(keeper.get(group)?.state.clone())));
     distkv_codec::to_vec(&*kept.unwrap_or_default())
 }
 
 /// The reply to [`Call::Collect`].
 pub(crate) async fn collect(state: &Arc<ServerState>, model: ModelId, group: u64, from: NodeId) -> Vec<u8> {
-    let Some(model) = state.host.index_of(model).filter(|_| state.member.trusts_peers) else { return Vec::new() };
+    let Some(model) = state.host.index_of(model) else { return Vec::new() };
     let keeping = Keeping { state, model };
     if !state.host.own(model).routes.takes_updates() || !keeping.pull_state(from, group).await {
         return Vec::new();
@@ -229,9 +228,7 @@ pub(crate) async fn collect(state: &Arc<ServerState>, model: ModelId, group: u64
 
 /// The reply to [`Call::Adapter`].
 pub(crate) fn kept_adapter(state: &Arc<ServerState>, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
-    if let Some(model) = state.host.index_of(model) {
-        state.host.observe_adapters(model);
-    }
-    let model = state.host.index_of(model).filter(|_| state.member.trusts_peers);
-    model.and_then(|model| Keeping { state, model }.adapter(group, id)).unwrap_or_default()
+    let Some(model) = state.host.index_of(model) else { return Vec::new() };
+    state.host.observe_adapters(model);
+    Keeping { state, model }.adapter(group, id).unwrap_or_default()
 }

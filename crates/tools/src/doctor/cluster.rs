@@ -51,7 +51,7 @@ pub struct Options {
     /// TCP and UDP port range to use, e.g. 7946-7999 [default: any free port].
     #[arg(long, env = "DISTKV_FABRIC_PORTS")]
     fabric_ports: Option<Ports>,
-    /// File containing the cluster key.
+    /// File containing the cluster key [default: ~/.config/distkv/cluster.key].
     #[arg(long, env = "DISTKV_CLUSTER_KEY_FILE")]
     cluster_key_file: Option<PathBuf>,
     /// Disable encryption and authentication of connections between ranks.
@@ -109,6 +109,7 @@ pub(super) fn run(args: &super::Args, build: &'static str) -> anyhow::Result<Exi
         rdma: args.rdma.clone(),
         ..FabricOptions::default()
     };
+    fabric.key()?.shared()?;
     let mut bootstrap = options.join.bootstrap(Some(&rank), &fabric.cluster)?;
     let mut config = fabric.node(bootstrap.listen, 1.0, 1, false)?;
     (config.rank, config.shares_cache) = (rank.rank, false);

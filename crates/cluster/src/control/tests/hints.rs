@@ -282,14 +282,14 @@ fn a_clear_spreads_and_shows_in_a_row_only_when_it_is_done() {
 
 #[test]
 fn a_node_with_api_keys_clears_its_cache_only_for_a_proof_of_them() {
-    use crate::control::authority::Authority::{Open, Secret, Unprovable};
+    use crate::control::authority::Authority::{Account, Open, Secret};
     let (mut world, _) = cluster(1, 0);
     let start = |world: &mut World, authority| {
         let address = format!("peer-{}", world.nodes.len());
         world.start(NodeSpec { authority, ..NodeSpec::new(&address, &["node-0"], 8) });
         world.run_for(ms(2000));
     };
-    [Secret([1; 32]), Secret([1; 32]), Secret([2; 32]), Unprovable, Open]
+    [Secret([1; 32]), Secret([1; 32]), Secret([2; 32]), Account([3; 32]), Open]
         .into_iter()
         .for_each(|it| start(&mut world, it));
     for (node, at_ms) in [(0, 50), (1, 60)] {
@@ -297,7 +297,7 @@ fn a_node_with_api_keys_clears_its_cache_only_for_a_proof_of_them() {
         world.run_for(ms(2000));
     }
     let clears = Vec::from_iter(world.nodes.iter().map(|node| &node.clears[..]));
-    assert_eq!(clears, [&[50, 60][..], &[60], &[60], &[], &[], &[50, 60]]);
+    assert_eq!(clears, [&[50, 60][..], &[60], &[60], &[], &[60], &[50, 60]]);
     // A node without keys passes the proof on.
     world.input(0, Input::CacheCleared { at_ms: 60 });
     [1, 2].into_iter().for_each(|node| world.input(node, Input::Leave));

@@ -140,6 +140,25 @@ fn ranks_probing_many_ports_join_only_their_own_job() {
     assert_eq!((world.nodes[0].control.members(), world.nodes[1].control.members()), (3, 1));
 }
 
+#[test]
+fn ranks_that_outlive_their_job_join_only_a_restart_of_it() {
+    for (seed, leftovers, delay_ms) in [(0, 1, 0), (1, 1, 6000), (2, 2, 0), (3, 2, 6000)] {
+        for (successor, expected) in [(Some(2), 0), (None, 0), (Some(1), leftovers)] {
+            let mut world = World::new(seed);
+            world.start(NodeSpec { job: Some(1), ..NodeSpec::new("port", &[], 8) });
+            for rank in 0..leftovers {
+                world.start(NodeSpec { job: Some(1), ..NodeSpec::new(&format!("rank-{rank}"), &["port"], 8) });
+            }
+            world.run_for(ms(2000));
+            world.kill(0);
+            world.run_for(ms(delay_ms));
+            let next = world.start(NodeSpec { job: successor, ..NodeSpec::new("port", &[], 8) });
+            world.run_for(ms(8000));
+            assert_eq!(world.nodes[next].control.members(), expected, "seed {seed}, job {successor:?}");
+        }
+    }
+}
+
 mod long {
     use super::*;
 

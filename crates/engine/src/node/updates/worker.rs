@@ -79,7 +79,6 @@ pub(in crate::node) struct Start {
     hash: Hash,
     store: AdapterStore,
     kept: Option<KeptAdapters>,
-    trusts_peers: bool,
 }
 
 impl Start {
@@ -93,14 +92,13 @@ impl Start {
         store: AdapterStore,
         node: &NodeConfig,
     ) -> Self {
-        let (snapshots, kept, trusts_peers) =
-            (watch::Sender::default(), node.kept_adapters.clone(), node.trusts_peers());
-        Self { group, snapshots, config, transport, codec, fit, hash, store, kept, trusts_peers }
+        let (snapshots, kept) = (watch::Sender::default(), node.kept_adapters.clone());
+        Self { group, snapshots, config, transport, codec, fit, hash, store, kept }
     }
 
     /// Starts the thread.
     pub fn finish(self, node: &mut Instance, engine: SyncSender<engine::Command>) -> std::io::Result<Updates> {
-        let Self { group, snapshots, mut config, transport, codec, fit, hash, store, kept, trusts_peers } = self;
+        let Self { group, snapshots, mut config, transport, codec, fit, hash, store, kept } = self;
         let (messenger, (sender, commands)) = (Messenger::new(transport, MAX_CALL_BYTES), channel());
         let (inbox, initial) = (Inbox(sender, messenger.waker()), std::mem::take(&mut config.initial_adapters));
         let path = config.checkpoint.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
@@ -129,7 +127,6 @@ impl Start {
             proposals: BTreeMap::new(),
             snapshots,
             has_warned: false,
-            trusts_peers,
         };
         worker.execute();
         let stop = node.threads.stop.clone();
@@ -157,8 +154,6 @@ struct Worker {
     proposals: BTreeMap<u64, Sender<Result<String>>>,
     snapshots: watch::Sender<Snapshot>,
     has_warned: bool,
-    /// Otherwise the instance neither calls the members of its group nor answers them.
-    trusts_peers: bool,
 }
 
 impl Worker {
@@ -186,7 +181,7 @@ impl Worker {
 
     fn read_ledger(&mut self) {
         let members: Vec<_> = self.view.read(|own, ledger| {
-            let others = ledger.rows().filter(|row| row.instance != own && self.trusts_peers);
+            let others = ledger.rows().filter(|row| row.instance != own);
             let members =
                 others.filter_map(|row| Some((row, row.profile.updates.as_ref().filter(|it| it.id == self.group)?)));
             members.map(|(row, group)| (row.instance, group.address.clone(), row.updates.unwrap_or_default())).collect()
@@ -283,7 +278,7 @@ impl Worker {
     fn answer(&mut self, peer: PeerId, sealed: &[u8]) {
         let Tasks { codec, .. } = self.tasks;
         let envelope = codec.open_call(sealed).inspect_err(|problem| tracing::warn!(%problem, "refused an update"));
-        match envelope.ok().filter(|envelope| envelope.to == self.own && self.trusts_peers) {
+        match envelope.ok().filter(|envelope| envelope.to == self.own) {
             // It leaves with the next poll, after the outputs have been executed.
             Some(Envelope { id, from, request: Request::Report(call), .. }) => {
                 let report = self.replica.answer(self.start.elapsed(), from, call);

@@ -53,8 +53,8 @@ pub fn find(results: &Results, outlier_factor: f64) -> Vec<Finding> {
 
 fn of_ranks(results: &Results, found: &mut Findings) {
     for rank in (0..results.size).filter(|rank| !results.ranks.contains_key(rank)) {
-        let cause =
-            "did not join in time; it did not start, has another cluster key, or cannot reach rank 0 over TCP and UDP";
+        let cause = "did not join in time; it did not start, cannot reach rank 0 over TCP and UDP, or has another \
+             cluster key (copy ~/.config/distkv/cluster.key to hosts that do not share it)";
         found.add(Severity::Failure, &[rank], None, cause);
     }
     for (rank, reason) in &results.lost {

@@ -1,0 +1,53 @@
+//! Decides who a request's caller is: the holder of an API key, or the node's own account.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, header};
+use axum::middleware::Next;
+use axum::response::Response;
+
+use super::account::LocalClient;
+use super::cors;
+use super::error::ApiError;
+use super::keys::{Caller, Presented};
+use super::state::ServerState;
+
+/// A proxy connects from its own account, on behalf of anyone.
+const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
+
+pub(super) async fn authorize(
+    State(state): State<Arc<ServerState>>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let (head, client) = (request.headers().clone(), request.extensions().get::<LocalClient>().cloned());
+    let caller = match state.authorize(Presented::of(&head)).await {
+        Err(_) if state.api_keys.admits_owner() => admit_owner(&head, client, &state.origins).await?,
+        caller => caller?,
+    };
+    request.extensions_mut().insert(caller);
+    Ok(next.run(request).await)
+}
+
+/// For a request without a valid key. It may have any other, because most clients insist on sending one.
+async fn admit_owner(head: &HeaderMap, client: Option<LocalClient>, origins: &[String]) -> Result<Caller, ApiError> {
+    let refuse = |cause: &str| {
+        let advice = "send the key that `distkv key` prints for the node's owner, as `Authorization: Bearer KEY`";
+        Err(ApiError { message: format!("missing or invalid API key, {cause}; {advice}"), ..ApiError::unauthorized() })
+    };
+    let Some(client) = client else { return refuse("which a node needs if it listens on the network") };
+    if PROXY_HEADERS.iter().any(|name| head.contains_key(*name)) {
+        return refuse("which a request through a proxy needs");
+    }
+    // After DNS rebinding, a web page has the node's origin, and only this header shows its site.
+    let is_local = |host| Authority::try_from(host).is_ok_and(|host| cors::is_loopback(host.host()));
+    if !head.get_all(header::HOST).iter().all(|host| is_local(host.as_bytes())) {
+        return refuse("which a request needs unless its Host is localhost");
+    }
+    if !head.get_all(header::ORIGIN).iter().all(|origin| cors::allows(origins, origin)) {
+        return refuse("which a web page needs unless it is local or --allow-origin names it");
+    }
+    if client.is_owner().await { Ok(Caller::EXEMPT) } else { refuse("which other accounts than the node's need") }
+}
