@@ -286,3 +286,75 @@ fn sim_ends_without_a_panic_if_its_output_cannot_be_written() {
     let (code, error) = run(std::fs::File::create("/dev/full").unwrap().into());
     assert!(code == Some(1) && error.contains("cannot write to stdout: No space left"), "{code:?}: {error}");
 }
+
+/// Sets the window's title, clears the screen with the one-character form of `ESC [`, and rings the bell.
+const ESCAPES: &str = "\x1b]0;title\u{9b}2J\x07";
+
+/// Starts a mock server that gives these `responses` in turn, and returns its address.
+fn scripted_server(responses: Vec<String>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        responses.iter().cycle().for_each(|response| drop(exchange(&listener.accept().unwrap().0, response)));
+    });
+    address
+}
+
+/// Runs a shell command `line` with a terminal as its stdout and stderr, and returns what the terminal gets.
+fn on_terminal(folder: &Path, line: &str) -> String {
+    let mut script = Command::new("script");
+    script.args(["-qc", line, "/dev/null"]).env("SHELL", "/bin/sh").env("D", env!("CARGO_BIN_EXE_distkv"));
+    // Without colors and progress bars, the program has no escape sequences of its own.
+    let output = script.env("TERM", "dumb").env("NO_COLOR", "1").current_dir(folder).output().unwrap();
+    String::from_utf8(output.stdout).unwrap().replace("\r\n", "\n")
+}
+
+#[test]
+fn no_command_passes_control_characters_to_a_terminal() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |name: &str, value: Value| std::fs::write(folder.path().join(name), value.to_string()).unwrap();
+    write_model(&folder.path().join("tiny"));
+    write("config.json", json!({"model_type": ESCAPES}));
+    write("in.jsonl", json!({"custom_id": ESCAPES, "url": "/v1/completions", "body": {"model": ESCAPES}}));
+    std::fs::write(folder.path().join("options.yaml"), r#"port: "\e]0;title\x9b2J\a""#).unwrap();
+    let listing = json!({"data": [{"id": ESCAPES}], "instances": [{"id": ESCAPES}]}).to_string();
+    let choice = json!({"text": ESCAPES, "delta": {"content": ESCAPES}});
+    let stream = format!("data: {}\n\ndata: [DONE]\n\n", json!({"choices": [choice]}));
+    let streaming = || scripted_server(vec![listing.clone(), stream.clone(), stream.clone()]);
+    let (chat, bench, listing) = (streaming(), streaming(), scripted_server(vec![listing.clone()]));
+    write("prompts", json!({"prompt": "a"}));
+    let generate = "generate tiny --prompt a --max-tokens 2 --logit-bias 27=100";
+    for line in [
+        format!("echo hello | $D run --url {chat}"),
+        format!("$D bench serve {bench} --prompts prompts --warm-up 0 --requests 1"),
+        format!("$D {generate}"),
+        format!("$D launch -- {generate}"),
+        format!("$D status --url {listing}"),
+        format!("$D status --url {listing} --json"),
+        format!("$D batch --url {listing} -i in.jsonl -o -"),
+        format!("$D batch --url {listing} -i in.jsonl -o - missing"),
+        "$D model inspect config.json".into(),
+        "$D serve tiny --config options.yaml".into(),
+    ] {
+        let shown = on_terminal(folder.path(), &line);
+        let is_escaped = shown.contains(r"\u00") || shown.contains(r"\u{") || line.contains("--config");
+        assert!(is_escaped && !shown.contains(|c: char| c.is_control() && c != '\n'), "{line}: {shown:?}");
+    }
+    let piped = distkv(&Vec::from_iter(generate.split(' '))).current_dir(folder.path()).output().unwrap();
+    assert_eq!(piped.stdout, b"\x1b\x1b\n", "a pipe gets the exact text");
+}
+
+#[test]
+fn the_fields_of_the_log_have_no_control_characters() {
+    let filter = distkv_support::log::filter("warn").unwrap();
+    if let Ok(format) = std::env::var("LOG_FORMAT_OF_CHILD") {
+        distkv_support::log::init(filter, clap::ValueEnum::from_str(&format, false).unwrap());
+        return tracing::warn!(reason = %ESCAPES, "{ESCAPES}");
+    }
+    for format in ["text", "json"] {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["the_fields_of_the_log_have_no_control_characters", "--nocapture"]);
+        let log = String::from_utf8(child.env("LOG_FORMAT_OF_CHILD", format).output().unwrap().stderr).unwrap();
+        assert!(log.matches("title").count() == 2 && !log.trim_end().contains(char::is_control), "{log:?}");
+    }
+}

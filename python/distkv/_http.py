@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import resource
 import sys
 import threading
@@ -111,6 +112,11 @@ def _plain(value: object) -> object:
     return value.tolist()
 
 
+def _printable(text: str) -> str:
+    """Escapes control characters, because a server's message reaches the terminal in a traceback."""
+    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
 class Connection:
     """Carries one request at a time. Closing it makes the node cancel that request."""
 
@@ -149,6 +155,7 @@ class Connection:
             with suppress(ValueError, KeyError, TypeError):
                 details = json.loads(reply)["error"]
                 message, code = details["message"], details["code"]
+            message = _printable(str(message))
             if status not in (429, 502, 503, 504) or code == "sleeping" or has_waited_enough():
                 raise RequestError(message, code) if 400 <= status < 500 and status != 429 else NodeError(message)
             # The node would close an idle connection meanwhile.

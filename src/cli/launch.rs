@@ -9,7 +9,7 @@ mod hostfile;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read, Write, stderr, stdout};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, ExitCode, ExitStatus, Stdio};
@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use distkv_support::log::status_line;
+use distkv_support::terminal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -268,7 +269,7 @@ fn lines(from: Option<impl Read>, mut take: impl FnMut(Vec<u8>)) {
 
 /// Writes to stderr or stdout. Ignores errors: a closed pipe must not stop the job.
 fn print(error: bool, line: &[u8]) {
-    let _ = if error { std::io::stderr().write_all(line) } else { std::io::stdout().write_all(line) };
+    let _ = if error { terminal::write(&mut stderr(), line) } else { terminal::write(&mut stdout(), line) };
 }
 
 /// Converts an exit status to a shell exit code (128 + N for signal N).

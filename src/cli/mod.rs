@@ -179,13 +179,18 @@ fn parse(lines: Vec<Line>) -> Vec<Cli> {
     let parsed = Vec::from_iter(lines.iter().map(Line::parse::<Cli>));
     let errors = Vec::from_iter(parsed.iter().map(|result| result.as_ref().err().map(ToString::to_string)));
     let is_common = errors.len() > 1 && errors.iter().all(|error| *error == errors[0]);
-    let finish = |(result, Line { source, .. }): (Result<Cli, clap::Error>, Line)| {
+    let finish = |(result, Line { source, words }): (Result<Cli, clap::Error>, Line)| {
         let mut cli = result.unwrap_or_else(|error| {
             source
                 .origin
                 .iter()
                 .filter(|_| !is_common && error.use_stderr())
                 .for_each(|it| log::status_line(format_args!("{it}:")));
+            // clap quotes values as they are, and a value may come from a file.
+            if error.use_stderr() && words.iter().any(|word| word.to_string_lossy().contains(char::is_control)) {
+                log::status_line(format_args!("{}", error.to_string().trim_end()));
+                std::process::exit(error.exit_code());
+            }
             error.exit()
         });
         if let Command::Serve(args) = &mut cli.command {

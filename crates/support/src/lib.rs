@@ -2,10 +2,9 @@
 
 mod bytes;
 pub mod log;
+pub mod terminal;
 pub mod text_file;
 pub mod web;
-
-use std::io::Write;
 
 use indicatif::ProgressStyle;
 
@@ -16,11 +15,9 @@ pub fn progress_style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
-/// Writes and flushes. Unlike `print!`, it does not panic if stdout is a closed pipe.
+/// See [`terminal::write`]. Unlike `print!`, it does not panic if stdout is a closed pipe.
 pub fn write_stdout(text: &str) -> std::io::Result<()> {
-    let mut stdout = std::io::stdout().lock();
-    stdout.write_all(text.as_bytes())?;
-    stdout.flush()
+    terminal::write(&mut std::io::stdout().lock(), text.as_bytes())
 }
 
 /// Joins an error chain into one line, skipping causes that an outer message already includes.

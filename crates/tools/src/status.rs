@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use distkv_support::Bytes;
 use distkv_support::web::{Trust, hint};
+use distkv_support::{Bytes, terminal};
 use serde_json::Value;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,12 +40,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let agent = args.trust.agent(&args.url, Some(REQUEST_TIMEOUT))?;
     loop {
         let cluster = fetch(&agent, &args)?;
-        let mut text = if args.json { format!("{cluster}\n") } else { render(&cluster) };
-        if args.watch && !args.json {
-            // Move the cursor home and overwrite; clearing the screen first would flicker.
-            text = format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"));
-        }
-        match distkv_support::write_stdout(&text) {
+        let text = if args.json { format!("{cluster}\n") } else { render(&cluster) };
+        let show = if args.watch && !args.json { terminal::redraw } else { distkv_support::write_stdout };
+        match show(&text) {
             // A closed pipe, as in `status --watch | head`, is not an error.
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
             written => written.context("cannot write the status")?,
@@ -472,9 +469,9 @@ fn size(value: &Value) -> String {
     value.as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string())
 }
 
-/// Strips control characters, so that a remote node cannot inject terminal escape sequences.
+/// A node's text for a cell of a table. It is escaped here, so that the column gets the right width.
 fn clean(text: &str) -> String {
-    if text.is_empty() { "-".into() } else { text.chars().filter(|c| !c.is_control()).collect() }
+    if text.is_empty() { "-".into() } else { terminal::printable(text).replace(['\n', '\t'], " ") }
 }
 
 /// A blank line and a table; empty if there are no rows.

@@ -280,7 +280,7 @@ fn excerpt(page: &[u8]) -> String {
     let page = String::from_utf8_lossy(page);
     let texts = page.split('<').map(|piece| piece.split_once('>').map_or(piece, |(_, text)| text));
     let words = texts.flat_map(str::split_whitespace).flat_map(|word| " ".chars().chain(word.chars()));
-    let text: String = words.filter(|c| !c.is_control()).take(EXCERPT_CHARS).collect();
+    let text: String = words.take(EXCERPT_CHARS).collect();
     if text.is_empty() { text } else { format!(":{text}") }
 }
 

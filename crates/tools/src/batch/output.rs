@@ -1,7 +1,7 @@
 //! The output file: locked by one run, appended to one record at a time, and repaired after a crash.
 
 use std::fs::{self, File, Metadata, TryLockError};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use distkv_support::log::status_line;
+use distkv_support::terminal;
 use serde::de::IgnoredAny;
 
 use super::lines::{Lines, Span, content};
@@ -138,7 +139,7 @@ impl Output {
 
     /// Writes a record through to the operating system, where it survives the death of this process.
     pub fn append(&mut self, record: &str) -> anyhow::Result<()> {
-        if let Err(error) = self.file.write_all(record.as_bytes()) {
+        if let Err(error) = terminal::write(&mut self.file, record.as_bytes()) {
             if self.is_regular {
                 // If this fails too, the next run removes the partial record.
                 let _ = self.file.set_len(self.len);

@@ -2,10 +2,10 @@
 //! HdrHistogram percentile files or an SVG plot.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use distkv_support::write_stdout;
 use hdrhistogram::Histogram;
 use plotters::prelude::*;
 use serde_json::{Value, json};
@@ -87,14 +87,14 @@ impl Report {
         match &output.json {
             Some(path) if path == Path::new("-") => {
                 let text = serde_json::to_string_pretty(&self.to_json())?;
-                writeln!(std::io::stdout(), "{text}")?;
+                write_stdout(&(text + "\n"))?;
             }
             Some(path) => {
                 let text = serde_json::to_string_pretty(&self.to_json())? + "\n";
                 std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
-                write!(std::io::stdout(), "{}", self.table())?;
+                write_stdout(&self.table())?;
             }
-            None => write!(std::io::stdout(), "{}", self.table())?,
+            None => write_stdout(&self.table())?,
         }
         if let Some(path) = &output.hgrm {
             self.write_hgrm(path)?;

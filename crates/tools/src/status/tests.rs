@@ -100,7 +100,7 @@ fn missing_and_malformed_fields_are_tolerated() {
     for cluster in [json!({}), json!([]), json!({"instances": [{}], "loans": [{}, 3], "links": [{"rtt_us": "x"}]})] {
         assert!(render(&cluster).contains("INSTANCE"));
     }
-    assert!(render(&json!({"instances": [{"id": "a\u{1b}[2J"}]})).contains("a[2J"));
+    assert!(render(&json!({"instances": [{"id": "a\u{1b}[2J"}]})).contains(r"a\u001b[2J"));
 }
 
 #[test]
