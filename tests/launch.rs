@@ -252,3 +252,37 @@ fn launched_ranks_get_signals_and_end_with_their_launcher() {
         until("the rank to exit", || TcpStream::connect(&address).is_err());
     }
 }
+
+/// The process `pid` and its descendants, as directories of `/proc`.
+fn family(pid: &str) -> Vec<std::path::PathBuf> {
+    let own = Path::new("/proc").join(pid);
+    let tasks = fs::read_dir(own.join("task")).unwrap().map(Result::unwrap);
+    let lists = Vec::from_iter(tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok()));
+    lists.iter().flat_map(|list| list.split_whitespace()).flat_map(family).chain([own]).collect()
+}
+
+#[test]
+fn no_key_or_exported_variable_is_on_a_command_line() {
+    let folder = tempfile::tempdir().unwrap();
+    let rank = serve(Stdio::null(), &["--api-key", "SECRET-key"]);
+    let mut command = launch(folder.path(), &["-n", "1", "-x", "INHERITED", "-x", "GIVEN=SECRET 'a'\nb", "--"]);
+    // Like ssh, this agent stays alive and passes on no variables.
+    fs::write(folder.path().join("agent"), "#!/bin/sh\nshift\nenv -i HOME=\"$HOME\" sh -c \"$*\"\nexit $?\n").unwrap();
+    command.args(rank.get_args()).env("INHERITED", "SECRET-inherited").stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut launcher = Running(command.spawn().unwrap());
+    let mut lines = BufReader::new(launcher.0.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let address = http(&lines.find(|line| line.contains("http://")).unwrap());
+    assert!(lines.any(|line| line.ends_with("ready")));
+
+    let processes = family(&launcher.0.id().to_string());
+    let read = |process: &Path, name| String::from_utf8_lossy(&fs::read(process.join(name)).unwrap()).into_owned();
+    let shown = Vec::from_iter(processes.iter().map(|process| read(process, "cmdline")));
+    assert!(shown.len() == 4 && !shown.concat().contains("SECRET"), "{shown:?}");
+    let variables = read(&processes[0], "environ");
+    assert!(variables.contains("INHERITED=SECRET-inherited\0") && variables.contains("GIVEN=SECRET 'a'\nb\0"));
+    assert!(get(&address, "/cluster").contains("401"));
+    let mut status = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    assert!(status.args(["status", "--url", &address, "--api-key=SECRET-key"]).output().unwrap().status.success());
+    launcher.signal(Signal::TERM);
+    assert_eq!(launcher.code(), Some(0));
+}

@@ -1,8 +1,8 @@
 //! `distkv launch`: starts ranks on several hosts, for clusters without mpirun or srun.
 //!
 //! One *agent* per host (ssh or a substitute) runs `distkv launch-host` ([`host`]), which starts that host's ranks.
-//! Signals are forwarded over the agent's stdin, and EOF there stops the ranks, however this process died. Output lines
-//! come back prefixed with their rank.
+//! The agent's stdin carries the ranks' command and variables, which may be secret, and then the forwarded signals. EOF
+//! there stops the ranks, however this process died. Output lines come back prefixed with their rank.
 
 mod host;
 mod hostfile;
@@ -21,6 +21,7 @@ use distkv_support::terminal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use host::Task;
 use hostfile::Host;
 
 pub use host::{HostArgs, run as run_host};
@@ -192,18 +193,15 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
     let folder = std::env::current_dir().context("cannot determine the working directory")?;
     let size: u32 = hosts.iter().map(|host| host.slots).sum();
     let job: u64 = rand::random();
-    let mut exports = Vec::new();
-    for name in &args.export {
-        exports.push(match name.split_once('=') {
-            Some(_) => name.clone(),
-            None => {
-                format!(
-                    "{name}={}",
-                    std::env::var(name).with_context(|| format!("-x {name}: the variable is not set"))?
-                )
-            }
-        });
-    }
+    let export = |given: &String| match given.split_once('=') {
+        Some((name, value)) => anyhow::Ok((name.to_owned(), value.to_owned())),
+        None => {
+            let value = std::env::var(given).with_context(|| format!("-x {given}: the variable is not set"))?;
+            Ok((given.clone(), value))
+        }
+    };
+    let exports = args.export.iter().map(export).collect::<Result<_, _>>()?;
+    let task = serde_json::to_string(&Task { command: args.command.clone(), exports })?;
     let (mut agents, mut first) = (Vec::new(), 0);
     for (at, host) in hosts.iter().enumerate() {
         let mut words = vec![program.clone(), "launch-host".into()];
@@ -215,9 +213,6 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
         }
         words.extend(["--job".into(), part.job]);
         words.extend(part.master.into_iter().flat_map(|master| ["--master".into(), master]));
-        exports.iter().for_each(|export| words.extend(["-x".into(), export.clone()]));
-        words.push("--".into());
-        words.extend(args.command.iter().cloned());
         first += host.slots;
         let mut command = if host.name.is_empty() {
             let mut command = Command::new(&program);
@@ -244,6 +239,10 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
             // The channel's receiver is gone if the launcher is exiting.
             let _ = events.send(Event::Exited(at, code));
         })?;
+    }
+    for mut stdin in agents.iter().filter_map(|agent| agent.child_stdin.as_ref()) {
+        // A failed write means that the agent has exited, which its thread reports.
+        let _ = writeln!(stdin, "{task}");
     }
     Ok(agents)
 }

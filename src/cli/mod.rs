@@ -14,6 +14,7 @@ mod media;
 pub mod model;
 mod output;
 pub mod run;
+mod secrets;
 pub mod serve;
 pub mod sim;
 pub mod vllm;
@@ -87,6 +88,7 @@ enum Command {
 
 /// Reads the command line and translates vLLM's options. A refused option is reported like any usage error.
 pub fn read() -> Result<CommandLine, ExitCode> {
+    secrets::hide_own().context("cannot take the keys off the command line").map_err(|error| fail(&error))?;
     CommandLine::translate(arguments(std::env::args_os()), &|name| std::env::var_os(name)).map_err(|reason| {
         log::status_line(format_args!("{reason}"));
         ExitCode::from(2)
@@ -206,9 +208,10 @@ pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Rewrites mpirun's `-np` in the arguments of `launch`, because clap cannot parse one dash and two letters.
+/// Restores the hidden [`secrets`]. Rewrites mpirun's `-np` in the arguments of `launch`, because clap cannot parse one
+/// dash and two letters.
 fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut all: Vec<_> = given.collect();
+    let mut all: Vec<_> = given.map(secrets::reveal).collect();
     if all.get(1).is_some_and(|word| word == "launch") {
         for word in all.iter_mut().take_while(|word| *word != "--") {
             if let Some(text) = word.to_str().filter(|text| text.split('=').next() == Some("-np")) {

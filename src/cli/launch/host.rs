@@ -1,5 +1,5 @@
-//! `distkv launch-host`: runs the ranks of one host. Signal numbers arrive on stdin, one per line. EOF means that the
-//! launcher has died, and stops the ranks.
+//! `distkv launch-host`: runs the ranks of one host. The first line of stdin is the [`Task`], and each further line is
+//! the number of a signal. EOF means that the launcher has died, and stops the ranks.
 
 use std::io::BufRead;
 use std::os::unix::process::CommandExt;
@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process_group};
+use serde::{Deserialize, Serialize};
+
+use crate::cli::secrets::{self, Hidden};
 
 /// Arguments of `distkv launch-host`, set by `distkv launch`.
 #[derive(clap::Args)]
@@ -28,12 +31,15 @@ pub struct HostArgs {
     /// Host of rank 0, for multi-host jobs.
     #[arg(long)]
     master: Option<String>,
-    /// Environment variables for the ranks, as VAR=VALUE.
-    #[arg(short = 'x')]
-    export: Vec<String>,
-    /// The distkv subcommand and arguments that each rank runs.
-    #[arg(last = true, required = true)]
-    command: Vec<String>,
+}
+
+/// What each rank runs.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Task {
+    /// The distkv subcommand and its arguments.
+    pub command: Vec<String>,
+    /// The names and values of environment variables.
+    pub exports: Vec<(String, String)>,
 }
 
 enum Event {
@@ -46,14 +52,17 @@ enum Event {
 /// Runs the ranks. The exit code is that of the first rank that fails.
 pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
     let program = std::env::current_exe().context("cannot locate the distkv executable")?;
+    let line = std::io::stdin().lines().next().context("the agent has passed on no input from `distkv launch`")??;
+    let task: Task = serde_json::from_str(&line).context("the input is not from this release's `distkv launch`")?;
+    let Hidden { words, variables } = secrets::hide(task.command.into_iter().map(Into::into).collect());
     let (sender, events) = channel();
     let mut ranks = Vec::new();
     for local in 0..args.count {
         let rank = args.first + local;
         let mut command = Command::new(&program);
-        command.args(&args.command).process_group(0).stdin(Stdio::null());
+        command.args(&words).process_group(0).stdin(Stdio::null());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.envs(args.export.iter().filter_map(|export| export.split_once('=')));
+        command.envs(task.exports.iter().cloned()).envs(variables.iter().cloned());
         let numbers = [("RANK", rank), ("SIZE", args.size), ("LOCAL_RANK", local), ("LOCAL_SIZE", args.count)];
         command.envs(numbers.map(|(name, number)| (format!("DISTKV_{name}"), number.to_string())));
         command.env("DISTKV_JOB", &args.job).envs(args.master.iter().map(|master| ("DISTKV_MASTER", master)));
