@@ -21,6 +21,15 @@ pub fn api_base(url: &str) -> String {
     if bare.contains("://") { format!("{bare}/v1") } else { format!("http://{bare}/v1") }
 }
 
+/// `OPENAI_API_KEY`, if `url` has the scheme, host and port of `OPENAI_BASE_URL`. Another port of a shared host may
+/// belong to another account.
+pub fn openai_key(url: &str, env: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let read = |name: &str| env(name).filter(|value| !value.is_empty());
+    let origin = |url: &str| Url::parse(&api_base(url)).ok().map(|url| url.origin());
+    let owner = origin(read("OPENAI_BASE_URL").as_deref().unwrap_or("https://api.openai.com"))?;
+    read("OPENAI_API_KEY").filter(|_| origin(url) == Some(owner))
+}
+
 /// TLS certificate verification options.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Trust {
@@ -150,6 +159,18 @@ mod tests {
         for host in ["website.org", "10.2.0.1", "127.0.0.2", "[::2]"] {
             assert!(!is_direct(&format!("http://{host}"), list) && is_direct(&format!("http://{host}"), "*"), "{host}");
         }
+    }
+
+    #[test]
+    fn the_openai_key_goes_only_to_its_own_server() {
+        let is_sent = |url: &str, base: &str| {
+            openai_key(url, |name| Some(if name == "OPENAI_BASE_URL" { base } else { "key" }.into())).is_some()
+        };
+        assert!(is_sent("https://api.openai.com/v1", "") && is_sent("Node:80", "http://node/v1/"));
+        for url in ["http://127.0.0.1:1", "http://api.openai.com", "https://api.openai.com.example", "http://"] {
+            assert!(!is_sent(url, ""), "{url}");
+        }
+        assert!(!is_sent("http://node:2", "http://node:1") && !is_sent("https://api.openai.com", "http://node"));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use anyhow::{Context, bail, ensure};
 use distkv_command::args::json_object;
 use distkv_command::args::requests::{Tokens, TraceFormat, read_trace};
 use distkv_support::progress_style;
-use distkv_support::web::api_base;
+use distkv_support::web::{api_base, openai_key};
 use distkv_workload::{Job, Synthetic};
 use indicatif::ProgressBar;
 use serde_json::{Map, Value};
@@ -50,7 +50,7 @@ pub struct Args {
     /// Model name to request [default: the first that the server lists].
     #[arg(short, long, value_name = "NAME")]
     model: Option<String>,
-    /// API key of the server; also read from OPENAI_API_KEY.
+    /// API key of the server [default: OPENAI_API_KEY, for the server of OPENAI_BASE_URL].
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true)]
     api_key: Option<String>,
     /// API endpoint to benchmark.
@@ -199,11 +199,11 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
 
 /// Probes the first server's supported fields and tokenizer. Also returns notes for the report.
 async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<&'static str>)> {
-    let keys = [args.api_key.clone(), std::env::var("OPENAI_API_KEY").ok()];
-    let key = keys.into_iter().flatten().find(|key| !key.is_empty());
+    let given = args.api_key.clone().filter(|key| !key.is_empty());
     let timeout = Duration::from_secs_f64(args.timeout);
     let mut clients = Vec::new();
     for url in &args.url {
+        let key = given.clone().or_else(|| openai_key(url, |name| std::env::var(name).ok()));
         clients.push(Client::new(&api_base(url), key.as_deref(), timeout).await?);
     }
     let extra = args.fields.clone().unwrap_or_default();
