@@ -24,6 +24,7 @@ mod loading;
 mod lost_device;
 mod manual;
 mod model_files;
+mod output_files;
 mod parallel;
 mod scores;
 mod server;

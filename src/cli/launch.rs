@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write, stderr, stdout};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub struct Args {
     /// Export an environment variable to the ranks, with the given value or its current one.
     #[arg(short = 'x', value_name = "VAR[=VALUE]")]
     export: Vec<String>,
-    /// Directory for one output file per rank. By default all output is printed, prefixed with the rank.
+    /// Directory for one output file per rank; an earlier `rank.0` is kept as `rank.0.~1~`. By default all output is printed, prefixed with the rank.
     #[arg(long)]
     output: Option<PathBuf>,
     /// The distkv subcommand and arguments that each rank runs.
@@ -300,6 +300,16 @@ fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
+/// Keeps an existing file as a numbered backup, like `cp --backup=numbered`: any text could be a rank's output, so the
+/// file cannot be recognized as the launcher's own.
+fn create_log(path: &Path) -> std::io::Result<File> {
+    if path.is_file() {
+        let mut backups = (1..).map(|number| PathBuf::from(format!("{}.~{number}~", path.display())));
+        std::fs::rename(path, backups.find(|backup| !backup.exists()).expect("the numbers do not end"))?;
+    }
+    File::create(path)
+}
+
 /// Destination of the ranks' output.
 struct Output {
     folder: Option<PathBuf>,
@@ -317,7 +327,7 @@ impl Output {
         if let (Some(folder), Some((rank, text))) = (&self.folder, rank) {
             if !self.files.contains_key(rank) {
                 let path = folder.join(format!("rank.{rank}"));
-                let file = File::create(&path).with_context(|| format!("--output: {}", path.display()))?;
+                let file = create_log(&path).with_context(|| format!("--output: {}", path.display()))?;
                 self.files.insert(rank.to_string(), file);
             }
             if let Some(file) = self.files.get_mut(rank) {

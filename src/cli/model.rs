@@ -1,6 +1,7 @@
 //! `distkv model`: downloads and inspects models, and creates models with random weights.
 
 mod encoder;
+mod out_dir;
 mod plan;
 
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use distkv_model::hub;
 use distkv_model::load::ModelFiles;
 use distkv_model::rope::RopeScaling;
 use distkv_model::share::Share;
-use distkv_model::synth::{self, Scaling};
+use distkv_model::synth::{self, Scaling, Synthesized};
 use distkv_model::weights::{LayerParam, Param};
 use distkv_model::{hf, vision};
 use distkv_support::Bytes;
@@ -75,7 +76,7 @@ enum Command {
         /// Data type of the weights.
         #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t = Dtype::Bf16)]
         dtype: Dtype,
-        /// Output directory; created if missing.
+        /// Output directory; created if missing. Only a model that this command has written is replaced.
         #[arg(long)]
         out: PathBuf,
         /// Copy the tokenizer from this directory instead of writing a toy one.
@@ -141,22 +142,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 (None, Some(name)) => synth::shape(&name).with_context(|| format!("unknown shape {name}"))?,
                 (None, None) => bail!("no model shape was given; pass --config FILE or --shape NAME"),
             };
-            let written = match dtype {
-                Dtype::F32 => synth::synth_to(&out, &config, seed, DType::F32),
-                Dtype::Bf16 => synth::synth_to(&out, &config, seed, DType::Bf16),
-                Dtype::F16 => synth::synth_to(&out, &config, seed, DType::F16),
-                Dtype::Fp8 => synth::synth_fp8_to(&out, &config, seed, Scaling::Tensor),
-                Dtype::Fp8Channel => synth::synth_fp8_to(&out, &config, seed, Scaling::Channel),
-                Dtype::Fp8Block => synth::synth_fp8_to(&out, &config, seed, Scaling::Block),
-                Dtype::Int4 => synth::synth_int4_to(&out, &config, seed),
-            }?;
+            let copied = tokenizer.as_deref().map(read_tokenizer).transpose()?;
+            let names = copied.as_ref().map_or(synth::TOKENIZER_FILES.into(), |it| Vec::from_iter(it.keys().copied()));
+            let written = out_dir::replace(&out, &names, || synthesize(&out, &config, seed, dtype, copied))?;
             let dtype = dtype.to_possible_value();
             let dtype = dtype.as_ref().map_or("", PossibleValue::get_name);
-            match tokenizer {
-                Some(from) => copy_tokenizer(&from, &out)?,
-                None if distkv_model::load::is_assistant(&out) => {}
-                None => synth::write_tokenizer(&out, hf::parse(&config, None)?.model.input_vocab())?,
-            }
             outln!(
                 "{}: {} parameters, {} of {dtype} in {} file(s), seed {seed}",
                 out.display(),
@@ -174,18 +164,45 @@ fn read_config(path: &Path) -> anyhow::Result<Value> {
     serde_json::from_str(&text).with_context(|| format!("{} is not valid JSON", path.display()))
 }
 
-fn copy_tokenizer(from: &Path, to: &Path) -> anyhow::Result<()> {
+/// The contents of a tokenizer's files, by name.
+type TokenizerFiles = BTreeMap<&'static str, Vec<u8>>;
+
+fn read_tokenizer(dir: &Path) -> anyhow::Result<TokenizerFiles> {
     const NAMES: [&str; 4] = ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja", "chat_template.json"];
-    if !from.join(NAMES[0]).exists() {
-        bail!("{} has no tokenizer.json", from.display());
+    if !dir.join(NAMES[0]).exists() {
+        bail!("{} has no tokenizer.json", dir.display());
     }
-    for name in NAMES {
-        let (from, to) = (from.join(name), to.join(name));
-        if from.exists() {
-            std::fs::copy(&from, &to).with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
-        }
+    let read = |name| {
+        let path = dir.join(name);
+        Ok((name, std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?))
+    };
+    NAMES.into_iter().filter(|name| dir.join(name).exists()).map(read).collect()
+}
+
+/// Without a `tokenizer`, the model gets a toy one.
+fn synthesize(
+    out: &Path,
+    config: &Value,
+    seed: u64,
+    dtype: Dtype,
+    tokenizer: Option<TokenizerFiles>,
+) -> anyhow::Result<Synthesized> {
+    let written = match dtype {
+        Dtype::F32 => synth::synth_to(out, config, seed, DType::F32),
+        Dtype::Bf16 => synth::synth_to(out, config, seed, DType::Bf16),
+        Dtype::F16 => synth::synth_to(out, config, seed, DType::F16),
+        Dtype::Fp8 => synth::synth_fp8_to(out, config, seed, Scaling::Tensor),
+        Dtype::Fp8Channel => synth::synth_fp8_to(out, config, seed, Scaling::Channel),
+        Dtype::Fp8Block => synth::synth_fp8_to(out, config, seed, Scaling::Block),
+        Dtype::Int4 => synth::synth_int4_to(out, config, seed),
+    }?;
+    if tokenizer.is_none() && !distkv_model::load::is_assistant(out) {
+        synth::write_tokenizer(out, hf::parse(config, None)?.model.input_vocab())?;
     }
-    Ok(())
+    for (name, bytes) in tokenizer.into_iter().flatten() {
+        std::fs::write(out.join(name), bytes).with_context(|| format!("cannot write {name} to {}", out.display()))?;
+    }
+    Ok(written)
 }
 
 /// The report of `inspect` as a JSON object.

@@ -18,7 +18,7 @@ use distkv_sim::fault::{self, Timed};
 use distkv_sim::report::Report;
 use distkv_sim::router::Policy;
 use distkv_sim::world::{Config, World};
-use distkv_support::{progress_style, text_file};
+use distkv_support::{OwnFile, progress_style, text_file};
 use distkv_workload::{self as workload, Job, Synthetic};
 use indicatif::ProgressBar;
 use rand::SeedableRng;
@@ -27,6 +27,15 @@ use serde_json::json;
 
 use super::output::outln;
 
+/// Each line begins with a time, such as `1.5ms`.
+const WORLD_LOG: OwnFile = OwnFile {
+    what: "a simulation's event log",
+    is_start: |text| {
+        let unit = text.strip_prefix(|c: char| c.is_ascii_digit()).unwrap_or_default();
+        let unit = unit.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+        ["ns ", "µs ", "ms ", "s "].iter().any(|name| unit.starts_with(name))
+    },
+};
 /// Random faults are injected within at most this span of virtual time.
 const FAULT_SPAN: Duration = Duration::from_secs(120);
 
@@ -215,7 +224,7 @@ pub struct Args {
     #[arg(long, conflicts_with_all = ["longest", "small", "capacity"])]
     ceiling: bool,
     /// Write the event log of the first simulation to FILE.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = WORLD_LOG.parser())]
     world_log: Option<PathBuf>,
     /// Print the results as JSON; the same seed gives byte-identical output.
     #[arg(long)]
@@ -285,7 +294,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             let config = Config { keep_log: log.is_some(), ..config };
             let outcome = run_with_progress(format!("seed {seed} {}", config.mode), config);
             if let Some(path) = log.take() {
-                std::fs::write(&path, outcome.log).with_context(|| format!("--world-log {}", path.display()))?;
+                WORLD_LOG.write(&path, &outcome.log).context("--world-log")?;
             }
             reports.push(outcome.report);
         }
@@ -360,7 +369,7 @@ fn never_worse(args: &Args) -> anyhow::Result<()> {
             let [pooled, alone] =
                 [config, alone].map(|config| run_with_progress(format!("seed {seed} {}", config.mode), config));
             if let Some(path) = args.world_log.as_ref().filter(|_| keep_log) {
-                std::fs::write(path, pooled.log).with_context(|| format!("--world-log {}", path.display()))?;
+                WORLD_LOG.write(path, &pooled.log).context("--world-log")?;
             }
             // Where lending has changed nothing, there is no noise to average out.
             let course = |it: &Report| (it.loans, it.steps, it.seconds, it.whole_ms.mean);

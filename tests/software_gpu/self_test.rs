@@ -33,8 +33,8 @@ fn on_blackwell(subcommand: &str, model: &Path) -> Command {
 
 /// A model in `dtype`. `sizes` overrides fields of the configuration of [`model`].
 pub(super) fn synth(folder: &Path, dtype: &str, sizes: Value) -> PathBuf {
-    let (config, out) = (model(folder).join("config.json"), folder.join(dtype));
-    let mut fields: Value = serde_json::from_slice(&std::fs::read(&config).unwrap()).unwrap();
+    let (base, config, out) = (model(folder).join("config.json"), folder.join("sized.json"), folder.join(dtype));
+    let mut fields: Value = serde_json::from_slice(&std::fs::read(base).unwrap()).unwrap();
     fields.as_object_mut().unwrap().extend(sizes.as_object().unwrap().clone());
     std::fs::write(&config, fields.to_string()).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));

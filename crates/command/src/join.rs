@@ -16,6 +16,8 @@ use distkv_engine::node::{Job, Node};
 
 use super::pmi::Pmi;
 
+const RENDEZVOUS_FILE: distkv_support::OwnFile =
+    distkv_support::OwnFile { what: "a rendezvous file", is_start: |text| text.parse::<SocketAddr>().is_ok() };
 /// Rank 0's preferred port.
 const PORT: u16 = 7946;
 /// Number of consecutive ports that rank 0 tries to bind and the other ranks try to contact.
@@ -173,6 +175,9 @@ impl JoinOptions {
         if self.master.is_none() {
             bootstrap.file = Some((path.clone(), rank.rank == 0));
         }
+        if let Some((_, true)) = bootstrap.file {
+            RENDEZVOUS_FILE.check(&path)?;
+        }
         // Create the rendezvous file empty; rank 0's address is written once the node is listening.
         if let Some((_, true)) = bootstrap.file
             && let Err(error) = fs::write(&path, "")
@@ -279,7 +284,8 @@ impl Bootstrap {
         if let Some((path, true)) = &self.file {
             // Write and rename, so that readers never see a partial address.
             let part = path.with_file_name(format!("{}.part", path.file_name().unwrap_or_default().display()));
-            let written = fs::write(&part, own.trim_start_matches("tcp://")).and_then(|()| fs::rename(&part, path));
+            let written = RENDEZVOUS_FILE.write(&part, own.trim_start_matches("tcp://"));
+            let written = written.and_then(|()| Ok(fs::rename(&part, path)?));
             written.with_context(|| format!("cannot write this rank's address to {}", path.display()))?;
         }
         self.pmi = self.pmi.take().map(|state| match state {

@@ -1,7 +1,8 @@
-//! Input and output that several crates share: the log, progress bars, sizes, text files and the HTTP client.
+//! Input and output that several crates share: the log, progress bars, sizes, files and the HTTP client.
 
 mod bytes;
 pub mod log;
+mod own_file;
 pub mod terminal;
 pub mod text_file;
 pub mod web;
@@ -9,6 +10,7 @@ pub mod web;
 use indicatif::ProgressStyle;
 
 pub use bytes::Bytes;
+pub use own_file::OwnFile;
 
 /// The style with this template, or the default style if the template is invalid.
 pub fn progress_style(template: &str) -> ProgressStyle {

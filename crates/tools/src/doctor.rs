@@ -19,11 +19,21 @@ use distkv_fabric::secure::Security;
 use distkv_fabric::select::Kind;
 use distkv_fabric::verbs::device::SYSFS;
 use distkv_fabric::{ofi, tcp};
+use distkv_support::OwnFile;
 use distkv_support::log::status_line;
 use distkv_support::web::Trust;
 use serde::Serialize;
 
 use super::status;
+
+/// The report of one machine has `transports`, and that of a cluster a `verdict`.
+const REPORT_FILE: OwnFile = OwnFile {
+    what: "a report of `distkv doctor`",
+    is_start: |text| {
+        let has = |field: &str| text.contains(&format!("\n  \"{field}\": "));
+        text.starts_with("{\n  \"version\": ") && (has("transports") || has("verdict"))
+    },
+};
 
 /// Check this machine's transports, RDMA devices, GPUs, limits and CPU, or the paths between the ranks of a job.
 #[derive(Clone, Debug, clap::Args)]
@@ -103,7 +113,7 @@ pub fn run(args: Args, build: &'static str) -> anyhow::Result<ExitCode> {
     print(&if args.json { serde_json::to_string_pretty(&report)? + "\n" } else { render(&report) })?;
     if !report.gpu_features.is_empty() {
         let (path, json) = (&args.cluster.report, serde_json::to_string_pretty(&report)? + "\n");
-        std::fs::write(path, json).with_context(|| format!("cannot write {}", path.display()))?;
+        REPORT_FILE.write(path, &json).context("--report")?;
         status_line(format_args!("wrote {}; please attach it to a bug report", path.display()));
     }
     if report.gpu_features.iter().any(features::ModelReport::has_problem) {

@@ -50,7 +50,7 @@ use crate::{hf, load, vision};
 pub use fp8::Scaling;
 pub use memory::synth_in_memory;
 pub use shapes::{SHAPES, shape};
-pub use text::{TOY_SPECIALS, write_tokenizer};
+pub use text::{TOKENIZER_FILES, TOY_SPECIALS, write_tokenizer};
 
 /// Maximum tensor bytes per shard.
 const SHARD_BYTES: u64 = 4_000_000_000;

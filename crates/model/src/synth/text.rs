@@ -19,9 +19,11 @@ const CONTENT_PARTS: &str = "{% if message['content'] is string %}{{ message['co
                              {% for part in message['content'] %}{{ part['text'] if 'text' in part else 'MARKER' }}\
                              {% endfor %}{% endif %}";
 
-/// Writes `tokenizer.json`, `tokenizer_config.json` and `generation_config.json` to `dir` for a vocabulary of `vocab`
-/// tokens, at least 260. Ids 0–255 are bytes, followed by the special tokens and then by one made-up word per id, which
-/// the encoder never produces. If `dir` has a model with a vision tower, the image tokens are added too.
+pub const TOKENIZER_FILES: [&str; 3] = ["tokenizer.json", "tokenizer_config.json", "generation_config.json"];
+
+/// Writes the [`TOKENIZER_FILES`] to `dir` for a vocabulary of `vocab` tokens, at least 260. Ids 0–255 are bytes,
+/// followed by the special tokens and then by one made-up word per id, which the encoder never produces. If `dir` has a
+/// model with a vision tower, the image tokens are added too.
 pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
     let model = read_json(&dir.join("config.json"))?;
     let tower = model.and_then(|model| vision::describe(&model, &hf::parse(&model, None).ok()?.model).ok()?);
@@ -71,7 +73,6 @@ pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
         "tokenizer_class": "PreTrainedTokenizerFast", "chat_template": chat,
         "bos_token": TOY_SPECIALS[0], "eos_token": TOY_SPECIALS[1]
     });
-    write_json(&dir.join("tokenizer.json"), &tokenizer)?;
-    write_json(&dir.join("tokenizer_config.json"), &config)?;
-    write_json(&dir.join("generation_config.json"), &json!({"bos_token_id": 256, "eos_token_id": [257, 259]}))
+    let contents = [tokenizer, config, json!({"bos_token_id": 256, "eos_token_id": [257, 259]})];
+    TOKENIZER_FILES.iter().zip(&contents).try_for_each(|(name, value)| write_json(&dir.join(name), value))
 }

@@ -13,7 +13,7 @@ use distkv_support::terminal;
 use serde::de::IgnoredAny;
 
 use super::lines::{Lines, Span, content};
-use super::record::Stored;
+use super::record::{self, Stored};
 
 /// Longest wait for the lock. A rank holds it for a moment after its launcher was killed.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
@@ -85,7 +85,7 @@ impl Output {
         while let Some((span, line)) = lines.next().with_context(context)? {
             match Stored::parse(content(line)) {
                 Ok(stored) => each(span, stored)?,
-                Err(_) if span.len < MAX_RECORD_BYTES && is_torn(line) => self.len = span.offset,
+                Err(_) if span.len < MAX_RECORD_BYTES && is_torn(span, line) => self.len = span.offset,
                 Err(problem) => {
                     bail!(
                         "line {} of {path} is not a batch result ({problem}); remove it or use another --output",
@@ -175,8 +175,8 @@ fn has_only_records(path: &Path) -> bool {
     let scan = || -> io::Result<bool> {
         let file = File::open(path)?;
         let (mut lines, mut has_records) = (Lines::new(&file, MAX_RECORD_BYTES)?, false);
-        while let Some((_, line)) = lines.next()? {
-            if Stored::parse(content(line)).is_err() && !is_torn(line) {
+        while let Some((span, line)) = lines.next()? {
+            if Stored::parse(content(line)).is_err() && !is_torn(span, line) {
                 return Ok(false);
             }
             has_records = true;
@@ -191,8 +191,11 @@ fn is_same_file(a: &Metadata, b: &Metadata) -> bool {
 }
 
 /// Whether `line` is the start of a record, or the zeros that a file system leaves after a power failure.
-fn is_torn(line: &[u8]) -> bool {
-    !line.ends_with(b"\n")
+fn is_torn(span: Span, line: &[u8]) -> bool {
+    // Without a record before it, only its start shows that the file is an output file.
+    let written = &line[..line.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)];
+    (span.offset > 0 || record::is_start(written))
+        && !line.ends_with(b"\n")
         && matches!(line.first(), Some(b'{' | 0))
         && serde_json::from_slice::<IgnoredAny>(line).is_err()
 }

@@ -6,6 +6,11 @@ use serde_json::{Value, json};
 
 const ID_PREFIX: &str = "batch_req_";
 
+/// Whether a record of this program can begin with `bytes`.
+pub fn is_start(bytes: &[u8]) -> bool {
+    format!("{{\"id\":\"{ID_PREFIX}").bytes().zip(bytes).all(|(expected, byte)| expected == *byte)
+}
+
 /// Matches a line of the input with its record.
 pub type Key = u128;
 

@@ -5,23 +5,35 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use distkv_support::write_stdout;
+use distkv_support::{OwnFile, write_stdout};
 use hdrhistogram::Histogram;
 use plotters::prelude::*;
 use serde_json::{Value, json};
+
+const JSON: OwnFile = OwnFile {
+    what: "a benchmark's report",
+    is_start: |text| text.starts_with("{\n  \"title\": ") && text.contains("\n  \"latencies\": ["),
+};
+const HGRM: OwnFile = OwnFile { what: "a latency distribution", is_start: |text| text.starts_with(HGRM_HEAD) };
+const HGRM_HEAD: &str = "       Value     Percentile TotalCount 1/(1-Percentile)\n\n";
+const PLOT: OwnFile = OwnFile {
+    what: "a benchmark's plot",
+    is_start: |text| text.starts_with("<svg ") && text.contains(&format!("\n{LATENCY_AXIS}\n</text>")),
+};
+const LATENCY_AXIS: &str = "latency, µs";
 
 /// Output files of a benchmark, in addition to the printed table.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Output {
     /// Write the results as JSON to FILE; `-` prints them instead of the table.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = JSON.parser())]
     pub json: Option<PathBuf>,
     /// Write each latency distribution in HdrHistogram's percentile format (µs). With several distributions, each one's
     /// name is inserted before FILE's extension.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = HGRM.parser())]
     pub hgrm: Option<PathBuf>,
     /// Plot latency by percentile to an SVG file.
-    #[arg(long, value_name = "FILE.svg")]
+    #[arg(long, value_name = "FILE.svg", value_parser = PLOT.parser())]
     pub plot: Option<PathBuf>,
 }
 
@@ -91,7 +103,7 @@ impl Report {
             }
             Some(path) => {
                 let text = serde_json::to_string_pretty(&self.to_json())? + "\n";
-                std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
+                JSON.write(path, &text)?;
                 write_stdout(&self.table())?;
             }
             None => write_stdout(&self.table())?,
@@ -155,7 +167,7 @@ impl Report {
     fn write_hgrm(&self, path: &Path) -> Result<()> {
         for latency in &self.latencies {
             let path = if self.latencies.len() == 1 { path.to_owned() } else { with_name_suffix(path, &latency.name) };
-            std::fs::write(&path, latency.hgrm()).with_context(|| format!("cannot write {}", path.display()))?;
+            HGRM.write(&path, &latency.hgrm())?;
         }
         Ok(())
     }
@@ -166,6 +178,7 @@ impl Report {
         if shown.is_empty() {
             bail!("no latency samples to plot to {}", path.display());
         }
+        PLOT.check(path)?;
         self.draw(&shown, path).with_context(|| format!("cannot plot to {}", path.display()))
     }
 
@@ -187,7 +200,7 @@ impl Report {
         chart
             .configure_mesh()
             .x_desc("percentile")
-            .y_desc("latency, µs")
+            .y_desc(LATENCY_AXIS)
             .x_label_formatter(&percentile)
             .y_label_formatter(&|y| short(*y))
             .light_line_style(RGBColor(235, 235, 235))
@@ -237,8 +250,7 @@ impl Latency {
     /// HdrHistogram's percentile distribution, in µs.
     fn hgrm(&self) -> String {
         let h = &self.histogram;
-        let mut text =
-            format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
+        let mut text = String::from(HGRM_HEAD);
         let mut count = 0;
         for v in h.iter_quantiles(5) {
             let (value, quantile) = (v.value_iterated_to() as f64 / 1e3, v.quantile_iterated_to());

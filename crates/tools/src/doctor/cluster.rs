@@ -138,8 +138,7 @@ pub(super) fn run(args: &super::Args, build: &'static str) -> anyhow::Result<Exi
     let report = Report::new(&results, options.outlier_factor);
     let json = serde_json::to_string_pretty(&report)? + "\n";
     super::print(&if args.json { json.clone() } else { report.render() })?;
-    let written = std::fs::write(&options.report, json);
-    written.with_context(|| format!("cannot write {}; choose another file with --report", options.report.display()))?;
+    super::REPORT_FILE.write(&options.report, &json).context("--report")?;
     status_line(format_args!("the results are in {}; attach it to a bug report", options.report.display()));
     Ok(match report.verdict {
         report::Verdict::Ok => ExitCode::SUCCESS,
