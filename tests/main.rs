@@ -3,6 +3,7 @@
 //! Run them with cargo-nextest, which gives each test its own process: some set environment variables.
 
 mod adapters;
+mod batch;
 mod checkpoints;
 mod common;
 mod correctness;

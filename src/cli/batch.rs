@@ -108,8 +108,8 @@ pub fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     if rank == 0 { local::lead(&args, &mut role) } else { ranks::follow(&args, &mut role, rank) }
 }
 
-/// Calls `run` unless every line has a result already.
+/// Calls `run` unless the output is known to be complete.
 fn with_plan(args: &Args, run: impl FnOnce(BatchPlan) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
     let plan = BatchPlan::new(&args.plan_options())?;
-    if plan.progress.remaining() == 0 { plan.finish(Ok(Ending::Finished)) } else { run(plan) }
+    if plan.needs_model() { run(plan) } else { plan.finish(Ok(Ending::Finished)) }
 }

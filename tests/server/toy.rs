@@ -286,6 +286,8 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
         identity: ModelIdentity {
             weights: WEIGHTS,
             source: WEIGHTS,
+            config: WEIGHTS,
+            tensors: WEIGHTS,
             fingerprint: WEIGHTS,
             blocks: WEIGHTS,
             has_head: false,

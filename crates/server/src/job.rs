@@ -187,7 +187,8 @@ impl Job {
         let mut submitted = Box::pin(submit(state.clone(), model.clone(), specs, n, stream, arrival.at));
         if !stream {
             let choices = Choices::new(submitted.await?, &*model.text);
-            return collect(choices, &mut *formatter, usage).await.map(|body| axum::Json(body).into_response());
+            let body = collect(choices, &mut *formatter, usage).await?;
+            return Ok(model.provenances.label(axum::Json(body).into_response()));
         }
         let accepted = timeout(state.keep_alive, &mut submitted).await.ok().transpose()?;
         let ((pieces, body), state, text) = (mpsc::channel(BACKLOG), state.clone(), model.text.clone());

@@ -47,6 +47,7 @@ pub mod peer;
 mod policy;
 mod pooling;
 mod prometheus;
+mod provenance;
 mod request;
 mod residence;
 mod responses;

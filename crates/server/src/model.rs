@@ -18,6 +18,7 @@ use crate::fields::Fields;
 use crate::keys::{CacheSeparation, Caller};
 use crate::metrics::Metrics;
 use crate::peer::{self, Call};
+use crate::provenance::Provenances;
 use crate::state::ServerState;
 use crate::text::TextModel;
 
@@ -43,6 +44,8 @@ pub(crate) struct Model {
     pub metrics: Weak<Metrics>,
     /// The strictest of this node and the model's.
     pub separation: CacheSeparation,
+    /// The request's choices fill it.
+    pub provenances: Arc<Provenances>,
     /// With `pin`: keeps the adapter, whatever becomes of its name.
     _adapter: Option<Arc<Adapter>>,
 }
@@ -99,7 +102,19 @@ impl Model {
         let separation = table.holders(&target).map(|site| site.group.listing.separation);
         let separation = separation.fold(state.api_keys.separation, Ord::max);
         let name = target.adapter.as_ref().map_or(target.site.name(), |adapter| &adapter.name).to_owned();
-        Ok(Arc::new(Self { name, text, settings, target, own, pin, updates, metrics, separation, _adapter: adapter }))
+        Ok(Arc::new(Self {
+            name,
+            text,
+            settings,
+            target,
+            own,
+            pin,
+            updates,
+            metrics,
+            separation,
+            provenances: Arc::default(),
+            _adapter: adapter,
+        }))
     }
 
     /// An empty list for the images of a request.

@@ -14,6 +14,9 @@ use ureq::typestate::AgentScope;
 use ureq::{Body, Proxy, ProxyProtocol};
 use url::Url;
 
+/// The header of a response that has the hashes of the weights which computed it, as a JSON object.
+pub const PROVENANCE_HEADER: &str = "distkv-provenance";
+
 /// Base URL of the OpenAI API of the server at `url`, which may be given with or without `/v1`.
 pub fn api_base(url: &str) -> String {
     let bare = url.trim_end_matches('/');

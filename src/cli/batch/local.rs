@@ -15,6 +15,7 @@ use distkv_support::error_line;
 use distkv_support::log::status_line;
 use distkv_tools::batch::driver::{self, Backend, Failure, Reply, Settings};
 use distkv_tools::batch::plan::BatchPlan;
+use distkv_tools::batch::served::Served;
 use distkv_tools::batch::{Ending, interrupted};
 use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::service::Service;
@@ -73,13 +74,15 @@ fn run(
         let plan = started.insert(planned.await?);
         let model = OptionFuture::from(plan.usual_model.as_ref().map(|name| state.instead_of(name))).await.flatten();
         let default_concurrency = REQUESTS_PER_SEQUENCE * args.node.engine.max_sequences() * (members + 1);
+        let node = LocalNode { router: local_router(state), view: view.clone(), members };
+        let listing = node.call(http::Request::get("/v1/models").body(Body::empty())?).await?;
         let settings = Settings {
             concurrency: args.concurrency.map_or(default_concurrency, |n| n as usize),
             wait_limit: args.wait_limit(),
             model,
+            served: Served::parse(listing.body()),
         };
-        driver::run(plan, Arc::new(LocalNode { router: local_router(state), view: view.clone(), members }), settings)
-            .await
+        driver::run(plan, Arc::new(node), settings).await
     };
     let ending = runtime.block_on(serving.run(work)).and_then(|outcome| match outcome {
         Ok(result) => result.map(|()| Ending::Finished),
@@ -107,21 +110,27 @@ struct LocalNode {
     members: usize,
 }
 
+impl LocalNode {
+    async fn call(&self, request: http::Request<Body>) -> Result<Reply, axum::Error> {
+        let Ok(response) = TowerToHyperService::new(self.router.clone()).call(request).await;
+        let (head, body) = response.into_parts();
+        Ok(Reply::from_parts(head, axum::body::to_bytes(body, usize::MAX).await?))
+    }
+}
+
 impl Backend for LocalNode {
     fn post(self: Arc<Self>, route: &'static str, body: Bytes) -> BoxFuture<'static, Result<Reply, Failure>> {
         Box::pin(async move {
             let request = http::Request::post(route).body(Body::from(body));
             let request = request.map_err(|error| Failure::Fatal(error.to_string()))?;
-            let Ok(response) = TowerToHyperService::new(self.router.clone()).call(request).await;
-            let (head, body) = response.into_parts();
-            let body = axum::body::to_bytes(body, usize::MAX).await;
-            let body = body.map_err(|error| Failure::Error(error.to_string()))?;
-            if head.status == StatusCode::BAD_REQUEST && self.view.members() < self.members && is_too_long(&body) {
+            let reply = self.call(request).await.map_err(|error| Failure::Error(error.to_string()))?;
+            let is_refused = reply.status() == StatusCode::BAD_REQUEST;
+            if is_refused && self.view.members() < self.members && is_too_long(reply.body()) {
                 return Err(Failure::Error(
                     "the request is too long, possibly for lack of a lost rank's memory".into(),
                 ));
             }
-            Ok(Reply::from_parts(head, body))
+            Ok(reply)
         })
     }
 }

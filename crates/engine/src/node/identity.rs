@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::cpu::Math;
 use distkv_kv::rblock::{InstanceId, KvDtype, NodeId};
+use distkv_model::config::ModelConfig;
 use distkv_model::fingerprint::hash_config;
 use distkv_model::load::ScoreHead;
 
@@ -57,6 +58,14 @@ pub(super) fn source(model: &ModelParts, hash: [u8; 32], trained: Option<u64>) -
         |head: &Arc<ScoreHead>| blake3::derive_key("distkv classifier v1", &[weights, head.hash()].concat());
     let weights = model.score_head.as_ref().map_or(weights, with_head);
     [weights, if model.batch_invariant { fingerprint(model, weights) } else { weights }]
+}
+
+/// The [`config`](super::ModelIdentity::config) of a model, without the settings that depend on how KV is stored.
+pub(super) fn config(model: &ModelParts) -> [u8; 32] {
+    let mut config = ModelConfig { kv_scales: Default::default(), ..model.config.clone() };
+    config.extras.keeps_all_kv = false;
+    let head = model.score_head.as_ref().map(|head| head.hash()).unwrap_or_default();
+    blake3::derive_key("distkv checkpoint config v1", &[hash_config(&config), head].concat())
 }
 
 /// What block names are derived from: the model's fingerprint, and the

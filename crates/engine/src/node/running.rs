@@ -54,6 +54,9 @@ pub struct ModelIdentity {
     pub weights: [u8; 32],
     /// Like `weights`, unless the instance promises bitwise equal output. It then covers the arithmetic too.
     pub source: [u8; 32],
+    /// The hashes of its checkpoint's configuration, and of the tensors that it has started with.
+    pub config: [u8; 32],
+    pub tensors: [u8; 32],
     /// Covers all that affects its KV: the weights that it has started with, the device, the KV type and the arithmetic.
     pub fingerprint: [u8; 32],
     /// What the names of its blocks are derived from.

@@ -236,7 +236,16 @@ impl Instance {
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }
-        let identity = Some(ModelIdentity { weights, source, fingerprint, blocks: block_fingerprint, has_head, sizes });
+        let identity = Some(ModelIdentity {
+            weights,
+            source,
+            config: super::identity::config(&model),
+            tensors: weights_hash,
+            fingerprint,
+            blocks: block_fingerprint,
+            has_head,
+            sizes,
+        });
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = debtor_config(config, &device, &transformer, &model, instance, assembly.link.leases.clone())?;
         let transports = config.open_transports(config.fabric, None)?;

@@ -11,8 +11,16 @@ use crate::description::Outline;
 fn model(names: &[&str], root: &str, weights: u8) -> ListedModel {
     let sizes = Sizes { block_tokens: 16, layers: 1, token_bytes: 1, query_bytes: 1, top_k: None };
     let hash = [weights; 32];
-    let identity =
-        ModelIdentity { weights: hash, source: hash, fingerprint: hash, blocks: hash, has_head: false, sizes };
+    let identity = ModelIdentity {
+        weights: hash,
+        source: hash,
+        config: hash,
+        tensors: hash,
+        fingerprint: hash,
+        blocks: hash,
+        has_head: false,
+        sizes,
+    };
     ListedModel {
         kept: Vec::new(),
         id: ModelId::of(&[0; 32], names[0]),

@@ -12,7 +12,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::names::Conflict;
-use super::{Ask, Kind, Site, Table, current, is_loaded, refresh};
+use super::{Ask, Kind, ListedAdapter, Site, Table, current, is_loaded, refresh};
+use crate::provenance::Provenance;
 use crate::state::ServerState;
 
 /// How long `/cluster` waits for names. It must not hang with another node.
@@ -35,16 +36,26 @@ struct Summary {
     tokens_s: u64,
 }
 
-fn entry(site: &Site, name: &str, root: &str, created: Option<u64>, is_loaded: bool) -> Value {
-    json!({
+fn entry(site: &Site, name: &str, adapter: Option<&ListedAdapter>, is_loaded: bool) -> Value {
+    let (id, loaded_at) = adapter.and_then(|adapter| adapter.loaded).unzip();
+    let mut entry = json!({
         "id": name,
         "object": "model",
-        "created": created.unwrap_or(site.group.listing.created),
+        "created": loaded_at.unwrap_or(site.group.listing.created),
         "owned_by": "distkv",
-        "root": root,
+        "root": adapter.map_or(site.root.as_str(), |adapter| adapter.path.as_deref().unwrap_or_default()),
         "max_model_len": site.outline.max_len,
         "loaded": is_loaded,
-    })
+    });
+    match adapter {
+        Some(_) => entry["parent"] = site.name().into(),
+        None => entry["takes_adapters"] = site.takes_adapters.into(),
+    }
+    // The files of a model that is not loaded may have changed since it was.
+    if let Some(facts) = site.facts.filter(|_| is_loaded && adapter.is_some() == id.is_some()) {
+        entry["provenance"] = Provenance::new(&facts, id, true).json();
+    }
+    entry
 }
 
 /// The entries of `/v1/models`. Each model is followed by the aliases and the adapters that resolve to it.
@@ -59,19 +70,14 @@ pub(crate) async fn entries(state: &Arc<ServerState>) -> Vec<Value> {
         let Some(target) = table.resolve(Some(name)) else { continue };
         let (site, is_loaded) = (&target.site, loaded.contains(&target.site.id));
         let listed = match (target.kind(), site.adapters.iter().find(|adapter| adapter.name == name)) {
-            (Some(Kind::Alias), _) => entry(site, name, &site.root, None, is_loaded),
-            (None, Some(adapter)) => {
-                let root = adapter.path.as_deref().unwrap_or_default();
-                let mut entry = entry(site, name, root, adapter.loaded.map(|(_, at)| at), is_loaded);
-                entry["parent"] = site.name().into();
-                entry
-            }
+            (Some(Kind::Alias), _) => entry(site, name, None, is_loaded),
+            (None, adapter @ Some(_)) => entry(site, name, adapter, is_loaded),
             _ => continue,
         };
         further.entry(site.id).or_default().push(listed);
     }
     let entries = |site: Site| {
-        let own = entry(&site, site.name(), &site.root, None, loaded.contains(&site.id));
+        let own = entry(&site, site.name(), None, loaded.contains(&site.id));
         [own].into_iter().chain(further.remove(&site.id).unwrap_or_default())
     };
     table.models().flat_map(entries).collect()

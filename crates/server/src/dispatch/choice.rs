@@ -196,6 +196,10 @@ impl Choice {
                 Output::Detail(Detail::Routing { offset, experts }) => engine::Output::Routing { offset, experts },
                 Output::Detail(Detail::Version(version)) => engine::Output::Version(version.into()),
                 Output::Detail(Detail::Embedding(embedding)) => engine::Output::Embedding(embedding),
+                Output::Detail(Detail::Provenance(provenance)) => {
+                    self.model.provenances.add(*provenance);
+                    continue;
+                }
                 Output::Detail(Detail::Logprobs(_)) => continue,
                 Output::Finished(reason) => engine::Output::Finished { reason },
                 Output::Failed(error) => return Err(error.into()),

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use distkv_cluster::dispatch::Progress;
-use distkv_cluster::dispatch::message::{Offer, OfferId, Refusal};
+use distkv_cluster::dispatch::message::{self, Offer, OfferId, Refusal};
 use distkv_cluster::residency;
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
 use distkv_model::adapter::Adapter;
@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use super::work::{Detail, Work, split};
 use crate::instance::{Active, Instance};
 use crate::job::blocking;
+use crate::provenance::Provenance;
 use crate::state::{InflightGuard, ServerState};
 use crate::timings::Timings;
 
@@ -194,6 +195,12 @@ impl Run<'_> {
         submit(request)
     }
 
+    fn report_provenance(&self, instance: &Instance, adapter: Option<&Adapter>) {
+        let has_images = !self.offer.request.images.is_empty();
+        let provenance = Provenance::new(&instance.facts(), adapter.map(Adapter::id), has_images);
+        self.report(Progress::Output(message::Output::Detail(Detail::Provenance(provenance.into()))));
+    }
+
     /// The offer has been `received` at that time.
     async fn follow(&self, mut accepted: Accepted, received: Instant) {
         let (Accepted { stream, instance, adapter, .. }, offer) = (&mut accepted, &self.offer);
@@ -235,7 +242,11 @@ impl Run<'_> {
                 // A pause ends the requests that have not started too.
                 let start = (matches!(output, Output::Finished { .. }) && !has_started)
                     .then_some(Output::Started { cached_tokens: 0 });
+                let has_new_weights = has_started && matches!(output, Output::Started { .. } | Output::Version(_));
                 start.into_iter().chain([output]).for_each(|it| split(it, |part| self.report(Progress::Output(part))));
+                if has_new_weights {
+                    self.report_provenance(instance, adapter.as_deref());
+                }
                 if is_last {
                     return;
                 }

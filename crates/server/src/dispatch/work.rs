@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::conversation::images::MAX_IMAGES;
 use crate::keys::{Presented, Salts};
+use crate::provenance::Provenance;
 
 /// The most logprobs, routed experts or elements of an embedding in one detail. That bounds the size of a frame.
 const MAX_LOGPROBS: usize = 8 << 10;
@@ -66,6 +67,8 @@ pub enum Detail {
     },
     Version(String),
     Embedding(#[serde(deserialize_with = "at_most::<MAX_ELEMENTS, _, _>")] Vec<f32>),
+    /// Follows the start, and each later version of the weights.
+    Provenance(Box<Provenance>),
 }
 
 impl Work {
@@ -101,6 +104,7 @@ impl Work {
             Output::Detail(Detail::Routing { .. }) => self.sampling.routing_from.is_some(),
             Output::Detail(Detail::Version(version)) => version.len() <= MAX_VERSION_BYTES,
             Output::Detail(Detail::Embedding(_)) => max_tokens == 0,
+            Output::Detail(Detail::Provenance(_)) => true,
             Output::Token { .. } | Output::Detail(Detail::Logprobs(_)) => false,
             Output::Started { .. } | Output::Finished(_) | Output::Failed(_) => true,
         }

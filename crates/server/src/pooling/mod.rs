@@ -20,6 +20,7 @@ use crate::dispatch::{Choice, Submission};
 use crate::error::ApiError;
 use crate::job::blocking;
 use crate::model::Model;
+use crate::provenance::Provenances;
 use crate::state::ServerState;
 
 /// Maximum inputs per request, as in OpenAI's API.
@@ -54,6 +55,8 @@ pub(crate) struct Summary {
     /// Set if the engine names the version of its weights.
     #[serde(skip_serializing_if = "Option::is_none")]
     weight_version: Option<String>,
+    #[serde(skip)]
+    provenances: Arc<Provenances>,
 }
 
 #[derive(Serialize)]
@@ -82,7 +85,7 @@ impl Summary {
     }
 
     pub fn respond(self, body: Value) -> Response {
-        Json(self.added_to(body)).into_response()
+        self.provenances.clone().label(Json(self.added_to(body)).into_response())
     }
 }
 
@@ -92,10 +95,11 @@ impl Pooled {
         self,
         write: impl FnOnce(Self) -> serde_json::Result<Vec<u8>> + Send + 'static,
     ) -> Result<Response, ApiError> {
-        let is_small = self.vectors.values.len() <= MAX_INLINE_NUMBERS;
+        let (is_small, provenances) =
+            (self.vectors.values.len() <= MAX_INLINE_NUMBERS, self.summary.provenances.clone());
         let write = move || write(self).map_err(|error| ApiError::internal(format!("cannot write JSON: {error}")));
         let body = if is_small { write() } else { blocking(write).await }?;
-        Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+        Ok(provenances.label(([(header::CONTENT_TYPE, "application/json")], body).into_response()))
     }
 }
 
@@ -136,7 +140,8 @@ pub(crate) async fn compute(
         values.extend(vectors);
     }
     let usage = Usage { prompt_tokens: tokens, total_tokens: tokens };
-    let summary = Summary { model: model.name.clone(), usage, weight_version: version };
+    let summary =
+        Summary { model: model.name.clone(), usage, weight_version: version, provenances: model.provenances.clone() };
     Ok(Pooled { vectors: Vectors { values, width }, summary })
 }
 

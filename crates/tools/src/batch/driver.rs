@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use axum::body::Bytes;
 use axum::http::{self, header};
+use distkv_support::web::PROVENANCE_HEADER;
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -16,7 +17,9 @@ use tokio::task::JoinSet;
 
 use super::plan::{BatchPlan, InputLine};
 use super::progress::Tokens;
+use super::provenance::{Hashes, Provenance};
 use super::record::{Origin, Response};
+use super::served::Served;
 
 /// No further request is sent while the bodies in flight are larger than this together.
 const MAX_BYTES_IN_FLIGHT: usize = 256 << 20;
@@ -56,11 +59,21 @@ pub struct Settings {
     pub wait_limit: Duration,
     /// Replaces the [usual model](BatchPlan::usual_model) in the requests.
     pub model: Option<String>,
+    pub served: Served,
+}
+
+impl Settings {
+    /// The name with which a request for `model` is sent.
+    fn sent_name<'a>(&'a self, plan: &BatchPlan, model: Option<&'a str>) -> Option<&'a str> {
+        self.model.as_deref().filter(|_| model == plan.usual_model.as_deref()).or(model)
+    }
 }
 
 /// A request in flight, or waiting for its next attempt.
 struct Task {
     origin: Origin,
+    /// According to the server's list, until the response tells.
+    provenance: Provenance,
     route: &'static str,
     body: Bytes,
     retries: u32,
@@ -69,7 +82,17 @@ struct Task {
 
 /// Returns once every pending line has been attempted. Dropping the future abandons the requests in flight.
 pub async fn run(plan: &mut BatchPlan, backend: Arc<dyn Backend>, settings: Settings) -> anyhow::Result<()> {
+    for model in plan.provenances.models() {
+        let sent = settings.sent_name(plan, model);
+        if settings.served.has(sent) {
+            plan.provenances.check(&settings.served.provenance(model, sent))?;
+        }
+    }
+    if plan.progress.remaining() == 0 {
+        return Ok(());
+    }
     if let (Some(from), Some(to)) = (&plan.usual_model, &settings.model) {
+        settings.served.check_replacement(from, to)?;
         plan.progress.note(format_args!("the requests for the model `{from}` run on `{to}`"));
     }
     plan.progress.start();
@@ -136,16 +159,19 @@ impl Driver<'_> {
             }
             Err(invalid) => (invalid.code, invalid.message),
             Ok(mut request) => {
-                let usual = self.plan.usual_model.as_deref();
-                if let Some(model) = self.settings.model.as_ref().filter(|_| request.model() == usual) {
-                    request.set_model(model);
+                let model = request.model().map(str::to_owned);
+                let sent = self.settings.sent_name(self.plan, model.as_deref());
+                let provenance = self.settings.served.provenance(model.as_deref(), sent);
+                if let Some(name) = sent.filter(|_| sent != model.as_deref()) {
+                    request.set_model(name);
                 }
-                let task = Task { origin, route: request.url, body: request.json.into(), retries: 0, errors: 0 };
+                let task =
+                    Task { origin, provenance, route: request.url, body: request.json.into(), retries: 0, errors: 0 };
                 self.send(task, Duration::ZERO);
                 return Ok(());
             }
         };
-        self.plan.output.append(&origin.record(None, Some((code, &message))))?;
+        self.plan.output.append(&origin.record(None, Err((code, &message))))?;
         self.plan.progress.count(true, None);
         Ok(())
     }
@@ -165,10 +191,11 @@ impl Driver<'_> {
     fn handle(&mut self, mut task: Task, reply: Result<Reply, Failure>) -> anyhow::Result<()> {
         self.bytes_in_flight -= task.body.len();
         let retry_after = reply.as_ref().ok().and_then(retry_after).unwrap_or_default();
-        match reply.and_then(classify) {
-            Ok((response, body)) => {
+        match reply.and_then(|reply| Ok((hashes(&reply)?, classify(reply)?))) {
+            Ok((hashes, (response, body))) => {
                 self.failing_since = None;
-                return self.record(&task.origin, &response, &body);
+                task.provenance.hashes = hashes.unwrap_or(task.provenance.hashes);
+                return self.record(&task, &response, &body);
             }
             Err(Failure::Busy) => self.failing_since = None,
             Err(Failure::Unavailable(problem)) => self.note_failure(&problem)?,
@@ -208,7 +235,7 @@ impl Driver<'_> {
         Ok(())
     }
 
-    fn record(&mut self, origin: &Origin, response: &Response, body: &ResponseBody) -> anyhow::Result<()> {
+    fn record(&mut self, task: &Task, response: &Response, body: &ResponseBody) -> anyhow::Result<()> {
         let error = (response.status >= 400).then(|| {
             // Records of these errors have always had the type as their code.
             let code = body.error["code"]
@@ -217,7 +244,10 @@ impl Driver<'_> {
             let code = code.or(body.error["type"].as_str());
             (code.unwrap_or("invalid_request_error"), body.message().unwrap_or("the server rejected the request"))
         });
-        self.plan.output.append(&origin.record(Some(response), error))?;
+        if error.is_none() {
+            self.plan.provenances.add(&task.provenance)?;
+        }
+        self.plan.output.append(&task.origin.record(Some(response), error.map_or(Ok(&task.provenance), Err)))?;
         self.plan.progress.count(error.is_some(), Some(Tokens::from_usage(&body.usage)));
         Ok(())
     }
@@ -282,6 +312,15 @@ fn excerpt(page: &[u8]) -> String {
     let words = texts.flat_map(str::split_whitespace).flat_map(|word| " ".chars().chain(word.chars()));
     let text: String = words.take(EXCERPT_CHARS).collect();
     if text.is_empty() { text } else { format!(":{text}") }
+}
+
+/// Fails if several weights have computed the response. A proxy may have joined their headers into one.
+fn hashes(reply: &Reply) -> Result<Option<Hashes>, Failure> {
+    let mut values = reply.headers().get_all(PROVENANCE_HEADER).iter();
+    match (values.next().map(|value| serde_json::from_slice(value.as_bytes())).transpose(), values.next()) {
+        (Ok(hashes), None) => Ok(hashes),
+        _ => Err(Failure::Error("the weights have changed while the request ran".into())),
+    }
 }
 
 fn retry_after(reply: &Reply) -> Option<Duration> {

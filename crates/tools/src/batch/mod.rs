@@ -2,7 +2,8 @@
 //!
 //! [`plan`] compares the `input` with the `output` of earlier runs, and sorts the remaining lines by `prefix`.
 //! [`driver`] sends them to a backend, which is a [`remote`] server or the program's own node, and appends a `record`
-//! for each. The output file is the only state, and what would grow with the input is kept on disk (`sort`).
+//! for each, with its `provenance`. The output file is the only state, and what would grow with the input is kept on disk
+//! (`sort`).
 
 pub mod driver;
 mod input;
@@ -12,8 +13,10 @@ mod output;
 pub mod plan;
 mod prefix;
 mod progress;
+mod provenance;
 mod record;
 pub mod remote;
+pub mod served;
 mod sort;
 
 use std::process::ExitCode;
@@ -33,6 +36,11 @@ pub enum Ending {
 }
 
 impl BatchPlan {
+    /// False if every line has a record, and no record says which weights to compare the model with.
+    pub fn needs_model(&self) -> bool {
+        self.progress.remaining() > 0 || !self.provenances.is_empty()
+    }
+
     /// Syncs and unlocks the output, prints the summary, and returns the exit code.
     pub fn finish(self, ending: anyhow::Result<Ending>) -> anyhow::Result<ExitCode> {
         let Self { mut output, progress, .. } = self;

@@ -75,7 +75,7 @@ impl Output {
     }
 
     /// Calls `each` with every complete record.
-    pub fn scan(&mut self, mut each: impl FnMut(Span, Stored) -> io::Result<()>) -> anyhow::Result<()> {
+    pub fn scan(&mut self, mut each: impl FnMut(Span, Stored) -> anyhow::Result<()>) -> anyhow::Result<()> {
         if !self.is_regular {
             return Ok(());
         }

@@ -19,6 +19,7 @@ use super::lines::Span;
 use super::output::Output;
 use super::prefix;
 use super::progress::Progress;
+use super::provenance::Provenances;
 use super::record::{self, Key};
 use super::sort::{Entry, Sorted, Sorter};
 
@@ -42,6 +43,7 @@ pub struct BatchPlan {
     pub pending: Sorted<InputLine>,
     /// The model that more than half of the requests name.
     pub usual_model: Option<String>,
+    pub(super) provenances: Provenances,
     pub progress: Progress,
 }
 
@@ -88,11 +90,14 @@ impl BatchPlan {
         let input = Input::new(&options.input, file, &scratch).with_context(context)?;
 
         let (mut records_by_id, mut records_by_number) = (Sorter::new(&scratch), Sorter::new(&scratch));
+        let mut provenances = Provenances::default();
         output.scan(|span, stored| {
+            let added = stored.provenance.iter().try_for_each(|provenance| provenances.add(provenance));
+            added.with_context(|| format!("line {} of {}", span.number, options.output.display()))?;
             let (digest, has_digest) = (stored.digest.unwrap_or(0), stored.digest.is_some().into());
             let line = OutputLine { span, digest, has_digest, failed: stored.failed.into() };
             let sorter = if stored.has_custom_id { &mut records_by_id } else { &mut records_by_number };
-            stored.key.map_or(Ok(()), |key| sorter.push(entry(key, line, Vec::new())))
+            Ok(stored.key.map_or(Ok(()), |key| sorter.push(entry(key, line, Vec::new())))?)
         })?;
         let (records_by_id, records_by_number) = (records_by_id.finish()?, records_by_number.finish()?);
 
@@ -131,7 +136,14 @@ impl BatchPlan {
             status_line(format_args!("removed {} earlier error records from {shown}", join.removed));
         }
         let progress = Progress::new(total, join.done, join.failed);
-        Ok(Self { input, output, pending: join.pending.finish()?, usual_model: models.majority(), progress })
+        Ok(Self {
+            input,
+            output,
+            pending: join.pending.finish()?,
+            usual_model: models.majority(),
+            provenances,
+            progress,
+        })
     }
 }
 

@@ -1,8 +1,11 @@
-//! The lines of the output file: OpenAI's batch request output objects.
+//! The lines of the output file: OpenAI's batch request output objects. A result also has a `provenance`, unless a
+//! release up to 0.3.0 or another program has written it.
 
 use anyhow::bail;
 use serde::Deserialize;
 use serde_json::{Value, json};
+
+use super::provenance::Provenance;
 
 const ID_PREFIX: &str = "batch_req_";
 
@@ -47,8 +50,8 @@ pub struct Response {
 }
 
 impl Origin {
-    /// Formats a record. `error` is a code and a message.
-    pub fn record(&self, response: Option<&Response>, error: Option<(&str, &str)>) -> String {
+    /// Formats a record. `outcome` is what has made the result, or an error's code and message.
+    pub fn record(&self, response: Option<&Response>, outcome: Result<&Provenance, (&str, &str)>) -> String {
         let key = self.custom_id.as_deref().map_or_else(|| key_of_line(self.number), key_of_custom_id);
         let response = response.map_or("null".into(), |Response { status, request_id, body }| {
             let request_id = request_id.as_ref().map_or_else(|| json!(format!("req_{key:032x}")), |id| json!(id));
@@ -58,13 +61,14 @@ impl Origin {
             format!(r#"{{"status_code":{status},"request_id":{request_id},"body":{body}}}"#)
         });
         let Self { number, custom_id, unusable_id, digest } = self;
-        let error = error.map_or(
+        let provenance = outcome.map_or(String::new(), |provenance| format!(",\"provenance\":{}", json!(provenance)));
+        let error = outcome.err().map_or(
             Value::Null,
             |(code, message)| json!({"code": code, "message": format!("line {number}: {message}"), "line": number}),
         );
         let id = format!("{ID_PREFIX}{key:032x}{digest:016x}");
         let custom_id = custom_id.as_ref().map_or_else(|| json!(unusable_id), |id| json!(id));
-        format!("{{\"id\":\"{id}\",\"custom_id\":{custom_id},\"response\":{response},\"error\":{error}}}\n")
+        format!("{{\"id\":\"{id}\",\"custom_id\":{custom_id},\"response\":{response},\"error\":{error}{provenance}}}\n")
     }
 }
 
@@ -77,6 +81,7 @@ pub struct Stored {
     /// `None` if another program wrote the record.
     pub digest: Option<u64>,
     pub failed: bool,
+    pub provenance: Option<Provenance>,
 }
 
 #[derive(Deserialize)]
@@ -85,6 +90,7 @@ struct Fields {
     custom_id: Option<Value>,
     response: Option<Status>,
     error: Option<Value>,
+    provenance: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -94,7 +100,7 @@ struct Status {
 
 impl Stored {
     pub fn parse(line: &[u8]) -> anyhow::Result<Self> {
-        let Fields { id, custom_id, response, error } = match serde_json::from_slice(line) {
+        let Fields { id, custom_id, response, error, provenance } = match serde_json::from_slice(line) {
             Ok(fields) => fields,
             Err(error) => bail!(error.to_string().replace("at line 1 column", "at column")),
         };
@@ -119,6 +125,7 @@ impl Stored {
             digest: encoded.filter(|(encoded, _)| Some(*encoded) == key).map(|(_, digest)| digest),
             failed: error.is_some()
                 || response.and_then(|response| response.status_code).is_some_and(|code| code >= 400),
+            provenance: provenance.and_then(|it| serde_json::from_value(it).ok()),
         })
     }
 }

@@ -12,11 +12,11 @@ use distkv_engine::node::host::Launcher;
 use distkv_support::log::status_line;
 use distkv_support::web::{Trust, api_base, hint};
 use futures_util::future::BoxFuture;
-use serde_json::Value;
 
 use super::Ending;
 use super::driver::{self, Backend, Failure, Reply, Settings};
 use super::plan::BatchPlan;
+use super::served::Served;
 
 const DEFAULT_CONCURRENCY: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,8 +54,8 @@ pub fn run(options: &Options, mut plan: BatchPlan) -> anyhow::Result<ExitCode> {
     let runtime = runtime.context("cannot start the async runtime")?;
     let work = async {
         let served = server.clone().models(wait_limit).await?;
-        let model = replacement(plan.usual_model.as_deref(), options.model.clone(), &served)?;
-        driver::run(&mut plan, server, Settings { concurrency, wait_limit, model }).await
+        let model = replacement(plan.usual_model.as_deref(), options.model.clone(), &served.names())?;
+        driver::run(&mut plan, server, Settings { concurrency, wait_limit, model, served }).await
     };
     let ending = runtime.block_on(async {
         let mut signals = Signals::watch(options.is_launched.then(Launcher::find).flatten())?;
@@ -69,13 +69,10 @@ pub fn run(options: &Options, mut plan: BatchPlan) -> anyhow::Result<ExitCode> {
 }
 
 /// The model to use instead of `usual`, which most requests name. Fails rather than record an error for each of them.
-fn replacement(usual: Option<&str>, given: Option<String>, served: &[String]) -> anyhow::Result<Option<String>> {
+fn replacement(usual: Option<&str>, given: Option<String>, served: &[&str]) -> anyhow::Result<Option<String>> {
     let Some(name) = given.as_deref().or(usual) else { return Ok(None) };
     let list = served.join(", ");
-    ensure!(
-        served.iter().any(|served| served == name),
-        "the server has no model `{name}`; give one of these as MODEL: {list}"
-    );
+    ensure!(served.contains(&name), "the server has no model `{name}`; give one of these as MODEL: {list}");
     Ok(given.filter(|given| Some(given.as_str()) != usual))
 }
 
@@ -87,8 +84,8 @@ struct Server {
 }
 
 impl Server {
-    /// Waits for the server to be up, and returns the names of its models.
-    async fn models(self: Arc<Self>, wait_limit: Duration) -> anyhow::Result<Vec<String>> {
+    /// Waits for the server to be up, and returns its models.
+    async fn models(self: Arc<Self>, wait_limit: Duration) -> anyhow::Result<Served> {
         let (started, mut announced) = (Instant::now(), false);
         let response = loop {
             let problem =
@@ -104,11 +101,9 @@ impl Server {
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         };
-        let list: Value = serde_json::from_str(&response.body).unwrap_or_default();
-        let models = list["data"].as_array().into_iter().flatten();
-        let names: Vec<String> = models.filter_map(|model| Some(model["id"].as_str()?.to_owned())).collect();
-        ensure!(!names.is_empty(), "{}/models lists no model; is it an OpenAI server?", self.base);
-        Ok(names)
+        let served = Served::parse(response.body.as_bytes());
+        ensure!(!served.names().is_empty(), "{}/models lists no model; is it an OpenAI server?", self.base);
+        Ok(served)
     }
 
     async fn send(self: Arc<Self>, method: Method, route: &'static str, body: Bytes) -> Result<Reply, Failure> {

@@ -228,6 +228,8 @@ impl<B: Backend> Engine<B> {
             Update::Resume => intake.paused_from = None,
             Update::Serve(serving) => {
                 intake.serving = serving;
+                // A request that hears of the new version reads the hash from here.
+                self.worker.shared.lock_stats().weights = intake.weights();
                 self.worker
                     .clients
                     .announce_version(self.steps.iteration.scheduler.sequences().map(|s| s.id), intake.version());

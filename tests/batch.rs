@@ -1,0 +1,132 @@
+//! `distkv batch` records what has made each result, and mixes no others in. `tests/scenarios/batch` tests the rest.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use distkv_compute::device::tensor::DType;
+use distkv_model::synth::{synth_to, write_tokenizer};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::adapters::{self, LLAMA};
+use crate::ingress::cluster::{Node, name};
+use crate::parallel::golden;
+
+const MIXED: &str = "must not be mixed";
+const NOT_ON_BASE: &str = "do not run on the base model";
+
+/// A directory with the files `in.jsonl` and `out.jsonl`.
+struct Case(TempDir);
+
+impl Case {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    /// Writes a model to the subdirectory `name`, and returns its path.
+    fn model(&self, name: &str, seed: u64) -> String {
+        let config = json!({
+            "model_type": "mistral", "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "head_dim": 8,
+            "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": 260, "max_position_embeddings": 512,
+            "sliding_window": 32
+        });
+        let dir = self.0.path().join(name);
+        synth_to(&dir, &config, seed, DType::F32).unwrap();
+        write_tokenizer(&dir, 260).unwrap();
+        dir.display().to_string()
+    }
+
+    fn requests(&self, count: usize, model: Option<&str>) {
+        let body = json!({"model": model, "prompt": [1, 2, 3], "max_tokens": 1});
+        let line =
+            |n: usize| format!("{}\n", json!({"custom_id": n.to_string(), "url": "/v1/completions", "body": body}));
+        fs::write(self.0.path().join("in.jsonl"), String::from_iter((0..count).map(line))).unwrap();
+    }
+
+    fn records(&self) -> Vec<Value> {
+        let text = fs::read_to_string(self.0.path().join("out.jsonl")).unwrap_or_default();
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    fn run(&self, args: &[&str]) -> (bool, String) {
+        let mut batch = Command::new(env!("CARGO_BIN_EXE_distkv"));
+        batch.args("batch -i in.jsonl -o out.jsonl --threads 1 --no-pin --kv-tokens 512".split(' ')).args(args);
+        let output = batch.current_dir(&self.0).output().unwrap();
+        (output.status.success(), String::from_utf8(output.stderr).unwrap())
+    }
+
+    /// Returns the provenance of the last record.
+    #[track_caller]
+    fn succeeds(&self, args: &[&str]) -> Value {
+        let (has_succeeded, log) = self.run(args);
+        assert!(has_succeeded && log.contains(" 0 failed"), "{log}");
+        self.records().pop().unwrap()["provenance"].take()
+    }
+
+    #[track_caller]
+    fn refuses(&self, args: &[&str], reason: &str) {
+        let (before, (has_succeeded, log)) = (self.records(), self.run(args));
+        assert!(!has_succeeded && log.contains(reason), "{log}");
+        assert_eq!(self.records(), before);
+    }
+}
+
+#[test]
+fn a_run_resumes_only_with_the_same_weights() {
+    let case = Case::new();
+    case.requests(1, Some("gpt-4o"));
+    let first = case.succeeds(&[&case.model("a", 1)]);
+    // The hash is stored in users' files, so it must not change between releases.
+    assert_eq!((&first["model"], &first["weights"]), (&json!("gpt-4o"), &json!("PINNED")));
+    let retrained = case.model("a", 2);
+    case.refuses(&[&retrained], MIXED);
+    case.requests(2, Some("gpt-4o"));
+    case.refuses(&[&retrained], MIXED);
+    let options = ["--kv-dtype", "f32", "--batch-invariant", "--max-model-len", "64", "--enable-training-api"];
+    let moved = case.succeeds(&[&[case.model("moved", 1).as_str()], &options[..]].concat());
+    assert_eq!((&moved["weights"], case.records().len()), (&first["weights"], 2));
+}
+
+#[test]
+fn a_run_at_a_url_follows_the_weights_that_a_trainer_loads() {
+    let case = Case::new();
+    let (old, new) = (case.model("old", 1), case.model("new", 2));
+    case.requests(1, None);
+    let first = case.succeeds(&[&new]);
+    let node = Node::start(old.as_ref(), &name(), 512, None, &["--enable-training-api"]);
+    case.requests(2, None);
+    case.refuses(&["--url", &node.http], MIXED);
+    assert_eq!(node.post_to("/update_weights", &json!({"weight_dir": new})).0, 200);
+    assert_eq!(case.succeeds(&["--url", &node.http])["weights"], first["weights"]);
+}
+
+#[test]
+fn requests_for_an_adapter_run_only_on_that_adapter() {
+    let (case, (_, dir)) = (Case::new(), golden(LLAMA));
+    let (base, module) = (dir.path().to_str().unwrap(), format!("sql={}", adapters::path(LLAMA, "a").display()));
+    let node = Node::start(dir.path(), &name(), 512, None, &["--enable-lora", "--served-model-name", "base"]);
+    case.requests(1, Some("sql"));
+    case.refuses(&[base, "--enable-lora"], NOT_ON_BASE);
+    case.refuses(&["base", "--url", &node.http], NOT_ON_BASE);
+    let first = case.succeeds(&[base, "--enable-lora", "--lora-modules", &module]);
+    assert!(first["adapter"].is_string(), "{first}");
+
+    case.requests(2, Some("sql"));
+    case.refuses(&[base], MIXED);
+    adapters::load(&node, "sql", &adapters::path(LLAMA, "b"));
+    case.refuses(&["--url", &node.http], MIXED);
+    adapters::load(&node, "sql", &adapters::path(LLAMA, "a"));
+    assert_eq!(case.succeeds(&["--url", &node.http]), first);
+}
+
+#[test]
+fn the_output_of_an_earlier_release_resumes() {
+    let (case, sample) = (Case::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/batch-0.3.0"));
+    ["in.jsonl", "out.jsonl"]
+        .iter()
+        .for_each(|file| _ = fs::copy(sample.join(file), case.0.path().join(file)).unwrap());
+    let (earlier, (has_succeeded, log)) = (case.records(), case.run(&[&case.model("tiny", 1)]));
+    assert!(has_succeeded && log.contains("4/4 done, 1 failed; 1 in this run"), "{log}");
+    assert_eq!(case.records()[..3], earlier);
+}
