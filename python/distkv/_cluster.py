@@ -34,8 +34,8 @@ class Cluster:
         self._owner = os.getpid()
         # The size of the queue, if the script has set it. It must have room for all choices of a request.
         self.most_choices: int | None = None
-        # The path and the id with which each adapter was last used.
-        self._adapters: dict[str, tuple[str, int]] = {}
+        # The path, the id and the state of the files with which each adapter was last used.
+        self._adapters: dict[str, tuple[str, int, object]] = {}
         # Where the node has found the adapters that this object has loaded.
         self._own_roots: dict[str, str | None] = {}
         if url is not None:
@@ -123,7 +123,7 @@ class Cluster:
             raise
 
     def load(self, adapters: Iterable[LoRARequest | None]) -> None:
-        """Loads those that the cluster does not have yet."""
+        """Loads those that the cluster lacks, or whose files may have changed."""
         by_name: dict[str, LoRARequest] = {}
         for adapter in filter(None, adapters):
             if by_name.setdefault(adapter.lora_name, adapter).lora_path != adapter.lora_path:
@@ -135,14 +135,21 @@ class Cluster:
             path = os.path.abspath(path) if os.path.exists(path) else path
             if not path and not adapter.load_inplace:
                 continue
-            used = (path, adapter.lora_int_id)
             root = roots.get(name, "")
             is_own = root == self._own_roots.get(name)
             # The root of an adapter from the Hub is in the node's cache.
-            is_loaded = is_own or root == path or f"/models--{path.replace('/', '--')}/snapshots/" in root
-            if adapter.load_inplace or not is_loaded or self._adapters.get(name, used) != used:
-                # The adapter of another client is replaced only on request.
-                self._load({"lora_name": name, "lora_path": path, "load_inplace": adapter.load_inplace or is_own})
+            is_from_hub = root != path and (is_own or f"/models--{path.replace('/', '--')}/snapshots/" in root)
+            # Only the server at a `url` can tell what its files contain.
+            stamp = _stamp(path) if self._node else None
+            used = (path, adapter.lora_int_id, stamp)
+            if is_from_hub:
+                is_current = self._adapters.get(name, used) == used
+            else:
+                is_current = root == path and stamp is not None and self._adapters.get(name) == used
+            if adapter.load_inplace or not is_current:
+                # An adapter that another client has loaded from another path is replaced only on request.
+                replaces = adapter.load_inplace or is_own or is_from_hub or root == path
+                self._load({"lora_name": name, "lora_path": path, "load_inplace": replaces})
                 self._own_roots[name] = self._roots().get(name)
             self._adapters[name] = used
 
@@ -155,6 +162,8 @@ class Cluster:
         except RequestError as error:
             lacks_route = "load_lora_adapter" in str(error) or "--enable-lora" in str(error)
             hint = " (it needs `enable_lora=True`)" if lacks_route else ""
+            if body["load_inplace"] and (lacks_route or error.code == "forbidden"):
+                hint = " (omit `lora_path` to use the adapter that the server has loaded)"
             raise RequestError(f"`lora_request` {body['lora_name']!r}{hint}: {error}", error.code) from None
 
 
@@ -168,3 +177,12 @@ def _api_key(options: dict[str, Any]) -> str | None:
 def _number(options: dict[str, Any], variable: str, *names: str) -> int | None:
     values = [*(options.get(name) for name in names), os.environ.get(variable)]
     return next((int(str(value)) for value in values if str(value).isdigit()), None)
+
+
+def _stamp(path: str) -> object:
+    """Changes with the file at `path`, or with the files in that directory. `None` if they cannot be examined."""
+    try:
+        files = [os.path.join(path, name) for name in sorted(os.listdir(path))] if os.path.isdir(path) else [path]
+        return [(status.st_ino, status.st_size, status.st_ctime_ns) for status in map(os.stat, files)]
+    except OSError:
+        return None

@@ -148,6 +148,18 @@ fn a_node_that_joins_with_an_older_adapter_does_not_bring_it_back() {
 }
 
 #[test]
+fn a_node_that_joins_replaces_an_adapter_whose_files_have_changed() {
+    let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
+    let module = ["--lora-modules", &format!("policy={}", dir.path().display())];
+    copy("a", dir.path());
+    let first = case.node(None, &module);
+    copy("b", dir.path());
+    let second = case.node(Some(&first), &module);
+    case.check(&second, "policy", "b");
+    case.check(&first, "policy", "b");
+}
+
+#[test]
 fn a_node_that_wakes_takes_its_own_copy_of_an_adapter_that_no_peer_can_send() {
     let case = Case::new(LLAMA);
     let first = case.node(None, &["--enable-sleep-mode"]);

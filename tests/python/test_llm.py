@@ -417,6 +417,28 @@ with multiprocessing.get_context('fork').Pool(1, maxtasksperchild=1) as pool:
         server.spawn()
         self.assertEqual(logprob(owner, "a", 2, path), second)
 
+    def test_an_adapter_that_has_changed_on_disk_is_read_again(self) -> None:
+        def logprob(llm: LLM) -> float:
+            adapter = LoRARequest("a", 1, str(WORK / "retrained"))
+            (output,) = llm.generate("a", SamplingParams(temperature=0, logprobs=0), lora_request=adapter)
+            return output.outputs[0].cumulative_logprob
+
+        with LLM(self.model, enable_lora=True, api_key="k", batch_invariant=True) as llm:
+            earlier, later = (LLM(url=llm._cluster.server.url, api_key="k") for _ in range(2))
+            seen = []
+            for seed, client in enumerate([llm, llm, earlier, earlier, later]):
+                self.adapter("retrained", seed)
+                seen.append(logprob(client))
+            self.assertEqual(len(set(seen)), 5)
+            self.assertEqual(logprob(llm), seen[-1])
+            with patch.object(llm._cluster, "_load") as load:
+                logprob(llm)
+            load.assert_not_called()
+
+    def test_an_error_has_no_control_characters(self) -> None:
+        with LLM(self.model, api_key="k") as llm, self.assertRaisesRegex(RequestError, r"`\\u001b\[2J`"):
+            LLM("\x1b[2J", url=llm._cluster.server.url, api_key="k")
+
     def test_ranks_share_the_work_and_only_rank_0_goes_on(self):
         body = """
 llm = LLM(model, max_num_seqs=4, {})

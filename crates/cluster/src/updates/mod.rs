@@ -327,7 +327,7 @@ impl Replica {
             let (key, order) = (Key::Adapter(name), Order { proposer: Some(self.own), ..Order::default() });
             match self.state.0.get(&key) {
                 Some(known) if known.target().value.is_like(&value) => {}
-                Some(_) => tracing::warn!(?key, "the cluster's version of an adapter replaces that of --lora-modules"),
+                Some(_) => tracing::warn!(?key, "the cluster has another version of an adapter than --lora-modules"),
                 None => {
                     self.local.adapters.extend(value.adapter());
                     self.write(now, key, Register { confirmed: Entry { order, age: 0, value }, attempt: None });

@@ -63,7 +63,7 @@ pub enum Value {
         weights: u64,
     },
     Pause(PauseMode),
-    /// The path as it was given and the time in seconds since the Unix epoch are only for display.
+    /// The path is as it was given. The time, in seconds since the Unix epoch, is only for display.
     Adapter {
         id: AdapterId,
         path: String,

@@ -143,6 +143,10 @@ impl Keeping<'_> {
         self.state.host.take_from(self.model, updates);
         self.restore(updates, |_| true).await;
         updates.applied().await;
+        let updates = updates.clone();
+        if let Err(error) = blocking(move || Ok(updates.replace_stale_adapters()?)).await {
+            tracing::error!(error.message, "cannot replace an adapter of --lora-modules whose files have changed");
+        }
     }
 
     /// Merges the copies of all nodes that can unload the model, and perhaps of the others too, whatever their listings

@@ -2,7 +2,7 @@
 //! member has carried it out.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::SystemTime;
@@ -59,6 +59,8 @@ pub struct Updates {
     pub(super) snapshots: watch::Receiver<Snapshot>,
     pub(super) inbox: Inbox,
     pub(super) group: u64,
+    /// The name, path and content of each adapter of `--lora-modules`.
+    pub(super) initial: Arc<[(String, String, AdapterId)]>,
 }
 
 impl Updates {
@@ -126,20 +128,39 @@ impl Updates {
     }
 
     /// Loads an adapter under `name`. One that has the name is `replaced`, or else is an error. `locate` gives its path.
-    pub fn load_adapter(
-        &self,
-        name: &str,
-        replaces: bool,
-        locate: impl FnOnce() -> Result<std::path::PathBuf>,
-    ) -> Result<()> {
+    pub fn load_adapter(&self, name: &str, replaces: bool, locate: impl FnOnce() -> Result<PathBuf>) -> Result<()> {
         Self::check_adapter_name(name)?;
-        let (key, reader) = (Key::Adapter(name.into()), self.config.adapters.clone().expect("the node takes adapters"));
+        let key = Key::Adapter(name.into());
         let (known, path) = (self.known(&key), locate()?);
-        let adapter = Arc::new(read_confined(&path, self.config.root.clone(), move |path| {
-            reader.read(&path).map_err(|error| UpdateError::Invalid(error.to_string()))
-        })?);
+        let adapter = self.read_adapter(&path, self.config.root.clone())?;
         let value = entry_of(&adapter, path.display().to_string());
         self.propose(Change { key, value, replaces: known, must_be_new: !replaces }, Some(adapter)).map(drop)
+    }
+
+    /// Replaces each adapter that the cluster has from the same path as `--lora-modules`, if its files have changed since.
+    /// They are read again, because a trainer may have saved and loaded a newer adapter while this instance started.
+    pub fn replace_stale_adapters(&self) -> Result<()> {
+        for (name, path, own) in self.initial.iter() {
+            let (key, known) = (Key::Adapter(name.clone()), self.known(&Key::Adapter(name.clone())));
+            let Value::Adapter { id, path: served, .. } = &known.target().value else { continue };
+            // A name on the Hub is no path.
+            if id == own || served != path || !Path::new(path).exists() {
+                continue;
+            }
+            let adapter = self.read_adapter(path.as_ref(), None)?;
+            if adapter.id() != *id {
+                let value = entry_of(&adapter, path.clone());
+                self.propose(Change { key, value, replaces: known, must_be_new: false }, Some(adapter))?;
+                tracing::info!(name, path, "replaced an adapter whose files have changed");
+            }
+        }
+        Ok(())
+    }
+
+    fn read_adapter(&self, path: &Path, root: Option<PathBuf>) -> Result<Arc<Adapter>> {
+        let reader = self.config.adapters.clone().expect("the node takes adapters");
+        let read = move |path: PathBuf| reader.read(&path).map_err(|error| UpdateError::Invalid(error.to_string()));
+        read_confined(path, root, read).map(Arc::new)
     }
 
     pub fn unload_adapter(&self, name: &str) -> Result<()> {

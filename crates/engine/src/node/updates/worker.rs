@@ -109,6 +109,7 @@ impl Start {
             snapshots: snapshots.subscribe(),
             inbox: inbox.clone(),
             group: group.id,
+            initial: initial.iter().map(|it| (it.name.clone(), it.path.clone(), it.adapter.id())).collect(),
         };
         node.threads.wakers.push(messenger.waker());
         let mut worker = Worker {
