@@ -78,7 +78,7 @@ fn a_run_resumes_only_with_the_same_weights() {
     case.requests(1, Some("gpt-4o"));
     let first = case.succeeds(&[&case.model("a", 1)]);
     // The hash is stored in users' files, so it must not change between releases.
-    assert_eq!((&first["model"], &first["weights"]), (&json!("gpt-4o"), &json!("PINNED")));
+    assert_eq!((&first["model"], &first["weights"]), (&json!("gpt-4o"), &json!("bb07c0d2fff60d2c199b56b958d509ec")));
     let retrained = case.model("a", 2);
     case.refuses(&[&retrained], MIXED);
     case.requests(2, Some("gpt-4o"));

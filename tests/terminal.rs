@@ -295,7 +295,9 @@ fn scripted_server(responses: Vec<String>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
-        responses.iter().cycle().for_each(|response| drop(exchange(&listener.accept().unwrap().0, response)));
+        for (stream, response) in listener.incoming().zip(responses.iter().cycle()) {
+            exchange(&stream.unwrap(), response);
+        }
     });
     address
 }

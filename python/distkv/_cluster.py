@@ -150,7 +150,8 @@ class Cluster:
                 # An adapter that another client has loaded from another path is replaced only on request.
                 replaces = adapter.load_inplace or is_own or is_from_hub or root == path
                 self._load({"lora_name": name, "lora_path": path, "load_inplace": replaces})
-                self._own_roots[name] = self._roots().get(name)
+                if adapter.load_inplace or is_own or name not in roots:
+                    self._own_roots[name] = self._roots().get(name)
             self._adapters[name] = used
 
     def _roots(self) -> dict[str, str]:

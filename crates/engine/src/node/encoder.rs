@@ -15,7 +15,7 @@ use distkv_schedule::encoding::EncoderLimits;
 use super::assembly::Assembly;
 use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice};
-use super::running::{ModelIdentity, ModelInfo};
+use super::running::ModelInfo;
 use super::sockets::Sockets;
 use super::{Instance, ModelParts, Node, NodeConfig, NodeError, clear, identity};
 use crate::engine::encoder::{Encode, Encoded, EncoderConfig, EncoderEngine};
@@ -49,7 +49,7 @@ impl Instance {
         };
         (model.progress)(model.weights.total_bytes());
         let fingerprint = identity::fingerprint(&model, hash);
-        let ([weights, source], config_hash) = (identity::source(&model, hash, None), identity::config(&model));
+        let identity = Some(identity::of_model(&model, hash, None, [fingerprint; 2], SIZES));
 
         let (instance, (creditors, host_creditors, cache)) = (node.next_instance(), Default::default());
         let cleared_at = node.view().cleared_at();
@@ -68,16 +68,6 @@ impl Instance {
         let engine = EncoderConfig { limits: encoder.limits, max_len, max_waiting };
         let running = EncoderEngine::start(engine, encoder.model, encode)?;
         let instance = assembly.finish(config, Some(running), cache, Vec::new(), Arc::default(), describe)?;
-        let identity = Some(ModelIdentity {
-            weights,
-            source,
-            config: config_hash,
-            tensors: hash,
-            fingerprint,
-            blocks: fingerprint,
-            has_head: false,
-            sizes: SIZES,
-        });
         let model = ModelInfo { fingerprint: Some(fingerprint), identity, ..ModelInfo::default() };
         Ok(Self { model, ..instance })
     }

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use distkv_cluster::control::cost::Sizes;
 use distkv_compute::device::cpu::Math;
 use distkv_kv::rblock::{InstanceId, KvDtype, NodeId};
-use distkv_model::config::ModelConfig;
+use distkv_model::config::{Head, ModelConfig};
 use distkv_model::fingerprint::hash_config;
 use distkv_model::load::ScoreHead;
 
-use super::ModelParts;
 use super::device::DeviceName;
+use super::{ModelIdentity, ModelParts};
 
 /// The last release that changed the bits of `--batch-invariant`. KV that was rounded differently would break that mode's
 /// promise of bitwise equal output, so raise this when `tests/invariant_bits.rs` needs new values, or when a GPU kernel
@@ -47,9 +48,15 @@ pub(super) fn fingerprint(model: &ModelParts, weights: [u8; 32]) -> [u8; 32] {
     combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release)
 }
 
-/// The [`weights`](super::ModelIdentity::weights) and the [`source`](super::ModelIdentity::source) of a model whose
-/// checkpoint has this `hash`. It is in the `trained` update group if a trainer can replace its weights.
-pub(super) fn source(model: &ModelParts, hash: [u8; 32], trained: Option<u64>) -> [[u8; 32]; 2] {
+/// The identity of a model whose checkpoint has this `hash`. It is in the `trained` update group if a trainer can replace
+/// its weights. `fingerprints` are those of the model and of its [blocks](block_fingerprint).
+pub(super) fn of_model(
+    model: &ModelParts,
+    hash: [u8; 32],
+    trained: Option<u64>,
+    fingerprints: [[u8; 32]; 2],
+    sizes: Sizes,
+) -> ModelIdentity {
     let weights = match trained {
         Some(group) => blake3::derive_key("distkv trained weights v1", &group.to_le_bytes()),
         None => blake3::derive_key("distkv checkpoint v1", &[hash_config(&model.config), hash].concat()),
@@ -57,11 +64,13 @@ pub(super) fn source(model: &ModelParts, hash: [u8; 32], trained: Option<u64>) -
     let with_head =
         |head: &Arc<ScoreHead>| blake3::derive_key("distkv classifier v1", &[weights, head.hash()].concat());
     let weights = model.score_head.as_ref().map_or(weights, with_head);
-    [weights, if model.batch_invariant { fingerprint(model, weights) } else { weights }]
+    let source = if model.batch_invariant { fingerprint(model, weights) } else { weights };
+    let ([fingerprint, blocks], has_head) = (fingerprints, model.config.extras.head == Some(Head::Layer));
+    ModelIdentity { weights, source, config: config(model), tensors: hash, fingerprint, blocks, has_head, sizes }
 }
 
-/// The [`config`](super::ModelIdentity::config) of a model, without the settings that depend on how KV is stored.
-pub(super) fn config(model: &ModelParts) -> [u8; 32] {
+/// The [`config`](ModelIdentity::config) of a model, without the settings that depend on how KV is stored.
+fn config(model: &ModelParts) -> [u8; 32] {
     let mut config = ModelConfig { kv_scales: Default::default(), ..model.config.clone() };
     config.extras.keeps_all_kv = false;
     let head = model.score_head.as_ref().map(|head| head.hash()).unwrap_or_default();

@@ -19,7 +19,7 @@ use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::tiers::Tiers;
-use distkv_model::config::{Head, ModelConfig};
+use distkv_model::config::ModelConfig;
 use distkv_model::share::{Layout, LayoutError, Share};
 use distkv_model::transformer::{LoadError, Transformer};
 use distkv_schedule::interface::SplitSteps;
@@ -29,7 +29,7 @@ use super::cache::Cache;
 use super::config::NodeConfig;
 use super::device::{DeviceName, EngineDevice, cpu_holder};
 use super::identity::fingerprint;
-use super::running::{ModelIdentity, ModelInfo};
+use super::running::ModelInfo;
 use super::sockets::Sockets;
 use super::transports::FabricChoice;
 use super::{Instance, ModelParts};
@@ -211,7 +211,7 @@ impl Instance {
         }
         let pages = pool.on_host().map(|memory| memory.pages().clone());
         let source = PoolSource::Pool(pool.clone());
-        let (instance, has_head) = (sockets.instance, model.config.extras.head == Some(Head::Layer));
+        let instance = sockets.instance;
         let mut assembly = Assembly::new(config, sockets, source, Role::Engine)?;
         let (pools, part) = pools.unzip();
         let cuts = pools.as_ref().map_or_else(Vec::new, RankPools::cuts);
@@ -225,7 +225,6 @@ impl Instance {
         let is_trained = model.updates.as_ref().is_some_and(|updates| updates.checkpoint.is_some());
         let (updates, intake) = super::updates::prepare(&mut model, config, weights_hash)?.unzip();
         let trained = updates.as_ref().filter(|_| is_trained).map(|start| start.group.id);
-        let [weights, source] = super::identity::source(&model, weights_hash, trained);
         assembly.config.profile.updates = updates.as_ref().map(|start| start.group.clone());
         assembly.updates = updates.as_ref().map(|start| start.snapshots.subscribe());
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
@@ -236,16 +235,8 @@ impl Instance {
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }
-        let identity = Some(ModelIdentity {
-            weights,
-            source,
-            config: super::identity::config(&model),
-            tensors: weights_hash,
-            fingerprint,
-            blocks: block_fingerprint,
-            has_head,
-            sizes,
-        });
+        let identity =
+            Some(super::identity::of_model(&model, weights_hash, trained, [fingerprint, block_fingerprint], sizes));
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = debtor_config(config, &device, &transformer, &model, instance, assembly.link.leases.clone())?;
         let transports = config.open_transports(config.fabric, None)?;
