@@ -77,10 +77,9 @@ impl AccessOptions {
             (Access::Account, Origin::NoHome(problem)) if !is_local => {
                 bail!("the node has no API key for its clients ({problem}); set --api-key or --cluster-key-file")
             }
-            (Access::Account, Origin::Private) if !is_local => {
+            (Access::Account, Origin::Private | Origin::Parent) if !is_local => {
                 bail!("the node has no API key for its clients; set --api-key, or listen only on this host")
             }
-            (Access::Account, Origin::Parent) => "distkv key".into(),
             _ => return Ok(()),
         };
         let who = if is_local { "other accounts" } else { "clients" };

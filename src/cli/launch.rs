@@ -71,21 +71,13 @@ pub(super) struct PartOfJob {
 
 impl Args {
     /// A job of `ranks` ranks on this host.
-    pub(super) fn local(ranks: u32, command: Vec<String>) -> Self {
-        Self {
-            ranks: Some(ranks),
-            hostfile: None,
-            agent: String::new(),
-            export: Vec::new(),
-            output: None,
-            command,
-            part: None,
-        }
+    pub(super) fn local(ranks: u32, export: Vec<String>, command: Vec<String>) -> Self {
+        Self { ranks: Some(ranks), hostfile: None, agent: String::new(), export, output: None, command, part: None }
     }
 
     /// This host's `part` of a job whose other ranks are started elsewhere.
     pub(super) fn part_of_job(part: PartOfJob, export: Vec<String>, command: Vec<String>) -> Self {
-        Self { export, part: Some(part.clone()), ..Self::local(part.count, command) }
+        Self { part: Some(part.clone()), ..Self::local(part.count, export, command) }
     }
 }
 

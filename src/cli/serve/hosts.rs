@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use distkv_command::cluster_key::{self, Origin};
 use distkv_command::rank;
 use distkv_engine::node::rank::Rank;
 
@@ -85,7 +86,14 @@ pub fn launch_ranks(args: &Args) -> Result<Option<ExitCode>> {
     ensure!(part.is_none() || args.join.master.is_none(), "--nnodes takes --master-addr instead of --master");
     let command = std::env::args_os().skip(1).map(|word| word.into_string()).collect::<Result<_, _>>();
     let command = command.map_err(|_| anyhow!("--data-parallel-size and --nnodes need arguments in UTF-8"))?;
-    let Some(part) = part else { return launch::run(&launch::Args::local(ranks, command)).map(Some) };
+    let Some(part) = part else {
+        // Without a home, the ranks would each make up a key.
+        let key = args.fabric.key()?;
+        let (name, value) = cluster_key::for_child(key.secret);
+        let export =
+            matches!(key.origin, Origin::NoHome(_) if args.join.join.is_empty()).then(|| format!("{name}={value}"));
+        return launch::run(&launch::Args::local(ranks, export.into_iter().collect(), command)).map(Some);
+    };
     // Several "hosts" on one machine, which would otherwise listen on its network address.
     let master = args.hosts.master_addr.as_ref().and_then(|host| host.replace("localhost", "127.0.0.1").parse().ok());
     let loopback = master.filter(|ip: &IpAddr| ip.is_loopback() && args.join.fabric_listen.is_none());
