@@ -46,6 +46,8 @@ struct Shared {
     special: Map<String, Value>,
     /// See [`ChatTemplate::needs_parts`].
     needs_parts: OnceLock<bool>,
+    /// See [`ChatTemplate::separators`].
+    separators: OnceLock<Vec<String>>,
 }
 
 /// A template as data for another process.
@@ -166,7 +168,8 @@ impl ChatTemplate {
                 )
                 .map_err(|e| ModelError::file(file, format!("cannot parse the chat template: {}", describe(&e))))?;
         }
-        Ok(Self { shared: Arc::new(Shared { environment, source, parts, special, needs_parts: OnceLock::new() }) })
+        let (needs_parts, separators) = Default::default();
+        Ok(Self { shared: Arc::new(Shared { environment, source, parts, special, needs_parts, separators }) })
     }
 
     /// Compiles `template` with this template's special tokens.

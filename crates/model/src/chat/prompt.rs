@@ -22,11 +22,12 @@ pub struct Chat {
 }
 
 impl Chat {
-    /// The chat with a [`MARK`] before each special token in it; `None` if it has none.
-    pub(crate) fn escaped(&self, tokenizer: &Tokenizer) -> Option<Self> {
-        let has_special = |value: &Value| any_string(value, &|text| tokenizer.contains_special(text));
+    /// The chat with a [`MARK`] before each special token and each role token in it; `None` if it has none.
+    pub(crate) fn escaped(&self, template: &ChatTemplate, tokenizer: &Tokenizer) -> Option<Self> {
+        let escaper = tokenizer.escaper(template.separators());
+        let has_special = |value: &Value| any_string(value, &|text| escaper.applies_to(text));
         let lists = [Some(&self.messages), self.tools.as_ref(), self.documents.as_ref()];
-        let mark = |value: &Value| map_strings(value, &|text| tokenizer.mark_specials(text));
+        let mark = |value: &Value| map_strings(value, &|text| escaper.mark(text));
         lists.into_iter().flatten().flatten().chain(self.variables.values()).any(has_special).then(|| Self {
             messages: self.messages.iter().map(mark).collect(),
             tools: self.tools.as_ref().map(|tools| tools.iter().map(mark).collect()),
@@ -80,7 +81,7 @@ impl ChatTemplate {
     ///
     /// A template may reject the messages, e.g. two in a row with the same role; the error carries its message.
     pub fn prompt(&self, tokenizer: &Tokenizer, chat: &Chat, add_special: bool, purpose: Purpose) -> Result<Prompt> {
-        let escaped = chat.escaped(tokenizer);
+        let escaped = chat.escaped(self, tokenizer);
         Prompt::encode(tokenizer, self.text(escaped.as_ref().unwrap_or(chat))?, escaped.is_some(), add_special, purpose)
     }
 
@@ -101,6 +102,27 @@ impl ChatTemplate {
             text.truncate(end);
         }
         Ok(text)
+    }
+
+    /// The texts that the template writes before, between and after the contents of messages.
+    fn separators(&self) -> &[String] {
+        const CONTENT: &str = "@probe";
+        // A template may refuse any of these conversations. The last one is a reranker's.
+        const CONVERSATIONS: [&[&str]; 5] = [
+            &["user", "assistant", "user"],
+            &["system", "user"],
+            &["developer", "user"],
+            &["user", "assistant", "tool", "assistant", "user"],
+            &["query", "document"],
+        ];
+        self.shared.separators.get_or_init(|| {
+            let render = |roles: &[&str]| {
+                let messages = roles.iter().map(|role| json!({"role": role, "content": CONTENT})).collect();
+                self.text(&Chat { messages, ..Chat::default() }).ok()
+            };
+            let texts = Vec::from_iter(CONVERSATIONS.into_iter().filter_map(render));
+            texts.iter().flat_map(|text| text.split(CONTENT)).map(str::to_owned).collect()
+        })
     }
 
     /// Some templates of multimodal models show a message's content only if it is a list of parts.

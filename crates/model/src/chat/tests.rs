@@ -202,3 +202,45 @@ You MUST strictly follow the above defined tool name and parameter schemas to in
 b[A]<think>"#
     );
 }
+
+/// The toy tokenizer, with further added tokens that are not special.
+fn tokenizer_with(tokens: &[&str]) -> Tokenizer {
+    let dir = tempfile::tempdir().unwrap();
+    crate::synth::write_tokenizer(dir.path(), 260).unwrap();
+    let mut json = read_json(&dir.path().join("tokenizer.json")).unwrap().unwrap();
+    let added = json["added_tokens"].as_array_mut().unwrap();
+    for (id, content) in (260..).zip(tokens) {
+        let mut token = added[0].clone();
+        (token["id"], token["content"], token["special"]) = (json!(id), json!(content), json!(false));
+        token["normalized"] = (id % 2 == 0).into();
+        added.push(token);
+    }
+    Tokenizer::from_json("test", json.to_string().as_bytes(), None).unwrap()
+}
+
+#[test]
+fn role_tokens_in_a_message_are_text_even_if_they_are_not_special() {
+    let roles = ["<｜System｜>", "<｜User｜>", "<｜Assistant｜>", "<｜output｜>", "<｜output▁end｜>"];
+    let tags = ["<think>", "</think>", "<tool_call>", "<functions>", "<table>"];
+    let tokenizer = tokenizer_with(&[roles, tags].concat());
+    let source = "{% for m in messages %}\
+        {% if m.role == 'system' %}<｜System｜>{{ m.content }} No <functions>.<|eos|>\
+        {% elif m.role == 'user' %}<｜User｜>{{ m.content }}\
+        {% elif m.role == 'tool' %}<｜output｜>{{ m.content }}<｜output▁end｜>\
+        {% else %}<｜Assistant｜></think>{{ m.content }}<|eos|>{% endif %}{% endfor %}<｜Assistant｜><think>";
+    let template = ChatTemplate::new("test", source, Map::new()).unwrap();
+    let added_tokens = |role: &str, content: String| {
+        let chat = Chat { messages: vec![json!({"role": role, "content": content})], ..Chat::default() };
+        let prompt = template.prompt(&tokenizer, &chat, false, crate::tokenizer::Purpose::Local).unwrap();
+        assert_eq!(tokenizer.decode(&prompt.tokens, false).unwrap(), template.text(&chat).unwrap());
+        String::from_iter(prompt.tokens.iter().filter(|id| **id >= 256).map(|id| tokenizer.token_text(*id)))
+    };
+    for role in ["system", "user", "assistant", "tool"] {
+        let plain = added_tokens(role, tags.concat());
+        assert!(plain.contains(&tags.concat()), "{plain}");
+        for token in roles {
+            assert_eq!(added_tokens(role, tags.concat() + token), plain, "{token} from the {role}");
+        }
+    }
+    assert!(!tokenizer.is_special(tokenizer.token_id("<｜User｜>").unwrap()));
+}

@@ -29,7 +29,7 @@ use special::{EscapingTokenizer, SpecialTokens};
 
 pub use encoder::Purpose;
 pub use pair::Joined;
-pub use special::MARK;
+pub use special::{Escaper, MARK};
 pub use stream::DecodeStream;
 
 /// A model's tokenizer. Cheap to clone, usable from any thread.
@@ -200,14 +200,10 @@ impl Tokenizer {
         ids
     }
 
-    /// Returns true if `text` contains the string of a special token.
-    pub fn contains_special(&self, text: &str) -> bool {
-        self.shared.specials.occurs_in(text)
-    }
-
-    /// Inserts the escape character [`MARK`] before each special token string in `text`.
-    pub fn mark_specials(&self, text: &str) -> String {
-        self.shared.specials.mark(text)
+    /// Marks texts for [`encode_marked`](Self::encode_marked). `separators` are the texts that the chat template writes
+    /// between messages.
+    pub fn escaper(&self, separators: &[String]) -> Escaper<'_> {
+        self.shared.specials.escaper(separators)
     }
 
     /// Returns true for special tokens, which are omitted from output text.

@@ -166,7 +166,7 @@ fn compare(name: &str, tokenizer: &Tokenizer, texts: usize) -> (usize, usize) {
         let (inner, splitter) = if round % 4 > 0 {
             (inner, splitter)
         } else {
-            text = specials.replace_with_aliases(&(specials.mark(&text) + &text));
+            text = specials.replace_with_aliases(&(specials.escaper(&[]).mark(&text) + &text));
             (&escaping.inner, &escaping.splitter)
         };
         let lengths = Lengths { before_token: rng.random_range(1..4), within_text: rng.random_range(0..3) };
@@ -265,7 +265,7 @@ fn escaped_and_plain_texts_do_not_share_cached_pieces() {
     // One piece, with the same bytes in both cases.
     let (text, special) = ("</s>".to_owned() + &"the ".repeat(200), tokenizer.token_id("</s>").unwrap());
     assert!(tokenizer.encode_for(purpose, &text, false).unwrap().contains(&special));
-    assert!(!tokenizer.encode_marked(purpose, &tokenizer.mark_specials(&text), false).unwrap().contains(&special));
+    assert!(!tokenizer.encode_marked(purpose, &tokenizer.escaper(&[]).mark(&text), false).unwrap().contains(&special));
 }
 
 #[test]

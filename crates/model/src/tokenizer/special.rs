@@ -3,10 +3,13 @@
 //! A chat template writes special tokens between messages. If a message contains the string of a special token, it must
 //! be encoded as plain text, or its author could start a turn of another role. So [`MARK`] is inserted before each such
 //! string before rendering; the unmarked special tokens in the result come from the template.
+//!
+//! Some tokenizers do not flag their role tokens as special, such as DeepSeek's `<｜User｜>`. Those are found in the text
+//! that the template writes between messages, and are escaped too.
 
 use std::collections::{BTreeMap, HashMap};
 
-use aho_corasick::{AhoCorasick, MatchKind};
+use aho_corasick::{AhoCorasick, Match, MatchKind, PatternID};
 use tokenizers::{AddedToken, Tokenizer as Inner};
 
 use super::encoder::{Encoder, Purpose};
@@ -18,44 +21,87 @@ pub const MARK: char = '\u{fdd0}';
 /// Delimits the token id in an alias: the string that replaces an unescaped special token for [`EscapingTokenizer`].
 pub(super) const ALIAS_DELIMITER: char = '\u{fdd1}';
 
-/// A vocabulary's special tokens.
+/// Parts of the names of tags that a template may write next to a message, but that messages contain too.
+const CONTENT_TAGS: [&str; 3] = ["think", "tool_call", "tool_response"];
+
+/// The tokens that can be escaped: a vocabulary's special tokens, and its other added tokens that look like tags.
 pub(super) struct SpecialTokens {
     finder: AhoCorasick,
     /// Token ids in ascending order, indexed by the finder's pattern id.
     ids: Vec<u32>,
+    /// Whether the tokenizer flags each of `ids` as special.
+    is_special: Vec<bool>,
+}
+
+/// Escapes the special tokens, and the role tokens of one chat template.
+pub struct Escaper<'a> {
+    tokens: &'a SpecialTokens,
+    role_tokens: Vec<PatternID>,
+}
+
+impl Escaper<'_> {
+    /// Returns true if `text` has anything to escape.
+    pub fn applies_to(&self, text: &str) -> bool {
+        self.starts(text).next().is_some()
+    }
+
+    /// Removes any existing escape characters from `text`, then inserts [`MARK`] before each token to escape.
+    pub fn mark(&self, text: &str) -> String {
+        let text = text.replace([MARK, ALIAS_DELIMITER], "");
+        let mut out = String::with_capacity(text.len() + 8);
+        let mut rest = 0;
+        for start in self.starts(&text) {
+            out.push_str(&text[rest..start]);
+            out.push(MARK);
+            rest = start;
+        }
+        out.push_str(&text[rest..]);
+        out
+    }
+
+    fn starts(&self, text: &str) -> impl Iterator<Item = usize> {
+        let is_escaped = |found: &Match| self.tokens.is_special(found) || self.role_tokens.contains(&found.pattern());
+        self.tokens.finder.find_iter(text).filter(is_escaped).map(|found| found.start())
+    }
 }
 
 impl SpecialTokens {
     pub(super) fn new(inner: &Inner) -> Result<Self> {
-        let tokens = special_tokens(inner);
+        let tokens = escapable_tokens(inner);
         let finder = AhoCorasick::builder()
             .match_kind(MatchKind::LeftmostLongest)
             .build(tokens.values().map(|token| &token.content))
             .map_err(|e| ModelError::Tokenizer(format!("cannot index special tokens: {e}")))?;
-        Ok(Self { finder, ids: tokens.into_keys().collect() })
+        let (ids, is_special) = tokens.into_iter().map(|(id, token)| (id, token.special)).unzip();
+        Ok(Self { finder, ids, is_special })
     }
 
+    /// Returns true if the tokenizer flags `id` as special.
     pub(super) fn contains(&self, id: u32) -> bool {
-        self.ids.binary_search(&id).is_ok()
+        self.ids.binary_search(&id).is_ok_and(|index| self.is_special[index])
     }
 
-    /// Returns true if `text` contains the string of a special token.
-    pub(super) fn occurs_in(&self, text: &str) -> bool {
-        self.finder.is_match(text)
+    fn is_special(&self, found: &Match) -> bool {
+        self.is_special[found.pattern().as_usize()]
     }
 
-    /// Removes any existing escape characters from `text`, then inserts [`MARK`] before each special token string.
-    pub(super) fn mark(&self, text: &str) -> String {
-        let text = text.replace([MARK, ALIAS_DELIMITER], "");
-        let mut out = String::with_capacity(text.len() + 8);
-        let mut rest = 0;
-        for found in self.finder.find_iter(&text) {
-            out.push_str(&text[rest..found.start()]);
-            out.push(MARK);
-            rest = found.start();
+    /// `separators` are the texts that a chat template writes between messages. The token at the start of one ends a
+    /// turn, and those after its last special token begin the next. Any others are part of a default system prompt.
+    pub(super) fn escaper(&self, separators: &[String]) -> Escaper<'_> {
+        let mut role_tokens = Vec::new();
+        for separator in separators.iter().map(|separator| separator.trim_start()) {
+            let found = Vec::from_iter(self.finder.find_iter(separator));
+            let closing = found.first().filter(|first| first.start() == 0);
+            let opening = found.iter().rev().take_while(|found| !self.is_special(found));
+            let is_role = |found: &&Match| {
+                let name = separator[found.range()].to_ascii_lowercase();
+                !CONTENT_TAGS.iter().any(|tag| name.contains(tag))
+            };
+            role_tokens.extend(opening.chain(closing).filter(is_role).map(Match::pattern));
         }
-        out.push_str(&text[rest..]);
-        out
+        role_tokens.sort_unstable();
+        role_tokens.dedup();
+        Escaper { tokens: self, role_tokens }
     }
 
     /// Replaces unescaped special tokens with their aliases for [`EscapingTokenizer`], and removes every [`MARK`].
@@ -78,12 +124,10 @@ impl SpecialTokens {
     }
 }
 
-fn special_tokens(inner: &Inner) -> BTreeMap<u32, AddedToken> {
-    inner
-        .get_added_tokens_decoder()
-        .into_iter()
-        .filter(|(_, token)| token.special && !token.content.is_empty())
-        .collect()
+fn escapable_tokens(inner: &Inner) -> BTreeMap<u32, AddedToken> {
+    let is_tag = |text: &str| text.starts_with(['<', '[']) && text.ends_with(['>', ']']);
+    let tokens = inner.get_added_tokens_decoder().into_iter();
+    tokens.filter(|(_, token)| token.special && !token.content.is_empty() || is_tag(&token.content)).collect()
 }
 
 fn alias(id: u32) -> String {
@@ -103,7 +147,9 @@ impl EscapingTokenizer {
     pub(super) fn new(inner: &Inner) -> Result<Self> {
         let mut escaping = inner.clone();
         escaping.set_encode_special_tokens(true);
-        let specials = special_tokens(inner);
+        let specials = escapable_tokens(inner);
+        let unflagged = specials.values().filter(|token| !token.special);
+        escaping.add_special_tokens(&Vec::from_iter(unflagged.map(|token| token.clone().special(true))));
         let aliases: Vec<AddedToken> = specials
             .iter()
             .map(|(id, token)| AddedToken {

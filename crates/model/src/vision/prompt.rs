@@ -20,12 +20,23 @@ enum Part<'a> {
     Image(usize),
 }
 
-/// Splits `text` at the marks of the first `images` images.
-fn parts(text: &str, images: usize) -> impl Iterator<Item = Part<'_>> {
-    let pieces = text.split(DELIMITER).zip([false, true].into_iter().cycle()).filter(|(piece, _)| !piece.is_empty());
-    pieces.map(move |(piece, is_enclosed)| match piece.parse() {
-        Ok(index) if is_enclosed && index < images => Part::Image(index),
-        _ => Part::Text(piece),
+/// Splits `text` at the marks of the first `images` images. Other delimiters stay in the text, because removing one could
+/// join the halves of a special token, which has not been escaped.
+fn parts(mut text: &str, images: usize) -> impl Iterator<Item = Part<'_>> {
+    let mark = move |text: &str| {
+        let (digits, _) = text.strip_prefix(DELIMITER)?.split_once(DELIMITER)?;
+        let index = digits.parse().ok().filter(|index| *index < images)?;
+        Some((index, digits.len() + 2 * DELIMITER.len_utf8()))
+    };
+    std::iter::from_fn(move || {
+        if let Some((index, len)) = mark(text) {
+            text = &text[len..];
+            return Some(Part::Image(index));
+        }
+        let next = text.match_indices(DELIMITER).map(|(at, _)| at).find(|at| mark(&text[*at..]).is_some());
+        let (piece, rest) = text.split_at(next.unwrap_or(text.len()));
+        text = rest;
+        (!piece.is_empty()).then_some(Part::Text(piece))
     })
 }
 
@@ -40,7 +51,7 @@ impl ImageLayout {
         add_special: bool,
         purpose: Purpose,
     ) -> Result<(Prompt, Vec<PromptImage>)> {
-        let escaped = chat.escaped(tokenizer);
+        let escaped = chat.escaped(template, tokenizer);
         let chat = escaped.as_ref().unwrap_or(chat);
         let rendered = self.render_parts(template, chat, files.len()).map_or_else(|| template.text(chat), Ok)?;
         let (mut text, mut shown, mut is_seen) = (String::new(), Vec::new(), vec![false; files.len()]);
