@@ -66,6 +66,7 @@ const KNOWN: &[&str] = &[
     "bos_token_id",
     "eos_token_id",
     "quantization_config",
+    "is_causal",
     // No effect on inference.
     "pad_token_id",
     "attention_dropout",
@@ -135,6 +136,10 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<ParsedConfig>
     };
     let fields = text.as_ref().unwrap_or(&root);
     reject_unknown(fields, family)?;
+    // transformers reads this field for every family.
+    if let Some(fields) = [&root, fields].into_iter().find(|it| it.raw("is_causal").is_some_and(|is| *is != true)) {
+        return Err(fields.error("is_causal", "bidirectional attention is not supported for a decoder"));
+    }
     let mut parsed = (family.describe)(&Reader { fields, family, gguf: None })?;
     parsed.model.eos = eos([text.as_ref(), Some(&root)], generation, family, parsed.model.vocab)?;
     parsed.model.bos = bos(fields, family, parsed.model.vocab)?;

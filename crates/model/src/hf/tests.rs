@@ -190,6 +190,7 @@ fn config_errors_name_the_field_and_value() {
         ("llama", json!({"architectures": ["Qwen2ForCausalLM"]}), "architectures", "does not match"),
         ("llama", json!({"architectures": "x"}), "architectures", "found \"x\""),
         ("llama", json!({"hidden_act": "gelu"}), "hidden_act", "\"gelu\""),
+        ("qwen3", json!({"is_causal": false}), "is_causal", "bidirectional"),
         ("llama", json!({"quantization_config": {"quant_method": "quip"}}), "quantization_config.quant_method", "quip"),
         ("llama", json!({"num_local_experts": 8}), "num_local_experts", "8 is not supported"),
         ("llama", json!({"final_logit_softcapping": 30.0}), "final_logit_softcapping", "30.0"),

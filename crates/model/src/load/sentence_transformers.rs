@@ -73,9 +73,6 @@ pub(super) fn read(dir: &Path, config: &Value, has_template: bool) -> Result<Opt
         let problem = format!("{:?} is not supported for a decoder; expected lasttoken", pooling.modes);
         return Err(ModelError::field(POOLING, "pooling_mode", problem));
     }
-    if config["is_causal"] == false {
-        return Err(ModelError::field("config.json", "is_causal", "bidirectional attention is not supported"));
-    }
     let hidden = config["hidden_size"].as_u64().map_or(usize::MAX, |hidden| hidden as usize);
     read_settings(dir, EmbeddingConfig { pooling, ..EmbeddingConfig::default() }, (hidden, normalizes), has_template)
         .map(Some)
@@ -238,7 +235,6 @@ mod tests {
             (POOLING, json!({"pooling_mode": ["lasttoken", "max"]}), "Max"),
             (POOLING, json!({"pooling_mode": "median"}), "\"median\""),
             (POOLING, json!({"pooling_mode_lasttoken": true, "pooling_mode_cls_token": true}), "Cls"),
-            ("config.json", json!({"is_causal": false}), "`is_causal`"),
             (TRANSFORMER, json!({"transformer_task": "fill-mask"}), "`transformer_task`"),
             (TRANSFORMER, json!({"processing_kwargs": {"text": {"add_special_tokens": false}}}), "kwargs.text`"),
             (TRANSFORMER, json!({"modality_config": {"message": {"format": "flat"}}}), "no chat template"),
