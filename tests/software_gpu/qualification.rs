@@ -384,17 +384,23 @@ fn a_sparse_model_passes_a_check_of_lending_although_its_index_keys_stay_in_a_sm
 }
 
 #[test]
-fn an_option_overrides_a_verdict() {
+fn an_option_that_needs_a_faulty_feature_stops_the_node() {
     let machine = Machine::new(AMPERE, model);
-    let start = |options: &[&str]| {
-        let mut command = machine.serve_with(&[Feature::Copies]);
+    let faulty = |features: &[Feature], options: &[&str]| {
+        let mut command = machine.serve_with(features);
         command.args(options).env("FAKE_CUDA_WRONG", "copy");
-        Server::start(command)
+        command
     };
-    let plain = start(&[]);
+    let plain = Server::start(faulty(&[Feature::Copies], &[]));
     assert!(status(&plain, Feature::Copies)["on"] == false && !plain.said.contains("(host tier"), "{}", plain.said);
-    let forced = start(&["--host-kv-memory", "1MiB"]);
-    assert!(forced.said.contains("may give wrong results") && forced.said.contains("(host tier"), "{}", forced.said);
+    drop(plain);
+    let disk = machine.folder.path().join("disk");
+    for options in [["--host-kv-memory", "1MiB"], ["--kv-disk", disk.to_str().unwrap()], ["--share-prompts", "64"]] {
+        // Disabling the feature does not hide its verdict.
+        let output = faulty(&[], &options).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && stderr.contains("an option needs the GPU feature `copies`"), "{stderr}");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use distkv_engine::qualify::{self, DEFAULT_TIME_LIMIT_SECONDS, SOLO_FEATURES};
 #[command(next_help_heading = "Computing")]
 pub struct GpuOptions {
     /// When to check the GPU's features at startup. A feature that fails is turned off, or stops the node if the model
-    /// needs it.
+    /// or an option needs it.
     #[arg(long, env = "DISTKV_GPU_SELF_TEST", value_enum, default_value_t)]
     gpu_self_test: qualify::Mode,
     /// Time limit in seconds for each of those checks.
@@ -27,8 +27,8 @@ pub struct GpuOptions {
     /// 128 rows) [default: 24 of an H200's 132 if a measurement shows a gain, otherwise 0].
     #[arg(long, env = "DISTKV_RESERVE_SMS", value_name = "N")]
     reserve_sms: Option<usize>,
-    /// On a GPU, send KV to creditors layer by layer during a step, and store debtors' KV in the background, even if
-    /// that has not passed its check.
+    /// On a GPU, send KV to creditors layer by layer during a step, and store debtors' KV in the background, even with
+    /// `--gpu-self-test off`.
     #[arg(long, env = "DISTKV_OVERLAP_KV_TRANSFERS", hide_short_help = true)]
     overlap_kv_transfers: bool,
 }
@@ -59,7 +59,8 @@ impl GpuOptions {
         qualify::Request {
             mode: self.gpu_self_test,
             time_limit: Duration::from_secs(self.gpu_check_seconds.into()),
-            wanted: Features::ALL - chosen(false) - self.disable_gpu_features.iter().copied().collect(),
+            wanted: (Features::ALL - chosen(false) - self.disable_gpu_features.iter().copied().collect())
+                | chosen(true),
             preferred: if self.experimental_gpu_kernels { preferred } else { Features::NONE },
             forced: chosen(true),
         }

@@ -53,8 +53,7 @@ impl ModelParts {
             (Feature::DirectExchanges, config.rdma.require_gpu_direct),
             (Feature::Adapters, self.adapter_limits().is_some()),
         ];
-        let required: Features = required.into_iter().filter_map(|(feature, is)| is.then_some(feature)).collect();
-        self.gpu.request.forced = self.gpu.request.forced | required;
+        self.gpu.request.require(required.into_iter().filter_map(|(feature, is)| is.then_some(feature)).collect());
     }
 
     /// Takes the fallback of each feature that is off.

@@ -52,7 +52,8 @@ pub struct Request {
     pub wanted: Features,
     /// Of those, the ones that are used even if they are slower or unchecked.
     pub preferred: Features,
-    /// Used whatever their verdicts.
+    /// The features that options ask for. They are used even if they are slower or unchecked, and a problem with their
+    /// checks stops the node.
     pub forced: Features,
 }
 
@@ -65,6 +66,11 @@ impl Request {
     pub fn checked(wanted: Features) -> Self {
         let time_limit = Duration::from_secs(DEFAULT_TIME_LIMIT_SECONDS.into());
         Self { mode: Mode::Auto, time_limit, wanted, preferred: Features::NONE, forced: Features::NONE }
+    }
+
+    /// Forces `features`, and has them checked.
+    pub fn require(&mut self, features: Features) {
+        (self.wanted, self.forced) = (self.wanted | features, self.forced | features);
     }
 
     /// Drops all but `features`, for a node that has no use for the others.
@@ -114,6 +120,11 @@ pub enum Error {
          this message with the output of `distkv doctor --device cuda`. `--gpu-self-test off` skips the test"
     )]
     Required { feature: Feature, problem: String },
+    #[error(
+        "an option needs the GPU feature `{feature}`, which did not pass its check: {problem}. Remove the option \
+         (docs/gpu.md lists them), or check again with `--gpu-self-test on`"
+    )]
+    Forced { feature: Feature, problem: String },
 }
 
 /// The features that a node uses, and why.
@@ -142,21 +153,19 @@ impl Qualified {
         (self.on | checked.map(|(feature, _)| *feature).collect()).iter().map(status).collect()
     }
 
-    /// Fails if a feature without a fallback has a problem, and warns about any other problem.
+    /// Fails if a forced feature or one without a fallback has a problem, and warns about any other problem.
     fn report(&self) -> Result<(), Error> {
         for (&feature, verdict) in &self.verdicts {
             let Some(problem) = verdict.problem() else { continue };
-            let consequence = match (feature.fallback(), verdict) {
+            let fallback = match (feature.fallback(), verdict) {
                 (None, Verdict::Inconclusive(_)) => return Err(Error::Unusable(problem.into())),
                 (None, _) => return Err(Error::Required { feature, problem: problem.into() }),
-                (Some(_), _) if self.on.has(feature) => {
-                    "An option asks for it, so it is on and may give wrong results".into()
-                }
-                (Some(fallback), _) => format!("It is off, so {fallback}"),
+                (Some(_), _) if self.on.has(feature) => return Err(Error::Forced { feature, problem: problem.into() }),
+                (Some(fallback), _) => fallback,
             };
             tracing::warn!(
-                "the GPU feature `{feature}` did not pass its check: {problem}. {consequence}. `--gpu-self-test on` \
-                 checks again"
+                "the GPU feature `{feature}` did not pass its check: {problem}. It is off, so {fallback}. \
+                 `--gpu-self-test on` checks again"
             );
         }
         Ok(())
