@@ -215,6 +215,10 @@ class Load:
             was_hurt = any(other.hurt_until > sent - LONGEST_AVOIDANCE_S for other in self.nodes)
             must_borrow = len(prompt) + body["max_tokens"] > self.pool - (self.chats.reserve if self.chats else 0)
             is_unavailable = (was_hurt or self.swaps) and must_borrow and "memory_unavailable" in error
+            # A debtor may have counted a restarted creditor twice, and then misses that memory for good.
+            was_ever_hurt = any(other.hurt_until > self.journal.began for other in self.nodes)
+            exceeds_memory = len(prompt) + body["max_tokens"] > certain
+            is_unavailable = is_unavailable or (was_ever_hurt and exceeds_memory and "has failed or left" in error)
             # A stream is not continued with another adapter than it has begun with.
             hurt = [it.hurt_until > sent - RECOVERY_S for it in self.engines]
             has_no_runner = node.hurt_until > sent - RECOVERY_S or all(hurt) or (any(hurt) and len(adapters) > 1)

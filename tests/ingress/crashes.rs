@@ -133,3 +133,20 @@ fn a_client_disconnect_cancels_the_request_on_the_runner() {
     let generated = metrics.lines().find_map(|line| line.strip_prefix("generation_tokens_total ")).unwrap();
     assert!(generated.parse::<f64>().unwrap() < TOKENS as f64, "{generated}");
 }
+
+#[test]
+fn a_completion_that_needs_the_memory_of_a_lost_lender_is_an_error() {
+    let (dir, cluster) = (tempfile::tempdir().unwrap(), name());
+    model(dir.path());
+    let node = Node::start(dir.path(), &cluster, 64, None, &[]);
+    let body = |prompt: usize| json!({"prompt": vec![5; prompt], "max_tokens": 20, "ignore_eos": true});
+    let (_, alone) = node.post(&body(60));
+    assert!(alone["choices"][0]["finish_reason"] == "length" && alone["usage"]["completion_tokens"] != 20, "{alone}");
+    let lender = Node::serve(&cluster, Some(&node), &["--no-model", "--kv-memory", "16MiB"]);
+    until("the lender's memory", || node.post(&body(70)).0 == 200);
+    lender.signal(Signal::KILL);
+    until("the loss of the lender", || node.post(&body(70)).0 == 400);
+    let (status, reply) = node.post(&body(60));
+    assert_eq!((status, &reply["error"]["code"]), (503, &json!("memory_unavailable")), "{reply}");
+    assert_eq!(node.post(&body(10)).1["usage"]["completion_tokens"], 20);
+}

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub enum FinishReason {
     /// A stop token.
     Stop,
-    /// `max_tokens` or the model's length reached.
+    /// It has reached `max_tokens`, the model's length, or the end of the KV memory of an intact cluster.
     Length,
     /// A trainer's pause has ended it.
     Abort,
@@ -65,11 +65,19 @@ pub enum RequestError {
     /// Any other failure of the engine, such as that of a step.
     #[error("{0}")]
     Internal(String),
+    /// The completion has outgrown the KV memory that remains after a node was lost.
+    #[error("{0}")]
+    MemoryLost(String),
 }
 
 impl RequestError {
     pub fn node_ends(cause: impl std::fmt::Display) -> Self {
         Self::NodeEnds(format!("{cause}; this node ends: send the request again"))
+    }
+
+    pub fn memory_lost() -> Self {
+        let cause = "a node that could have held it has failed or left";
+        Self::MemoryLost(format!("KV memory is unavailable: the completion does not fit any more, because {cause}"))
     }
 
     /// True if the same request may succeed on another instance, or later.
@@ -86,6 +94,7 @@ impl RequestError {
         let (Self::TooLong(message)
         | Self::MemoryUnavailable(message)
         | Self::MemoryAway(message)
+        | Self::MemoryLost(message)
         | Self::Image(message)
         | Self::Behind(message)
         | Self::NodeEnds(message)

@@ -108,7 +108,7 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "server_error", message)
     }
 
-    /// 503: the request needs a creditor that is avoided or away at present.
+    /// 503: the request needs KV memory that is avoided, away or lost.
     fn unavailable(message: String) -> Self {
         Self {
             code: "memory_unavailable",
@@ -250,7 +250,9 @@ impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::TooLong(message) => Self { param: None, ..Self::too_long(message, "") },
-            RequestError::MemoryUnavailable(message) | RequestError::MemoryAway(message) => Self::unavailable(message),
+            RequestError::MemoryUnavailable(message)
+            | RequestError::MemoryAway(message)
+            | RequestError::MemoryLost(message) => Self::unavailable(message),
             RequestError::Image(message) => Self { code: "invalid_image", ..Self::invalid(message) },
             RequestError::Behind(message) => Self::not_ready(&message),
             RequestError::NodeEnds(message) => Self { code: "node_ends", ..Self::internal(message) },

@@ -345,12 +345,28 @@ fn a_request_that_has_lost_too_many_runners_names_the_loss_after_a_wait_for_memo
 }
 
 #[test]
-fn a_request_that_has_exhausted_the_memory_ends_with_length_if_its_other_node_goes() {
+fn a_request_that_has_exhausted_the_memory_fails_if_its_other_node_goes() {
     let mut ingress = Ingress::running(Some(1), &[5]);
     let [(B, offer)] = &offers(ingress.reply(A, 1, [Reply::Exhausted]))[..] else { panic!("it is not offered to B") };
     ingress.reply(B, offer.id.attempt, [Reply::Refused(Refusal::Engine(Rejected::MemoryAway("away".into())))]);
     ingress.nodes.holders.pop();
-    assert_eq!(ingress.wait(4 * TICK).last(), Some(&Action::Deliver(ID, Output::Finished(FinishReason::Length))));
+    assert_eq!(ingress.wait(4 * TICK).last(), Some(&Action::Fail(ID, Failure::Failed(RequestError::memory_lost()))));
+}
+
+#[test]
+fn a_request_that_fits_no_other_node_ends_with_length_only_if_nothing_has_failed() {
+    let lost = Action::Fail(ID, Failure::Failed(RequestError::memory_lost()));
+    for (end, expected) in [
+        (Reply::Exhausted, Action::Deliver(ID, Output::Finished(FinishReason::Length))),
+        (Reply::Output { position: 1, output: Output::Failed(RequestError::memory_lost()) }, lost.clone()),
+        (Reply::Output { position: 1, output: Output::Failed(RequestError::node_ends("")) }, lost.clone()),
+        (Reply::Leaving(Refusal::Engine(Rejected::Draining)), lost),
+    ] {
+        let mut ingress = Ingress::running(Some(1), &[5]);
+        let [(B, offer)] = &offers(ingress.reply(A, 1, [end]))[..] else { panic!("it is not offered to B") };
+        let too_long = Reply::Refused(Refusal::Engine(Rejected::TooLong { tokens: 102, limit: 50 }));
+        assert_eq!(ingress.reply(B, offer.id.attempt, [too_long]).last(), Some(&expected));
+    }
 }
 
 #[test]

@@ -211,14 +211,16 @@ impl Clients {
         cancelled
     }
 
-    /// Ends a request that has no memory for its next token. That is an error only if it has generated nothing, or if
-    /// the memory exists but cannot be used at present.
-    pub(super) fn out_of_memory(&mut self, seq: SeqId, error: RequestError) {
-        if self.by_seq.get(&seq).is_some_and(|client| client.generated > 0) && !error.is_temporary_lack_of_memory() {
+    /// Ends a request that has no memory for its next token. That is an error if it has generated nothing, if the memory
+    /// exists but cannot be used at present, or if the instance `has_lost_memory`.
+    pub(super) fn out_of_memory(&mut self, seq: SeqId, error: RequestError, has_lost_memory: bool) {
+        if self.by_seq.get(&seq).is_none_or(|client| client.generated == 0) || error.is_temporary_lack_of_memory() {
+            self.fail(seq, error);
+        } else if has_lost_memory {
+            self.fail(seq, RequestError::memory_lost());
+        } else {
             tracing::info!(seq, %error, "a completion ends because the KV memory is exhausted");
             self.finish(seq, FinishReason::Length);
-        } else {
-            self.fail(seq, error);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The state that the engine thread shares with its handles: request intake and statistics.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -24,6 +24,8 @@ pub(super) struct Shared {
     pub max_model_len: usize,
     /// The latest report of what creditors may lend.
     pub lendable: Mutex<Lendable>,
+    /// The highest `cap` of all those reports.
+    pub peak_lendable: AtomicUsize,
     /// If both are needed, `stats` is locked first.
     pub queue: Mutex<QueueLimit>,
     pub pool: Arc<KvPool>,
@@ -41,8 +43,21 @@ impl Shared {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn lock_lendable(&self) -> MutexGuard<'_, Lendable> {
+    fn lock_lendable(&self) -> MutexGuard<'_, Lendable> {
         self.lendable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn set_lendable(&self, lendable: &Lendable) {
+        self.peak_lendable.fetch_max(lendable.cap, Ordering::AcqRel);
+        self.lock_lendable().clone_from(lendable);
+    }
+
+    /// True if the instance could once hold a longer context than it can now, even with the memory that will come back.
+    pub fn has_lost_memory(&self) -> bool {
+        let (capacity, lendable) = (self.capacity(), self.lock_lendable());
+        let longest = |blocks| Capacity { lendable: Some(blocks), ..capacity }.tokens().min(self.max_model_len);
+        let avoided: usize = lendable.avoided.iter().map(|creditor| creditor.blocks).sum();
+        longest(lendable.cap + lendable.away + avoided) < longest(self.peak_lendable.load(Ordering::Acquire))
     }
 
     fn capacity(&self) -> Capacity {
@@ -74,7 +89,13 @@ impl Shared {
             return Err(Rejected::Draining);
         }
         let request = &submission.request;
-        self.check_fits(request.prompt.len() + request.resume.len() + 1, request.resume.is_empty())?;
+        let is_new = request.resume.is_empty();
+        match self.check_fits(request.prompt.len() + request.resume.len() + 1, is_new) {
+            Err(Rejected::TooLong { .. }) if !is_new && self.has_lost_memory() => {
+                return Err(Rejected::Unavailable(RequestError::memory_lost().to_string()));
+            }
+            checked => checked?,
+        }
         self.lock_queue().send(&self.inbox, submission, is_resumed)
     }
 }

@@ -119,6 +119,7 @@ impl<B: Backend> Engine<B> {
             draining: draining.clone(),
             max_model_len: config.max_model_len,
             lendable: Mutex::default(),
+            peak_lendable: Default::default(),
             queue: Mutex::new(QueueLimit::new(config.max_waiting)),
             pool: parts.tiers.main.clone(),
             local_groups,
@@ -260,7 +261,7 @@ impl<B: Backend> Engine<B> {
             Command::Slack(_) if !worker.properties.is_pooled => {}
             Command::Slack(latest) => {
                 let Some(slack) = latest.take() else { return };
-                worker.shared.lock_lendable().clone_from(&slack);
+                worker.shared.set_lendable(&slack);
                 iteration.scheduler.handle(Event::Lendable(slack));
             }
             Command::LeaseUntil { creditor, until } => worker.backend.own_mut().debtor.set_lease(creditor, until),

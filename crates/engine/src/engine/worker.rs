@@ -157,7 +157,7 @@ impl<B: Backend> Executor for Worker<B> {
                 }
                 Action::Ring(order) => self.transfers.execute(order),
                 Action::Scores { seq, first, scores } => self.clients.add_scores(seq, first, scores),
-                Action::Fail { seq, error } => self.clients.out_of_memory(seq, error),
+                Action::Fail { seq, error } => self.clients.out_of_memory(seq, error, self.shared.has_lost_memory()),
                 action => self.control.execute(action),
             }
         }

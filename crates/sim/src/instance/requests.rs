@@ -192,7 +192,7 @@ impl Clients {
         }
     }
 
-    /// As in a real engine, a lack of memory is an error only for a request without output.
+    /// As in a real engine that has lost no creditor, a lack of memory is an error only for a request without output.
     pub fn give_up(&mut self, seq: SeqId, error: RequestError, actions: &mut Vec<SimAction>) {
         let Some(running) = self.0.remove(&seq) else { return };
         let Running { request, prompt, generated, .. } = running;

@@ -204,9 +204,9 @@ impl World {
     fn failed(&mut self, index: usize, failure: &Failure) -> Result<(), Problem> {
         self.note(format_args!("request {index} has failed: {failure:?}"));
         match failure {
-            Failure::Failed(RequestError::MemoryUnavailable(_) | RequestError::MemoryAway(_)) => {
-                self.report.unavailable += 1
-            }
+            Failure::Failed(
+                RequestError::MemoryUnavailable(_) | RequestError::MemoryAway(_) | RequestError::MemoryLost(_),
+            ) => self.report.unavailable += 1,
             // The engine's own report has been checked.
             Failure::Failed(RequestError::TooLong(_)) => return self.ended_early(index),
             Failure::Refused(

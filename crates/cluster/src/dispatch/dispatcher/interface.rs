@@ -140,9 +140,21 @@ impl Failure {
         matches!(
             self,
             Self::Exhausted
-                | Self::Failed(RequestError::TooLong(_))
+                | Self::Failed(RequestError::TooLong(_) | RequestError::MemoryLost(_))
                 | Self::Refused(Refusal::Engine(Rejected::TooLong { .. }))
         )
+    }
+
+    /// True if the node might have held more of the request, had it and its creditors worked.
+    pub(super) fn is_fault(&self) -> bool {
+        match self {
+            Self::Failed(RequestError::TooLong(_)) => false,
+            Self::Failed(_) | Self::Leaving(_) | Self::Lost(_) => true,
+            Self::Refused(refusal) => {
+                matches!(refusal, Refusal::Engine(Rejected::Unavailable(_) | Rejected::MemoryAway(_)))
+            }
+            Self::Exhausted | Self::NoHolder => false,
+        }
     }
 
     pub fn is_memory_away(&self) -> bool {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use distkv_error::Problem;
 use distkv_kv::rblock::NodeId;
-use distkv_schedule::failure::{FinishReason, Rejected};
+use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::planted::{Bug, planted};
 
 pub use self::interface::{Action, Cluster, Event, Failure, Holder, Job, Loss, Move, Note, Payload, RequestId};
@@ -417,7 +417,7 @@ impl<R: Payload> Dispatcher<R> {
                 if request.job.pin.is_none() && !planted(Bug::NoPin) {
                     request.job.pin = request.stage.binding().and_then(|binding| binding.source);
                 }
-                request.search.progressed();
+                request.search.progressed(request.stage.binding().map(|binding| binding.node));
             }
             Output::Detail(_) if request.job.request.allows(&output) => {}
             Output::Finished(reason) if has_started && (is_complete || *reason != FinishReason::Length) => {
@@ -437,7 +437,10 @@ impl<R: Payload> Dispatcher<R> {
         let (request, is_local) = (self.requests.get_mut(&id).expect("the request exists"), node == self.own);
         // An error of the node's own engine or link is final, so a request that breaks engines does not go round the cluster.
         let is_final = match &failure {
-            Failure::Failed(error) => is_local && !failure.is_memory_away() || !error.may_retry(),
+            Failure::Failed(error) => {
+                let lacks_memory = failure.is_memory_away() || matches!(error, RequestError::MemoryLost(_));
+                is_local && !lacks_memory || !error.may_retry()
+            }
             Failure::Lost(_) => is_local,
             _ => false,
         };
@@ -519,10 +522,13 @@ impl<R: Payload> Dispatcher<R> {
     }
 
     /// Ends a request that is at no node.
-    fn give_up(&mut self, id: RequestId, failure: Failure) {
+    fn give_up(&mut self, id: RequestId, mut failure: Failure) {
         let request = self.requests.remove(&id).expect("the request exists");
         if failure.is_lack_of_memory() && !request.tokens.is_empty() {
-            return self.actions.push_back(Action::Deliver(id, Output::Finished(FinishReason::Length)));
+            if request.search.has_exhausted_all() {
+                return self.actions.push_back(Action::Deliver(id, Output::Finished(FinishReason::Length)));
+            }
+            failure = Failure::Failed(RequestError::memory_lost());
         }
         let was_interrupted = request.search.was_interrupted() || !request.tokens.is_empty();
         self.actions.extend(was_interrupted.then_some(Action::Note(Note::Abandoned)));

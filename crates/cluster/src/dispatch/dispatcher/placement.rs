@@ -1,6 +1,7 @@
 //! Chooses the node to which a request is offered, and decides when to stop looking.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
@@ -39,6 +40,8 @@ pub(super) struct Search {
     unfit: Vec<NodeId>,
     /// The nodes that have refused it since it was last queued, for a reason that may pass.
     refusing: Vec<NodeId>,
+    /// The nodes that have generated tokens for it or have had a fault, and have not reached the end of their memory since.
+    unexhausted: BTreeSet<NodeId>,
     /// How often a place in a queue has made it forget those.
     returns: u32,
     /// What its client gets if no node is left.
@@ -63,6 +66,11 @@ fn more_telling(earlier: Option<Failure>, later: Failure) -> Failure {
 impl Search {
     pub fn failed(&mut self, node: NodeId, failure: Failure, was_accepted: bool) {
         use Refusal::*;
+        if failure.is_fault() {
+            self.unexhausted.insert(node);
+        } else if failure.is_lack_of_memory() {
+            self.unexhausted.remove(&node);
+        }
         if failure.is_memory_away() {
             self.refusing.push(node);
             return self.note(failure);
@@ -105,10 +113,16 @@ impl Search {
         (self.failure, self.waits_since, self.returns) = (None, None, 0);
     }
 
-    pub fn progressed(&mut self) {
+    pub fn progressed(&mut self, runner: Option<NodeId>) {
+        self.unexhausted.extend(runner);
         (self.losses, self.too_long, self.is_hopeless) = (0, 0, false);
         // It has outgrown what was too little elsewhere.
         self.lasting.take_if(|failure| failure.is_lack_of_memory());
+    }
+
+    /// False if a node that might have continued the request has failed or gone.
+    pub fn has_exhausted_all(&self) -> bool {
+        self.unexhausted.is_empty()
     }
 
     pub fn was_interrupted(&self) -> bool {
