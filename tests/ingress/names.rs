@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::cluster::{Node, until};
 use super::swaps::{Case, EXACT, complete, listed, loads, logprobs, request, status};
 use crate::adapters::{LLAMA, assert_error, path};
+use crate::parallel::assert_close;
 
 fn adapter(name: &str) -> Value {
     json!({"lora_name": name, "lora_path": path(LLAMA, "a")})
@@ -123,6 +124,37 @@ fn other_weights_under_the_same_name_are_reported_and_never_continue_a_stream() 
     assert!(stream.seen().end.unwrap().is_err() && new.requests("taken_in") == 0);
     until("the conflict to end", || front.cluster()["name_conflicts"] == json!([]));
     complete(&front, "chat");
+}
+
+#[test]
+fn checkpoints_whose_directories_have_the_same_name_are_selected_by_their_paths() {
+    let case = Case::new();
+    let paths = ["1/final", "2/final"].map(|name| {
+        case.write(name, json!({}));
+        case.path(name)
+    });
+    let first = Node::start(paths[0].as_ref(), &case.1, 1024, None, &[]);
+    let second = Node::start(paths[1].as_ref(), &case.1, 1024, Some(&first), &[]);
+    let front = case.front(&first, &format!("{}* {}*", paths[0], paths[1]));
+    assert_error(front.post(&request("final", 1)), 400, "different checkpoints");
+    assert_error(front.post(&json!({"prompt": "Hello"})), 400, "different checkpoints");
+    for (node, path) in [&first, &second].into_iter().zip(&paths) {
+        assert_close(&logprobs(&front, path), &logprobs(node, "final"), path);
+    }
+}
+
+#[test]
+fn a_batch_invariant_node_forwards_only_to_nodes_with_that_option() {
+    let case = Case::new();
+    let plain = case.node("ab", None, &[]);
+    let swapping = case.node("ca", Some(&plain), &["--batch-invariant"]);
+    let front = Node::serve(&case.1, Some(&plain), &["--no-model", "--kv-memory", "1MiB", "--batch-invariant"]);
+    for node in [&swapping, &front] {
+        until("the list", || listed(node).matches(' ').count() == 2);
+        complete(node, "a");
+        assert_error(node.post(&request("b", 1)), 503, "--batch-invariant");
+    }
+    assert_eq!(plain.requests("taken_in"), 0);
 }
 
 #[test]

@@ -183,8 +183,15 @@ impl Mesh {
         let (directory, mesh) = (Directory::new(InstanceId(id)), self.clone());
         self.change(|members| members.directories.push(directory.clone()));
         let publish = Box::new(move |listing| mesh.change(|members| _ = members.listings.insert(id, listing)));
-        let member =
-            Member { directory, key: KEY, trusts_peers: true, takes_links: true, places_locally: false, publish };
+        let member = Member {
+            directory,
+            key: KEY,
+            trusts_peers: true,
+            takes_links: true,
+            places_locally: false,
+            is_batch_invariant: false,
+            publish,
+        };
         let server = Server::with(configure(toy::state_in(member, Some(model), None, AtomicBool::new(true).into())));
         until("the listing", || self.0.lock().unwrap().listings.contains_key(&id));
         self.change(|members| members.addresses.insert(id, server.address));

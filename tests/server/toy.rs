@@ -264,7 +264,15 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
         return ServerState::new(member, residence, Vec::new(), monitor, ready);
     };
     let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
-    let own = OwnModel { names, root, adapters, routes, reuses_prefixes: true };
+    let own = OwnModel {
+        names,
+        default_name: None,
+        root,
+        adapters,
+        routes,
+        reuses_prefixes: true,
+        is_batch_invariant: false,
+    };
     let packed = Packed { outline: Outline { max_len, ..Outline::default() }, ..Packed::default() };
     let settings = Settings {
         max_len,
@@ -284,6 +292,7 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
         model: 0,
         engine,
         identity: ModelIdentity {
+            checkpoint: Default::default(),
             weights: WEIGHTS,
             source: WEIGHTS,
             fingerprint: WEIGHTS,

@@ -36,6 +36,7 @@ pub struct Settings<'a> {
     pub can_sleep: bool,
     /// The requests for the node's own models run only here.
     pub places_locally: bool,
+    pub is_batch_invariant: bool,
     /// The user has said where the HTTP server listens.
     pub has_http_address: bool,
     pub origins: &'a [String],

@@ -267,6 +267,7 @@ fn member(settings: &Settings, node: &Node, config: &NodeConfig) -> Member {
         trusts_peers: config.trusts_peers(),
         takes_links: config.peers.is_some(),
         places_locally: settings.places_locally,
+        is_batch_invariant: settings.is_batch_invariant,
         publish: Box::new(move |row| publishing.publish_listing(row)),
     }
 }

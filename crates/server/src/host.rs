@@ -20,6 +20,8 @@ use crate::updates::{Setup, UpdateRoutes};
 pub struct OwnModel {
     /// The served name, which responses use, and then the aliases.
     pub names: Vec<String>,
+    /// The one of `names` that comes from the model's files, unless the operator has chosen it too.
+    pub default_name: Option<String>,
     /// The path that the model is loaded from.
     pub root: String,
     /// The names and paths of the adapters that are loaded with it.
@@ -27,6 +29,7 @@ pub struct OwnModel {
     pub routes: UpdateRoutes,
     /// A request may use the KV that others have cached.
     pub reuses_prefixes: bool,
+    pub is_batch_invariant: bool,
 }
 
 pub(crate) struct Host {
@@ -229,9 +232,11 @@ impl Host {
         let listed = |latest @ Latest { id, own: model, .. }: &Latest| ListedModel {
             id: *id,
             names: model.names.clone(),
+            default_name: model.default_name.clone(),
             root: model.root.clone(),
             outline: latest.packed.outline,
             reuses_prefixes: model.reuses_prefixes,
+            is_batch_invariant: model.is_batch_invariant,
             takes_adapters: model.routes.takes_adapters,
             adapters: ListedAdapter::all_of(&latest.state(), &model.adapters),
             kept: latest.keeper.digests(),

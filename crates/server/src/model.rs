@@ -1,5 +1,6 @@
 //! Resolves the name in a request, once, to all that its handler and its dispatcher need.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
@@ -43,6 +44,8 @@ pub(crate) struct Model {
     pub metrics: Weak<Metrics>,
     /// This node or one of the model's gives each API key its own cache.
     pub isolates_keys: bool,
+    /// This node has `--batch-invariant` for it, so only nodes with that option may run the request.
+    pub is_batch_invariant: bool,
     /// With `pin`: keeps the adapter, whatever becomes of its name.
     _adapter: Option<Arc<Adapter>>,
 }
@@ -75,6 +78,9 @@ impl Model {
     /// Without a name, it is the first model that this node lists.
     pub async fn named(state: &Arc<ServerState>, name: Option<&str>) -> Result<Arc<Self>, ApiError> {
         let (table, target) = resolve(state, name).await?;
+        if let Some(paths) = table.ambiguity(&target) {
+            return Err(ambiguous_model(name.unwrap_or(target.site.name()), paths));
+        }
         let target = table.draw(target, rand::random(), |site, node| catalog::is_loaded(state, site, node));
         let own = table
             .holders(&target)
@@ -98,7 +104,16 @@ impl Model {
         let Description { text, settings } = describe(state, &target.site).await?;
         let is_isolated = |site: &Site| site.group.listing.isolates_keys;
         let isolates_keys = state.api_keys.separates_caches() || table.holders(&target).any(is_isolated);
-        let name = target.adapter.as_ref().map_or(target.site.name(), |adapter| &adapter.name).to_owned();
+        let name = match &target.adapter {
+            Some(adapter) => adapter.name.clone(),
+            None if table.stand_ins(&target.site).is_some() => target.site.root.clone(),
+            None => target.site.name().to_owned(),
+        };
+        let mut own_sites = table.sites().take_while(|site| site.group.is_own);
+        let is_batch_invariant = match target.site.group.is_own {
+            true => target.site.is_batch_invariant,
+            false => state.member.is_batch_invariant && own_sites.all(|site| site.is_batch_invariant),
+        };
         Ok(Arc::new(Self {
             name,
             text,
@@ -109,6 +124,7 @@ impl Model {
             updates,
             metrics,
             isolates_keys,
+            is_batch_invariant,
             _adapter: adapter,
         }))
     }
@@ -182,6 +198,15 @@ pub(crate) async fn describe(state: &Arc<ServerState>, site: &Site) -> Result<De
         Err(error)
     };
     state.library.get(hash, fetch).await
+}
+
+fn ambiguous_model(name: &str, paths: BTreeSet<&str>) -> ApiError {
+    let paths = Vec::from_iter(paths.into_iter().take(LISTED)).join("`, `");
+    let message = format!(
+        "`{name}` stands for different checkpoints, at `{paths}`; select one by a path that only it has, or start their \
+         nodes with --served-model-name"
+    );
+    ApiError { code: "model_ambiguous", ..ApiError::field("model", message) }
 }
 
 /// The error for a name that the `table` lacks.

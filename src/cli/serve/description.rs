@@ -14,11 +14,15 @@ pub fn own_model(args: &Args, files: &ModelFiles) -> Result<OwnModel> {
         names.extend((!names.contains(&name)).then_some(name));
     }
     Ok(OwnModel {
+        default_name: (!args.served_model_name.contains(&files.name))
+            .then(|| files.name.clone())
+            .filter(|it| names.contains(it)),
         names,
         root: args.model.path().context("no model was given")?.display().to_string(),
         adapters: args.updates.modules().filter(|_| files.encoder.is_none()).collect(),
         routes: if files.encoder.is_some() { Default::default() } else { updates::routes(args)? },
         reuses_prefixes: !args.vllm.no_enable_prefix_caching && files.encoder.is_none(),
+        is_batch_invariant: args.engine.batch_invariant,
     })
 }
 

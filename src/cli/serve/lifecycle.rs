@@ -52,6 +52,7 @@ impl Options for Args {
             is_fixed: !self.can_unload(),
             can_sleep: self.residency.enable_sleep_mode,
             places_locally: self.place == Placement::Local,
+            is_batch_invariant: self.engine.batch_invariant,
             has_http_address: self.http.address.is_some(),
             origins: &self.clients.allow_origin,
             min_members: self.min_members,

@@ -50,6 +50,7 @@ impl Instance {
         (model.progress)(model.weights.total_bytes());
         let fingerprint = identity::fingerprint(&model, hash);
         let [weights, source] = identity::source(&model, hash, None);
+        let checkpoint = identity::checkpoint(&model, hash);
 
         let (instance, (creditors, host_creditors, cache)) = (node.next_instance(), Default::default());
         let cleared_at = node.view().cleared_at();
@@ -68,8 +69,15 @@ impl Instance {
         let engine = EncoderConfig { limits: encoder.limits, max_len, max_waiting };
         let running = EncoderEngine::start(engine, encoder.model, encode)?;
         let instance = assembly.finish(config, Some(running), cache, Vec::new(), Arc::default(), describe)?;
-        let identity =
-            Some(ModelIdentity { weights, source, fingerprint, blocks: fingerprint, has_head: false, sizes: SIZES });
+        let identity = Some(ModelIdentity {
+            checkpoint,
+            weights,
+            source,
+            fingerprint,
+            blocks: fingerprint,
+            has_head: false,
+            sizes: SIZES,
+        });
         let model = ModelInfo { fingerprint: Some(fingerprint), identity, ..ModelInfo::default() };
         Ok(Self { model, ..instance })
     }

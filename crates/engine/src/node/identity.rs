@@ -7,8 +7,8 @@ use distkv_kv::rblock::{InstanceId, KvDtype, NodeId};
 use distkv_model::fingerprint::hash_config;
 use distkv_model::load::ScoreHead;
 
-use super::ModelParts;
 use super::device::DeviceName;
+use super::{CheckpointId, ModelParts};
 
 /// The last release that changed the bits of `--batch-invariant`. KV that was rounded differently would break that mode's
 /// promise of bitwise equal output, so raise this when `tests/invariant_bits.rs` needs new values, or when a GPU kernel
@@ -53,10 +53,18 @@ pub(super) fn source(model: &ModelParts, hash: [u8; 32], trained: Option<u64>) -
         Some(group) => blake3::derive_key("distkv trained weights v1", &group.to_le_bytes()),
         None => blake3::derive_key("distkv checkpoint v1", &[hash_config(&model.config), hash].concat()),
     };
-    let with_head =
-        |head: &Arc<ScoreHead>| blake3::derive_key("distkv classifier v1", &[weights, head.hash()].concat());
-    let weights = model.score_head.as_ref().map_or(weights, with_head);
+    let weights = with_score_head(model, weights);
     [weights, if model.batch_invariant { fingerprint(model, weights) } else { weights }]
+}
+
+/// For a model whose tensors have this `hash`.
+pub(super) fn checkpoint(model: &ModelParts, hash: [u8; 32]) -> CheckpointId {
+    CheckpointId { hash: with_score_head(model, hash), covers_head: model.config.has_head() }
+}
+
+fn with_score_head(model: &ModelParts, hash: [u8; 32]) -> [u8; 32] {
+    let with_head = |head: &Arc<ScoreHead>| blake3::derive_key("distkv classifier v1", &[hash, head.hash()].concat());
+    model.score_head.as_ref().map_or(hash, with_head)
 }
 
 /// What block names are derived from: the model's fingerprint, and the

@@ -48,7 +48,7 @@ pub use config::{ApiKeys, HostTierConfig, Job, NodeConfig, Trust, Tuning};
 pub use encoder::EncoderParts;
 pub use member::Node;
 pub use model_parts::{GpuSettings, MemorySettings, ModelParts};
-pub use running::{Instance, ModelIdentity};
+pub use running::{CheckpointId, Instance, ModelIdentity};
 pub use start::NodeError;
 pub use status::{ControlMetrics, Observed, RankMetrics, cluster_json};
 pub use unload::{NotReleased, Retained, await_release};

@@ -49,6 +49,7 @@ pub struct Instance {
 /// What decides whether two instances may continue each other's requests, and use each other's blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelIdentity {
+    pub checkpoint: CheckpointId,
     /// The hash of the configuration and the weights. It is the same on all devices and for all KV types. Weights that a
     /// trainer can replace are identified by their update group instead.
     pub weights: [u8; 32],
@@ -61,6 +62,14 @@ pub struct ModelIdentity {
     /// Its prediction head stores KV, so a block's name [covers the next token](distkv_kv::name::Chain::with_head).
     pub has_head: bool,
     pub sizes: Sizes,
+}
+
+/// Identifies the tensors that an instance has started with. Unlike the other hashes, it does not depend on the device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointId {
+    pub hash: [u8; 32],
+    /// The hash covers a prediction head, so it differs from that of the same files without the head.
+    pub covers_head: bool,
 }
 
 /// What an instance tells of its model; empty on a lender.

@@ -236,7 +236,8 @@ impl Instance {
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }
-        let identity = Some(ModelIdentity { weights, source, fingerprint, blocks: block_fingerprint, has_head, sizes });
+        let (checkpoint, blocks) = (super::identity::checkpoint(&model, weights_hash), block_fingerprint);
+        let identity = Some(ModelIdentity { checkpoint, weights, source, fingerprint, blocks, has_head, sizes });
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = debtor_config(config, &device, &transformer, &model, instance, assembly.link.leases.clone())?;
         let transports = config.open_transports(config.fabric, None)?;

@@ -37,10 +37,13 @@ pub struct ListedModel {
     /// The served name, and then the aliases.
     #[serde(deserialize_with = "at_most::<MAX_NAMES, _, _>")]
     pub names: Vec<String>,
+    /// See [`OwnModel::default_name`](crate::OwnModel::default_name).
+    pub default_name: Option<String>,
     /// The path that it is loaded from.
     pub root: String,
     pub outline: Outline,
     pub reuses_prefixes: bool,
+    pub is_batch_invariant: bool,
     pub takes_adapters: bool,
     #[serde(deserialize_with = "at_most::<MAX_NAMES, _, _>")]
     pub adapters: Vec<ListedAdapter>,

@@ -40,6 +40,20 @@ impl Site {
         Some(self.facts?.identity.weights)
     }
 
+    /// False for a path, and for the name of the model's files. Unrelated checkpoints share those by accident.
+    fn has_chosen(&self, name: &str) -> bool {
+        self.default_name.as_deref() != Some(name) && normalized(&self.root) != normalized(name)
+    }
+
+    /// `None` if that cannot be told, as before both nodes have loaded the model.
+    fn has_checkpoint_of(&self, other: &Self) -> Option<bool> {
+        let (own, other) = (self.facts?, other.facts?);
+        // A trainer's update replaces the checkpoints that its instances have started with.
+        let is_updated = own.identity.weights == other.identity.weights && own.variant.or(other.variant).is_some();
+        let [own, other] = [own, other].map(|facts| facts.identity.checkpoint);
+        (own.covers_head == other.covers_head).then_some(is_updated || own == other)
+    }
+
     /// The least of several describes a name: this node's own, or else the same one at every node.
     fn preference(&self) -> impl Ord {
         (!self.group.is_own, self.name(), Reverse(self.outline.max_len), self.outline.hash)
@@ -62,6 +76,8 @@ pub(crate) struct Target {
     /// Its description applies.
     pub site: Site,
     pub adapter: Option<AdapterTarget>,
+    /// The operators of all its nodes have chosen the name, so it may stand for several checkpoints.
+    is_chosen: bool,
 }
 
 #[derive(Clone)]
@@ -88,6 +104,8 @@ impl Target {
             None if site.takes_adapters && !groups.is_empty() => true,
             _ => site.adapters.iter().any(|it| it.name == *name && it.path.is_some()),
         };
+        let has_path = || normalized(&site.root) == normalized(&self.site.root);
+        let is_same = is_same && (self.is_chosen || site.has_checkpoint_of(&self.site).unwrap_or_else(has_path));
         is_same && site.outline.vocabulary == self.site.outline.vocabulary && self.adapter.as_ref().is_none_or(has)
     }
 }
@@ -168,20 +186,43 @@ impl Table {
         let Some(name) = name else { return self.resolve(Some(self.models().next()?.name())) };
         let keys = [(Kind::Served, name.into()), (Kind::Alias, name.into()), (Kind::Path, normalized(name))];
         if let Some((key, sites)) = keys.iter().find_map(|key| self.names.get_key_value(key)) {
-            let site = sites.iter().min_by_key(|site| site.preference())?.clone();
-            return Some(Target { key: key.clone(), site, adapter: None });
+            let is_chosen = self.is_chosen(key);
+            // Once a checkpoint has been loaded under a default name, no other one is.
+            let is_unknown = |site: &Site| !is_chosen && !site.group.is_own && site.facts.is_none();
+            let site = sites.iter().min_by_key(|site| (is_unknown(site), site.preference()))?.clone();
+            return Some(Target { key: key.clone(), site, adapter: None, is_chosen });
         }
         let (site, listed) = self.adapter(name).min_by_key(|(site, _)| site.preference())?;
         let groups = self.adapter(name).filter(|(other, _)| other.id == site.id).filter_map(|(other, _)| other.group());
         let adapter = AdapterTarget { name: name.into(), id: listed.loaded.map(|it| it.0), groups: groups.collect() };
-        Some(Target { key: (Kind::Served, site.name().into()), site: site.clone(), adapter: Some(adapter) })
+        let key = (Kind::Served, site.name().into());
+        Some(Target { is_chosen: self.is_chosen(&key), key, site: site.clone(), adapter: Some(adapter) })
+    }
+
+    fn is_chosen(&self, key: &(Kind, String)) -> bool {
+        self.names.get(key).into_iter().flatten().all(|site| site.has_chosen(&key.1))
+    }
+
+    /// The paths of a name's checkpoints, if they are known to differ and nobody has chosen that name for them. No request
+    /// may then use it, except at a node that has one of the checkpoints and so means its own.
+    pub fn ambiguity(&self, target: &Target) -> Option<BTreeSet<&str>> {
+        let is_settled = target.is_chosen || target.site.group.is_own || target.adapter.is_some();
+        let sites = self.names.get(&target.key).filter(|_| !is_settled)?;
+        let differs = |site: &Site| site.has_checkpoint_of(&target.site) == Some(false);
+        sites.iter().any(differs).then(|| sites.iter().map(|site| site.root.as_str()).collect())
+    }
+
+    /// The paths that stand in for a site's served name, if that is [ambiguous](Self::ambiguity).
+    pub fn stand_ins(&self, site: &Site) -> Option<BTreeSet<&str>> {
+        self.ambiguity(&self.resolve(Some(site.name()))?)
     }
 
     /// Nodes may serve one name with different tokenizers or templates. The random `draw` then picks a node that has the
     /// model loaded, and the request uses a description that fits that node, so every such node gets requests.
     pub fn draw(&self, target: Target, draw: u32, is_loaded: impl Fn(&Site, NodeId) -> bool) -> Target {
         let sites = || self.names.get(&target.key).into_iter().flatten().filter(|site| site.id == target.site.id);
-        if target.adapter.is_some() || target.site.group.is_own || sites().all(|site| target.is_at(site)) {
+        let is_settled = target.adapter.is_some() || target.site.group.is_own || !target.is_chosen;
+        if is_settled || sites().all(|site| target.is_at(site)) {
             return target;
         }
         let nodes = sites().flat_map(|site| site.group.nodes.iter().map(move |node| (site, *node)));

@@ -1,7 +1,7 @@
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::residency_row::ModelId;
 use distkv_cluster::updates::state::Order;
-use distkv_engine::node::ModelIdentity;
+use distkv_engine::node::{CheckpointId, ModelIdentity};
 
 use super::*;
 use crate::catalog::Facts;
@@ -11,15 +11,25 @@ use crate::description::Outline;
 fn model(names: &[&str], root: &str, weights: u8) -> ListedModel {
     let sizes = Sizes { block_tokens: 16, layers: 1, token_bytes: 1, query_bytes: 1, top_k: None };
     let hash = [weights; 32];
-    let identity =
-        ModelIdentity { weights: hash, source: hash, fingerprint: hash, blocks: hash, has_head: false, sizes };
+    let checkpoint = CheckpointId { hash, covers_head: false };
+    let identity = ModelIdentity {
+        checkpoint,
+        weights: hash,
+        source: hash,
+        fingerprint: hash,
+        blocks: hash,
+        has_head: false,
+        sizes,
+    };
     ListedModel {
         kept: Vec::new(),
         id: ModelId::of(&[0; 32], names[0]),
         names: names.iter().map(ToString::to_string).collect(),
+        default_name: None,
         root: root.into(),
         outline: Outline::default(),
         reuses_prefixes: true,
+        is_batch_invariant: false,
         takes_adapters: true,
         adapters: Vec::new(),
         facts: (weights > 0).then_some(Facts { identity, variant: None, tower: None, group: Some(weights.into()) }),
@@ -131,4 +141,38 @@ fn a_fixed_model_has_replicas_under_other_names_and_comes_first() {
     assert_eq!(Vec::from_iter(table.replicas.iter().map(|site| site.name())), ["b"]);
     assert_eq!(Vec::from_iter(table.models().map(|site| site.name().to_owned())), ["z", "a", "b"]);
     assert_eq!(table.resolve(None).unwrap().site.name(), "z");
+}
+
+/// A node whose model is named after its directory.
+fn unnamed(root: &str, weights: u8) -> Vec<ListedModel> {
+    vec![ListedModel { default_name: Some("final".into()), ..model(&["final"], root, weights) }]
+}
+
+fn is_ambiguous(table: &Table, name: &str) -> bool {
+    table.ambiguity(&table.resolve(Some(name)).unwrap()).is_some()
+}
+
+#[test]
+fn a_name_that_nobody_has_chosen_selects_one_checkpoint_or_none() {
+    let front = table(vec![vec![], unnamed("1/final", 1), unnamed("2/final", 2), unnamed("2/final", 3)]);
+    assert_eq!(["final", "1/final", "2/final"].map(|name| is_ambiguous(&front, name)), [true, false, true]);
+    let holder = table(vec![unnamed("1/final", 1), unnamed("2/final", 2), unnamed("copy/final", 1)]);
+    assert_eq!((is_ambiguous(&holder, "final"), resolved(&holder, "final")), (false, at("final", &[0, 2])));
+    // Only its path tells what a model is that has never been loaded.
+    let cold = table(vec![vec![], unnamed("2/final", 0), unnamed("1/final", 1), unnamed("1/final/", 0)]);
+    assert_eq!((is_ambiguous(&cold, "final"), resolved(&cold, "final")), (false, at("final", &[2, 3])));
+}
+
+#[test]
+fn the_instances_of_a_trainer_have_one_checkpoint_after_its_first_update() {
+    let trained = |checkpoint, variant| {
+        let mut node = unnamed("final", 1);
+        let facts = node[0].facts.as_mut().unwrap();
+        (facts.identity.checkpoint.hash, facts.variant) = ([checkpoint; 32], variant);
+        node
+    };
+    for variant in [None, Some([9; 32])] {
+        let table = table(vec![vec![], trained(1, variant), trained(2, None)]);
+        assert_eq!(is_ambiguous(&table, "final"), variant.is_none());
+    }
 }

@@ -54,9 +54,10 @@ pub(crate) async fn entries(state: &Arc<ServerState>) -> Vec<Value> {
         loaded.extend(site.group.nodes.iter().any(|node| is_loaded(state, &site, *node)).then_some(site.id));
         aliases.extend(site.names[1..].iter().cloned());
     }
+    let usable = |name: &str| table.resolve(Some(name)).filter(|target| table.ambiguity(target).is_none());
     let (mut seen, mut further) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
     for name in aliases.iter().map(String::as_str).chain(table.adapter_names()).filter(|name| seen.insert(*name)) {
-        let Some(target) = table.resolve(Some(name)) else { continue };
+        let Some(target) = usable(name) else { continue };
         let (site, is_loaded) = (&target.site, loaded.contains(&target.site.id));
         let listed = match (target.kind(), site.adapters.iter().find(|adapter| adapter.name == name)) {
             (Some(Kind::Alias), _) => entry(site, name, &site.root, None, is_loaded),
@@ -71,8 +72,13 @@ pub(crate) async fn entries(state: &Arc<ServerState>) -> Vec<Value> {
         further.entry(site.id).or_default().push(listed);
     }
     let entries = |site: Site| {
-        let own = entry(&site, site.name(), &site.root, None, loaded.contains(&site.id));
-        [own].into_iter().chain(further.remove(&site.id).unwrap_or_default())
+        let is_loaded = loaded.contains(&site.id);
+        let by_path = |path| Some(entry(&usable(path)?.site, path, path, None, is_loaded));
+        let own = match table.stand_ins(&site) {
+            Some(paths) => paths.into_iter().filter_map(by_path).collect(),
+            None => vec![entry(&site, site.name(), &site.root, None, is_loaded)],
+        };
+        own.into_iter().chain(further.remove(&site.id).unwrap_or_default())
     };
     table.models().flat_map(entries).collect()
 }
@@ -101,7 +107,7 @@ pub(super) fn log_conflicts(
         let hashes = Vec::from_iter(conflict.keys().copied());
         if logged.get(name) != Some(&hashes) {
             let weights = conflict_json(state, &conflict);
-            tracing::warn!(name, %weights, "different weights share a name, so a request for it may get either");
+            tracing::warn!(name, %weights, "different weights share a name; --served-model-name gives each its own");
         }
         (name.to_owned(), hashes)
     };

@@ -210,6 +210,9 @@ impl Choice {
             Failure::Failed(error) => return error.into(),
             Failure::Exhausted => return engine::RequestError::TooLong(NO_MEMORY.into()).into(),
             Failure::Lost(loss) => return ApiError::model_lost(&loss),
+            Failure::NoHolder if self.model.is_batch_invariant && self.source.is_none() => {
+                return ApiError::model_unavailable(NO_INVARIANT_RUNNER);
+            }
             Failure::NoHolder => Refusal::OtherModel,
         };
         match refusal {
@@ -226,6 +229,7 @@ impl Choice {
 }
 
 const NO_MEMORY: &str = "prompt is too long for the cluster's KV memory";
+const NO_INVARIANT_RUNNER: &str = "this node has --batch-invariant, and no node with that option can run the request";
 
 impl Drop for Choice {
     fn drop(&mut self) {

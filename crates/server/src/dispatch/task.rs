@@ -106,7 +106,7 @@ impl Cluster<Task> for ServerState {
         let least = if context == model.max_len { context.min(work.prompt.len() + 1) } else { context };
         let fits = |site: &&Site| {
             let takes_it = least <= site.outline.max_len && (work.images.is_empty() || site.outline.takes_images);
-            takes_it && (site.group.is_own || !stays)
+            takes_it && (site.group.is_own || !stays) && (site.is_batch_invariant || !model.is_batch_invariant)
         };
         let mut holders = Vec::new();
         let mut add = |site: &Site, is_wanted: &dyn Fn(NodeId) -> bool| {

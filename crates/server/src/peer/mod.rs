@@ -39,6 +39,8 @@ pub struct Member {
     pub takes_links: bool,
     /// The requests for its own models run only here.
     pub places_locally: bool,
+    /// The node has `--batch-invariant`. In a list, each model has its own setting too.
+    pub is_batch_invariant: bool,
     /// Changes its row.
     pub publish: Box<dyn Fn(ListingRow) + Send + Sync>,
 }
@@ -47,7 +49,15 @@ impl Default for Member {
     /// A server without a cluster.
     fn default() -> Self {
         let (directory, key) = (Directory::new(InstanceId::from_bits(rand::random())), rand::random());
-        Self { directory, key, trusts_peers: true, takes_links: false, places_locally: false, publish: Box::new(drop) }
+        Self {
+            directory,
+            key,
+            trusts_peers: true,
+            takes_links: false,
+            places_locally: false,
+            is_batch_invariant: false,
+            publish: Box::new(drop),
+        }
     }
 }
 
