@@ -9,7 +9,6 @@ import io
 import json
 import numbers
 import os
-import secrets
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -70,8 +69,6 @@ def sampling(params: SamplingParams, route: str, default_seed: int | None) -> di
     fields = given(**vars(dataclasses.replace(params, seed=default_seed if params.seed in (None, -1) else params.seed)))
     for name in ("detokenize", "spaces_between_special_tokens", "flat_logprobs"):
         del fields[name]
-    if fields.pop("skip_reading_prefix_cache", False):
-        fields["cache_salt"] = secrets.token_hex(16)
     if params.structured_outputs:
         fields["structured_outputs"] = given(**vars(params.structured_outputs))
     if params.logit_bias:

@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use half::{bf16, f16};
 use serde_json::{Value, json};
 
 use super::{HIDDEN, POSITIONS, assert_close, assert_refused, numbers, post, serve_bert};
@@ -61,6 +64,8 @@ fn an_embedding_model_truncates_on_request_and_scores_by_cosine() {
         ("truncation_side", json!("middle")),
         ("padding", json!("max_length")),
         ("prompt_name", json!("query")),
+        ("embd_normalize", json!(1)),
+        ("messages", json!([{"role": "user", "content": "b"}])),
     ] {
         assert_refused(&node, "/v1/embeddings", json!({"input": "a", field: value}), field);
     }
@@ -72,7 +77,30 @@ fn an_embedding_model_truncates_on_request_and_scores_by_cosine() {
     let length = raw.iter().map(|x| x * x).sum::<f64>().sqrt();
     assert!(raw.len() == HIDDEN && length > 2.0);
     assert_close(&Vec::from_iter(raw.iter().map(|x| x / length)), &query);
+    assert_close(&embed(&node, json!("mills"), json!({"normalize": false})), &raw);
     assert_refused(&node, "/classify", json!({"input": "a"}), "use /v1/embeddings");
+}
+
+#[test]
+fn an_embedding_has_the_requested_encoding_and_may_be_of_a_conversation() {
+    let (node, _folder) = serve_bert(&[], &["--chat-template", "{{ messages[0].content }}"]);
+    let vector = embed(&node, json!("mills"), json!({}));
+    let body = |dtype: &str, endianness: &str| json!({"input": "mills", "encoding_format": "base64", "embed_dtype": dtype, "endianness": endianness});
+    let first = vector[0] as f32;
+    for (dtype, endianness, expected) in [
+        ("float32", "big", &first.to_be_bytes()[..]),
+        ("float16", "little", &f16::from_f32(first).to_le_bytes()[..]),
+        ("bfloat16", "big", &bf16::from_f32(first).to_be_bytes()[..]),
+    ] {
+        let response = post(&node, "/v1/embeddings", body(dtype, endianness));
+        let bytes = STANDARD.decode(response["data"][0]["embedding"].as_str().unwrap()).unwrap();
+        assert!(bytes.len() == HIDDEN * expected.len() && bytes.starts_with(expected), "{dtype}");
+    }
+    assert_refused(&node, "/v1/embeddings", body("fp8_e4m3", "native"), "embed_dtype");
+    for field in ["input", "messages"] {
+        let chat = json!({field: [{"role": "user", "content": "mills"}], "add_special_tokens": true});
+        assert_close(&numbers(&post(&node, "/v1/embeddings", chat)["data"], "embedding"), &vector);
+    }
 }
 
 #[test]

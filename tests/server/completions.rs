@@ -51,7 +51,7 @@ fn every_sampling_field_reaches_the_engine() {
     let (server, requests) = recording("x");
     let body = json!({
         "prompt": [104, 105], "max_tokens": 7, "temperature": 0.5, "top_p": 0.25, "top_k": 4, "min_p": 0.125,
-        "seed": -1, "repetition_penalty": 1.5, "presence_penalty": 0.75, "frequency_penalty": -0.5,
+        "seed": -2, "repetition_penalty": 1.5, "presence_penalty": 0.75, "frequency_penalty": -0.5,
         "logit_bias": {"65": 2, "66": -1.5}, "ignore_eos": true, "stop_token_ids": [10], "nonsense": {"is": "ignored"},
         "user": null,
     });
@@ -63,7 +63,7 @@ fn every_sampling_field_reaches_the_engine() {
     let s = request.sampling;
     assert_eq!((s.temperature, s.top_p, s.top_k, s.min_p), (0.5, 0.25, 4, 0.125));
     assert_eq!((s.repetition_penalty, s.presence_penalty, s.frequency_penalty), (1.5, 0.75, -0.5));
-    assert_eq!(s.seed, Some(u64::MAX));
+    assert_eq!(s.seed, Some(u64::MAX - 1));
     assert_eq!(s.logit_bias, [(65, 2.0), (66, -1.5)]);
     assert_eq!(s.logprobs, None);
 }

@@ -108,3 +108,69 @@ fn stop_strings_honor_include_in_output_and_min_tokens() {
     assert_eq!(text(json!({"include_stop_str_in_output": true})), "one ");
     assert_eq!(text(json!({"min_tokens": 4})), "one two");
 }
+
+#[test]
+fn a_field_that_another_server_would_act_on_is_refused_on_every_route_unless_it_is_off() {
+    let (server, _) = recording();
+    let messages = json!([{"role": "user", "content": "a"}]);
+    let routes = [
+        ("/v1/completions", json!({"prompt": "a"})),
+        ("/v1/chat/completions", json!({"messages": messages})),
+        ("/v1/messages", json!({"messages": messages, "max_tokens": 9})),
+        ("/v1/responses", json!({"input": "a"})),
+        ("/inference/v1/generate", json!({"token_ids": [1], "sampling_params": {}})),
+    ];
+    let check = |(route, body): &(&str, Value), field: &str, on: &Value, off: &Value| {
+        let [refused, accepted] = [on, off].map(|value| {
+            let mut body = body.clone();
+            let fields = if body["token_ids"].is_null() { &mut body } else { &mut body["sampling_params"] };
+            (fields[field], fields["repeat_penalty"]) = (value.clone(), 1.1.into());
+            server.post(route, &body)
+        });
+        assert!(refused.status == 400 && refused.body.contains(field), "{route} {field}: {}", refused.body);
+        assert_eq!(accepted.status, 200, "{route} {field}: {}", accepted.body);
+    };
+    for (field, on, off) in [
+        ("typical_p", json!(0), json!(1)),
+        ("thinking_token_budget", json!(0), json!(-1)),
+        ("reasoning_budget_tokens", json!(0), json!(-1)),
+        ("adaptive_target", json!(0), json!(-1.0)),
+        ("repeat_last_n", json!(0), json!(-1)),
+        ("n_cmpl", json!(2), json!(1)),
+        ("n_probs", json!(3), json!(0)),
+        ("samplers", json!(["temperature"]), json!([])),
+        ("reasoning_format", json!("none"), json!("auto")),
+        ("kv_transfer_params", json!({"do_remote_decode": true}), json!({})),
+        ("structured_outputs", json!({"disable_any_whitespace": true}), json!({"disable_any_whitespace": false})),
+    ] {
+        routes.iter().for_each(|route| check(route, field, &on, &off));
+    }
+    let thinking = |budget: u32| json!({"type": "enabled", "budget_tokens": budget});
+    check(&routes[2], "thinking", &thinking(4), &thinking(8));
+    check(&routes[3], "include", &json!(["message.output_text.logprobs"]), &json!(["reasoning.encrypted_content"]));
+    check(&routes[3], "include_reasoning", &json!(false), &json!(true));
+    check(&("/tokenize", json!({"prompt": "a"})), "parse_special", &json!(false), &json!(true));
+}
+
+#[test]
+fn requests_share_neither_a_seed_of_minus_one_nor_a_cache_that_they_have_declined() {
+    let (server, requests) = recording();
+    for field in [("cache_prompt", false), ("skip_reading_prefix_cache", true)] {
+        let body = json!({"prompt": "a", "seed": -1, field.0: field.1, "request_id": "7"});
+        let [first, second] = [(); 2].map(|()| {
+            assert_eq!(server.post("/v1/completions", &body).json()["id"], "cmpl-7");
+            requests.lock().unwrap().pop().unwrap()
+        });
+        assert!(first.sampling.seed != second.sampling.seed && first.salt != second.salt);
+    }
+}
+
+#[test]
+fn an_unfinished_last_message_of_a_response_is_continued() {
+    let (server, requests) = recording();
+    let input =
+        json!([{"role": "user", "content": "a"}, {"role": "assistant", "content": "b", "status": "incomplete"}]);
+    assert_eq!(server.post("/v1/responses", &json!({"input": input})).status, 200);
+    let prompt = requests.lock().unwrap()[0].prompt.iter().map(|&id| id as u8).collect();
+    assert_eq!(String::from_utf8(prompt).unwrap(), "<user>a<assistant>b");
+}

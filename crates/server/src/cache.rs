@@ -20,15 +20,17 @@ const CLEAR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The salts of a request. `cache_salt` is a secret, so errors do not quote it.
 pub(super) fn salts(fields: &Fields, caller: Caller) -> Result<Salts, ApiError> {
-    match fields.get("cache_salt") {
-        None => Ok(caller.salts),
-        Some(Value::String(text)) if (1..=MAX_SALT_BYTES).contains(&text.len()) => {
-            Ok(caller.salts.with(text.as_bytes()))
-        }
+    let salts = match fields.get("cache_salt") {
+        None => caller.salts,
+        Some(Value::String(text)) if (1..=MAX_SALT_BYTES).contains(&text.len()) => caller.salts.with(text.as_bytes()),
         Some(_) => {
-            Err(ApiError::field("cache_salt", format!("`cache_salt` must be a string of 1 to {MAX_SALT_BYTES} bytes")))
+            let message = format!("`cache_salt` must be a string of 1 to {MAX_SALT_BYTES} bytes");
+            return Err(ApiError::field("cache_salt", message));
         }
-    }
+    };
+    let skips_cache =
+        fields.bool("cache_prompt")? == Some(false) || fields.bool("skip_reading_prefix_cache")? == Some(true);
+    Ok(if skips_cache { salts.with(&rand::random::<[u8; 16]>()) } else { salts })
 }
 
 /// Clears all tiers of all nodes.

@@ -74,7 +74,7 @@ pub(super) async fn chat_completions(
     };
     run(state, caller, model, request, arrival, |model, options, parser_config| {
         Box::new(ChatFormatter {
-            envelope: Envelope::new("chatcmpl", origin, model, options.include_usage),
+            envelope: Envelope::new("chatcmpl", origin, model, options),
             text: model.text.clone(),
             logprobs: options.sampling.logprobs,
             details: TokenDetails::new(options.details, options.n),
@@ -87,14 +87,6 @@ pub(super) async fn chat_completions(
         })
     })
     .await
-}
-
-/// Rejects `n` other than 1, for APIs that return a single choice.
-pub(super) fn require_single_choice(fields: &Fields) -> Result<(), ApiError> {
-    match fields.count("n")? {
-        None | Some(1) => Ok(()),
-        Some(_) => Err(ApiError::unsupported("n", "this API returns a single choice")),
-    }
 }
 
 /// Runs a chat request; `formatter` creates the endpoint's response formatter.

@@ -124,7 +124,7 @@ pub(super) async fn completions(
         stream: options.stream,
         arrival,
         formatter: Box::new(CompletionFormatter {
-            envelope: Envelope::new("cmpl", origin, model, options.include_usage),
+            envelope: Envelope::new("cmpl", origin, model, &options),
             text: model.text.clone(),
             prompts: if echo { prompts } else { Vec::new() },
             n: options.n,

@@ -160,8 +160,8 @@ fn structured_outputs(options: &Map<String, Value>) -> Result<Option<StructuredO
                 let choices = value.as_array().ok_or_else(|| type_error(&field, "an array", value))?;
                 outputs.push(StructuredOutput::choice(&field, choices)?);
             }
-            // vLLM backend options, which do not change what counts as valid output.
-            "disable_fallback" | "disable_any_whitespace" | "disable_additional_properties" => {}
+            // There is only one backend.
+            "disable_fallback" => {}
             _ => return Err(ApiError::unsupported(&field, "it is not json, json_object, regex, choice or grammar")),
         }
     }

@@ -6,14 +6,13 @@ use axum::extract::{Extension, State};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use half::{bf16, f16};
 use serde::Serialize;
 
-use super::completions::read_inputs;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::keys::Caller;
 use super::model::Model;
-use super::pooling::tokens::Tokenizing;
 use super::pooling::{self, Pooled, Summary};
 use super::request::common_work;
 use super::state::ServerState;
@@ -21,6 +20,8 @@ use super::upload::Upload;
 
 #[derive(Serialize)]
 struct List<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
     object: &'static str,
     data: Vec<Entry<'a>>,
     #[serde(flatten)]
@@ -42,12 +43,26 @@ enum Embedding<'a> {
 }
 
 /// How the vectors are returned.
-#[derive(Clone, Copy)]
 struct Format {
+    id: Option<String>,
     dimensions: usize,
     /// Vectors are scaled to unit length, which clients that compare by dot product expect.
     normalizes: bool,
-    is_base64: bool,
+    base64: Option<Packing>,
+}
+
+/// How numbers become bytes.
+#[derive(Clone, Copy)]
+struct Packing {
+    dtype: Dtype,
+    is_big_endian: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Dtype {
+    F32,
+    F16,
+    Bf16,
 }
 
 pub(super) async fn embeddings(
@@ -60,20 +75,46 @@ pub(super) async fn embeddings(
     let format = Format::read(&fields, model)?;
     let _admitted = state.admit()?;
     let work = common_work(&fields, caller, model)?;
-    let sources = read_inputs(&fields, "input", model)?;
-    pooling::check_count("input", sources.len())?;
-    let tokenizing = Tokenizing::read(&fields, "input", model, &work)?;
-    drop(fields);
-    let inputs = tokenizing.inputs(sources.into_iter().map(Into::into).collect()).await?;
+    let inputs = pooling::inputs::read(fields, model, &work).await?;
     pooling::compute(&state, model, work, inputs).await?.respond(move |pooled| format.write(pooled)).await
+}
+
+impl Packing {
+    fn read(fields: &Fields) -> Result<Self, ApiError> {
+        let dtype = match fields.string("embed_dtype")? {
+            None | Some("float32") => Dtype::F32,
+            Some("float16") => Dtype::F16,
+            Some("bfloat16") => Dtype::Bf16,
+            Some(_) => return Err(ApiError::unsupported("embed_dtype", "it is not float32, float16 or bfloat16")),
+        };
+        let is_big_endian = match fields.string("endianness")? {
+            None | Some("native" | "little") => false,
+            Some("big") => true,
+            Some(_) => return Err(ApiError::field("endianness", "`endianness` must be native, little or big")),
+        };
+        Ok(Self { dtype, is_big_endian })
+    }
+
+    fn bytes(self, vector: &[f32]) -> Vec<u8> {
+        let mut bytes: Vec<u8> = match self.dtype {
+            Dtype::F32 => bytemuck::cast_slice(vector).to_vec(),
+            Dtype::F16 => vector.iter().flat_map(|x| f16::from_f32(*x).to_le_bytes()).collect(),
+            Dtype::Bf16 => vector.iter().flat_map(|x| bf16::from_f32(*x).to_le_bytes()).collect(),
+        };
+        if self.is_big_endian {
+            let width = bytes.len() / vector.len();
+            bytes.chunks_exact_mut(width).for_each(<[u8]>::reverse);
+        }
+        bytes
+    }
 }
 
 impl Format {
     fn read(fields: &Fields, model: &Model) -> Result<Self, ApiError> {
         let config = model.embedder()?;
-        let is_base64 = match fields.string("encoding_format")? {
-            None | Some("float") => false,
-            Some("base64") => true,
+        let base64 = match fields.string("encoding_format")? {
+            None | Some("float") => None,
+            Some("base64") => Some(Packing::read(fields)?),
             Some(other) => {
                 let message = format!("`encoding_format` must be \"float\" or \"base64\", not \"{other}\"");
                 return Err(ApiError::field("encoding_format", message));
@@ -84,8 +125,9 @@ impl Format {
             let message = format!("`dimensions` must be from 1 to {}, not {dimensions}", model.hidden);
             return Err(ApiError::field("dimensions", message));
         }
-        let normalizes = fields.bool("use_activation")?.or(model.pooler.use_activation);
-        Ok(Self { dimensions, normalizes: normalizes.unwrap_or(!config.keeps_length), is_base64 })
+        let normalizes = pooling::use_activation(fields, model)?.unwrap_or(!config.keeps_length);
+        let id = fields.string("request_id")?.map(|given| format!("embd-{given}"));
+        Ok(Self { id, dimensions, normalizes, base64 })
     }
 
     fn write(self, Pooled { mut vectors, summary }: Pooled) -> serde_json::Result<Vec<u8>> {
@@ -96,12 +138,12 @@ impl Format {
                 let scale = pooling::norm(vector).recip();
                 vector.iter_mut().for_each(|x| *x = (f64::from(*x) * scale) as f32);
             }
-            let embedding = match self.is_base64 {
-                true => Embedding::Base64(STANDARD.encode(bytemuck::cast_slice(vector))),
-                false => Embedding::Numbers(vector),
+            let embedding = match self.base64 {
+                Some(packing) => Embedding::Base64(STANDARD.encode(packing.bytes(vector))),
+                None => Embedding::Numbers(vector),
             };
             data.push(Entry { object: "embedding", index, embedding });
         }
-        serde_json::to_vec(&List { object: "list", data, summary })
+        serde_json::to_vec(&List { id: self.id, object: "list", data, summary })
     }
 }

@@ -21,12 +21,12 @@ use super::state::ServerState;
 use super::text::TextModel;
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
+use super::unsupported;
 use super::upload::Upload;
 
 const OBJECT: &str = "generate";
 /// The fields outside `sampling_params` that are read as those of a completion are.
-const COMMON_FIELDS: [&str; 7] =
-    ["model", "stream", "stream_options", "cache_salt", "priority", "content_parts", "return_prompt_features"];
+const COMMON_FIELDS: [&str; 6] = ["model", "stream", "stream_options", "cache_salt", "priority", "request_id"];
 /// The fields that vLLM's replies have even if they are null.
 const REPLY_FIELDS: [&str; 9] = [
     "prompt_logprobs",
@@ -51,9 +51,7 @@ pub(super) async fn generate(
     let fields = Fields::from_body(body).await?;
     let model = &Model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
-    if fields.get("features").is_some() {
-        return Err(ApiError::unsupported("features", "images are taken only by the chat routes"));
-    }
+    unsupported::reject(&fields, unsupported::GENERATION)?;
     if fields.string("output_mode")?.is_some_and(|mode| mode != "tokens") {
         return Err(ApiError::unsupported("output_mode", "this route returns only tokens"));
     }
@@ -74,12 +72,9 @@ pub(super) async fn generate(
         let text = model.text.clone();
         options = blocking(move || options.compile(&ParserConfig::default(), false, &*text).map(|()| options)).await?;
     }
-    let (mut details, envelope) = (
-        TokenDetails::new(options.details, options.n),
-        Envelope::new("generate", origin, model, options.include_usage),
-    );
+    let (mut details, envelope) =
+        (TokenDetails::new(options.details, options.n), Envelope::new("generate", origin, model, &options));
     details.add_prompt(&prompt);
-    let request_id = fields.string("request_id")?.map(String::from);
     let job = Job {
         specs: options.specs(model, &prompt, &[], max_tokens, false)?,
         prompt_tokens: prompt.len(),
@@ -88,7 +83,7 @@ pub(super) async fn generate(
         arrival,
         formatter: Box::new(Formatter {
             envelope,
-            request_id,
+            request_id: options.request_id.clone(),
             text: model.text.clone(),
             logprobs: options.sampling.logprobs,
             details,

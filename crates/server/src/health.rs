@@ -28,6 +28,7 @@ use super::prometheus;
 use super::state::ServerState;
 use super::text::TextModel;
 use super::text::tokenize_error;
+use super::unsupported;
 use super::upload::Upload;
 use axum::Extension;
 
@@ -168,7 +169,8 @@ pub(super) async fn tokenize(
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
-    let special = fields.bool("add_special_tokens")?.unwrap_or(true);
+    unsupported::reject(&fields, unsupported::TOKENIZE)?;
+    let special = fields.bool("add_special_tokens")?.or(fields.bool("add_special")?).unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
     let mut conversation =
         fields.get("messages").map(|_| Conversation::read(&fields, &*text, model.policy)).transpose()?;

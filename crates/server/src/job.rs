@@ -21,6 +21,7 @@ use super::dispatch::{Choice, Submission};
 use super::error::ApiError;
 use super::generation::{ChoiceSpec, Event, Finish, Generation, OutputParams, OutputToken};
 use super::model::Model;
+use super::request::Options;
 use super::state::{InflightGuard, ServerState};
 use super::text::TextModel;
 use super::timings::Timings;
@@ -119,8 +120,9 @@ pub(super) struct Envelope {
 
 impl Envelope {
     /// The response's ID has `prefix`, e.g. `chatcmpl-…`.
-    pub(super) fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, include_usage: StreamUsage) -> Self {
-        let (id, model) = (format!("{prefix}-{id:032x}"), model.name.clone());
+    pub(super) fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, options: &Options) -> Self {
+        let id = options.request_id.clone().unwrap_or_else(|| format!("{id:032x}"));
+        let (id, model, include_usage) = (format!("{prefix}-{id}"), model.name.clone(), options.include_usage);
         Self { id, created, model, include_usage, choice_usage: Usage::default() }
     }
 

@@ -57,6 +57,7 @@ mod tls;
 mod token_details;
 mod token_names;
 mod tools;
+mod unsupported;
 mod updates;
 mod upload;
 mod vllm_metrics;

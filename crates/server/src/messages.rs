@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::access_log::REQUEST_ID;
 use super::arrival::Arrival;
-use super::chat::{self, require_single_choice};
+use super::chat;
 use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::Fields;
@@ -22,6 +22,7 @@ use super::job::blocking;
 use super::keys::Caller;
 use super::model::Model;
 use super::state::ServerState;
+use super::unsupported;
 use super::upload::Upload;
 use response::MessagesFormatter;
 
@@ -38,8 +39,14 @@ pub(super) async fn messages(
     if fields.get("max_tokens").is_none() {
         return Err(ApiError::field("max_tokens", "`max_tokens` is required"));
     }
-    require_single_choice(&fields)?;
+    unsupported::reject(&fields, unsupported::TRANSLATED)?;
     let max_tokens = fields.count("max_tokens").ok().flatten();
+    let budget = fields.object("thinking")?.and_then(|thinking| thinking.get("budget_tokens")?.as_u64());
+    // Anthropic's API requires a budget below `max_tokens`, so the highest one stands for no limit.
+    if budget.zip(max_tokens).is_some_and(|(budget, limit)| budget < limit.saturating_sub(1) as u64) {
+        let reason = format!("{}; omit it, or set it to max_tokens - 1", unsupported::REASONING_BUDGET);
+        return Err(ApiError::unsupported("thinking.budget_tokens", &reason));
+    }
     let model = Model::generating(&state, &fields).await?;
     let request = request::translate(&fields, model.attachments())?;
     drop(fields);

@@ -20,9 +20,12 @@ use super::parser::{self, ParserConfig};
 use super::policy::Policy;
 use super::text::TextModel;
 use super::token_details::DetailOptions;
+use super::unsupported;
 
 /// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;
+/// Every event of a stream repeats the response's ID.
+const MAX_ID_BYTES: usize = 1024;
 
 /// The common fields of a request.
 pub(super) struct Options {
@@ -41,6 +44,8 @@ pub(super) struct Options {
     /// The output is not parsed into reasoning and tool calls.
     pub is_raw: bool,
     pub details: DetailOptions,
+    /// The client's choice for the end of the response's ID.
+    pub request_id: Option<String>,
     /// How the prompts are to be tokenized.
     pub purpose: Purpose,
     /// For the caches of tokens and images.
@@ -48,80 +53,6 @@ pub(super) struct Options {
     policy: Policy,
     /// What the choices have in common.
     work: Work,
-}
-
-struct UnsupportedField {
-    name: &'static str,
-    /// A number that turns the feature off, as 0 always does.
-    neutral: f64,
-    reason: &'static str,
-}
-
-const fn unsupported(name: &'static str, reason: &'static str) -> UnsupportedField {
-    UnsupportedField { name, neutral: 0.0, reason }
-}
-
-/// Unsupported OpenAI, vLLM and llama-server fields. They would change the output, so non-neutral values are rejected
-/// rather than ignored.
-const UNSUPPORTED_FIELDS: [UnsupportedField; 35] = [
-    unsupported("allowed_token_ids", "token allowlists are not implemented; use logit_bias"),
-    unsupported("audio", "only text output is supported"),
-    unsupported("bad_words", "word blocklists are not implemented; use logit_bias"),
-    unsupported("content_parts", "images are taken only in the messages of the chat routes"),
-    unsupported("dry_multiplier", UNSUPPORTED_SAMPLER),
-    unsupported("dynatemp_range", UNSUPPORTED_SAMPLER),
-    unsupported("function_call", "it is deprecated; use tool_choice"),
-    unsupported("functions", "it is deprecated; use tools"),
-    unsupported("guided_whitespace_pattern", "the JSON whitespace pattern is fixed"),
-    UnsupportedField { name: "length_penalty", neutral: 1.0, reason: "beam search is not implemented" },
-    unsupported("logits_processors", "this server does not run client-supplied code"),
-    unsupported("logprob_token_ids", ONLY_TOP_LOGPROBS),
-    unsupported("lora", "an adapter is selected by its name in `model`"),
-    unsupported("mirostat", UNSUPPORTED_SAMPLER),
-    unsupported("mm_payload", "images must be content parts"),
-    unsupported("prompt_embeds", "prompts must be text or token ids"),
-    unsupported("prompt_logprob_start", ONLY_TOP_LOGPROBS),
-    unsupported("prompt_logprob_token_ids", ONLY_TOP_LOGPROBS),
-    unsupported("repetition_detection", "it is not implemented; use a penalty or max_tokens"),
-    unsupported("return_prompt_features", "images are taken only in the messages of the chat routes"),
-    unsupported("return_prompt_text", "it is not implemented; use return_token_ids and /detokenize"),
-    unsupported("return_token_offsets", "it is not implemented"),
-    unsupported("structural_tag", "it is not implemented; use tools or a grammar"),
-    UnsupportedField { name: "thinking_token_budget", neutral: -1.0, reason: "reasoning length cannot be limited" },
-    UnsupportedField { name: "tfs_z", neutral: 1.0, reason: UNSUPPORTED_SAMPLER },
-    unsupported("top_a", UNSUPPORTED_SAMPLER),
-    UnsupportedField { name: "top_n_sigma", neutral: -1.0, reason: UNSUPPORTED_SAMPLER },
-    unsupported("trace_decode_token_ids", "outputs cannot be forced; use prompt_logprobs"),
-    unsupported("truncate_prompt_tokens", "prompts are never truncated"),
-    unsupported("truncation", "prompts are never truncated"),
-    UnsupportedField { name: "typical_p", neutral: 1.0, reason: UNSUPPORTED_SAMPLER },
-    unsupported("use_beam_search", "beam search is not implemented"),
-    unsupported("watermarking", "it is not implemented"),
-    unsupported("web_search_options", "web search is not implemented"),
-    unsupported("xtc_probability", UNSUPPORTED_SAMPLER),
-];
-const ONLY_TOP_LOGPROBS: &str = "logprobs of chosen tokens are not implemented; use logprobs or prompt_logprobs";
-const UNSUPPORTED_SAMPLER: &str = "the sampler implements only temperature, top_k, top_p, min_p and penalties";
-
-fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
-    for UnsupportedField { name: field, neutral, reason } in UNSUPPORTED_FIELDS {
-        let is_set = match fields.get(field) {
-            None | Some(Value::Bool(false)) => false,
-            Some(Value::Number(number)) => number.as_f64().is_some_and(|x| x != neutral && x != 0.0),
-            Some(Value::Array(values)) => !values.is_empty(),
-            Some(Value::Object(map)) => !map.is_empty(),
-            Some(Value::String(text)) => !["", "disabled", "auto"].contains(&text.as_str()),
-            Some(_) => true,
-        };
-        if is_set {
-            return Err(ApiError::unsupported(field, reason));
-        }
-    }
-    let text_only = |modes: &Vec<Value>| modes.iter().all(|mode| mode == "text");
-    if fields.array("modalities")?.is_some_and(|modes| !text_only(modes)) {
-        return Err(ApiError::unsupported("modalities", "only text output is supported"));
-    }
-    Ok(())
 }
 
 fn stream_usage(options: &Map<String, Value>) -> Result<StreamUsage, ApiError> {
@@ -139,7 +70,7 @@ fn stream_usage(options: &Map<String, Value>) -> Result<StreamUsage, ApiError> {
 
 impl Options {
     pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
-        reject_unsupported(fields)?;
+        unsupported::reject(fields, unsupported::GENERATION)?;
         let policy = model.policy;
         let stream = fields.bool("stream")?.unwrap_or(false);
         let include_usage = match fields.object("stream_options")? {
@@ -189,6 +120,7 @@ impl Options {
             stream,
             include_usage,
             details: DetailOptions::read(fields, stream, policy)?,
+            request_id: request_id(fields)?.map(String::from),
             purpose: Purpose::Prompt { context: model.max_len, salt },
             salt,
             policy,
@@ -326,6 +258,15 @@ pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Res
     })
 }
 
+fn request_id(fields: &Fields) -> Result<Option<&str>, ApiError> {
+    match fields.string("request_id")? {
+        Some(id) if id.len() > MAX_ID_BYTES => {
+            Err(ApiError::field("request_id", format!("`request_id` may have at most {MAX_ID_BYTES} bytes")))
+        }
+        id => Ok(id),
+    }
+}
+
 /// Derives the seed of choice `index`; choice 0 uses `seed` itself. The SplitMix64 finalizer keeps the choices' random
 /// streams independent.
 pub(super) fn derive_seed(seed: u64, index: u64) -> u64 {
@@ -366,7 +307,13 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
             })?,
         };
     }
-    if let Some(seed) = fields.seed("seed")? {
+    let has_penalty =
+        sampling.repetition_penalty != 1.0 || sampling.presence_penalty != 0.0 || sampling.frequency_penalty != 0.0;
+    if has_penalty && fields.i64("repeat_last_n")?.is_some_and(|tokens| tokens != -1) {
+        return Err(ApiError::unsupported("repeat_last_n", "penalties have no window; omit it or set it to -1"));
+    }
+    // To vLLM and llama-server, -1 means no seed.
+    if let Some(seed) = fields.seed("seed")?.filter(|_| fields.i64("seed") != Ok(Some(-1))) {
         sampling.seed = Some(seed);
     }
     // The model's default biases (suppressed tokens) stay in effect unless the request overrides that token.

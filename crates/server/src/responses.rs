@@ -18,26 +18,20 @@ use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
 use super::arrival::Arrival;
-use super::chat::{self, require_single_choice};
+use super::chat;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::job::blocking;
 use super::keys::Caller;
 use super::model::Model;
 use super::state::ServerState;
+use super::unsupported;
 use super::upload::Upload;
 use locate::{PendingEntry, Stores, hint, too_long};
 use response::ResponsesFormatter;
 use store::Json as Stored;
 pub(super) use store::ResponseStore;
 pub use store::{StoreCall, StoreReply};
-
-/// Fields that need stored objects or background execution, with the reason for rejecting each.
-const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
-    ("conversation", "conversations are not stored; use `previous_response_id`, or send all of it as `input`"),
-    ("background", "responses do not run in the background; use `stream`"),
-    ("prompt", "prompts are not stored; send `instructions` and `input`"),
-];
 
 pub(super) async fn responses(
     State(state): State<Arc<ServerState>>,
@@ -46,12 +40,8 @@ pub(super) async fn responses(
 ) -> Result<Response, ApiError> {
     let arrival = Arrival::now();
     let mut fields = Fields::from_body(body).await?;
-    require_single_choice(&fields)?;
-    for (field, reason) in UNSUPPORTED_FIELDS {
-        if fields.get(field).is_some_and(|value| *value != Value::Bool(false)) {
-            return Err(ApiError::unsupported(field, reason));
-        }
-    }
+    unsupported::reject(&fields, unsupported::TRANSLATED)?;
+    unsupported::reject(&fields, unsupported::RESPONSES)?;
     let (model, stores) = (Model::generating(&state, &fields).await?, Stores { state: state.clone(), caller });
     let previous = fields.string("previous_response_id")?.map(str::to_owned);
     let (history, holder) = match &previous {

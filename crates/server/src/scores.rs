@@ -9,17 +9,16 @@ use distkv_model::load::Activation;
 use serde_json::{Value, json};
 
 use super::access_log::REQUEST_ID;
-use super::completions::read_inputs;
-use super::conversation::{Conversation, variables};
+use super::conversation::variables;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
-use super::job::blocking;
 use super::keys::Caller;
 use super::model::Model;
 use super::pooling::tokens::{Source, Tokenizing};
 use super::pooling::{self, Pooled, Summary, Vectors};
 use super::request::common_work;
 use super::state::{ServerState, unix_time};
+use super::unsupported;
 use super::upload::Upload;
 
 /// The fields in which `/v1/score` takes its queries and its documents.
@@ -79,18 +78,8 @@ pub(super) async fn classify(
     let (labels, head) = (model.classifier()?.labels.clone(), Head::read(&fields, model)?);
     let _admitted = state.admit()?;
     let (id, work) = (response_id("classify", &headers, &fields)?, common_work(&fields, caller, model)?);
-    let field = if fields.get("input").is_none() && fields.get("messages").is_some() { "messages" } else { "input" };
-    let tokenizing = Tokenizing::read(&fields, field, model, &work)?;
-    let sources = if field == "messages" {
-        let conversation = Conversation::read(&without_generation_prompt(&fields), &*model.text, model.policy)?;
-        let (text, purpose) = (model.text.clone(), tokenizing.purpose());
-        vec![Source::Tokens(blocking(move || conversation.prompt(&*text, purpose)).await?.tokens)]
-    } else {
-        read_inputs(&fields, field, model)?.into_iter().map(Into::into).collect()
-    };
-    pooling::check_count(field, sources.len())?;
-    drop(fields);
-    let pooled = pooling::compute(&state, model, work, tokenizing.inputs(sources).await?).await?;
+    let inputs = pooling::inputs::read(fields, model, &work).await?;
+    let pooled = pooling::compute(&state, model, work, inputs).await?;
     let write = move |Pooled { mut vectors, summary }| {
         let entry = |(index, probs): (usize, &mut [f32])| {
             head.apply(probs);
@@ -102,15 +91,6 @@ pub(super) async fn classify(
         serde_json::to_vec(&summary.added_to(json!({"id": id, "object": "list", "created": unix_time(), "data": data})))
     };
     pooled.respond(write).await
-}
-
-/// The fields of a chat, with the default of `/classify`.
-fn without_generation_prompt(fields: &Fields) -> Fields {
-    let mut map = serde_json::Map::from_iter(fields.iter().map(|(name, value)| (name.clone(), value.clone())));
-    if fields.get("add_generation_prompt").is_none() {
-        map.insert("add_generation_prompt".into(), false.into());
-    }
-    fields.translated(map)
 }
 
 fn response_id(prefix: &str, headers: &HeaderMap, fields: &Fields) -> Result<String, ApiError> {
@@ -132,7 +112,7 @@ struct Head {
 impl Head {
     fn read(fields: &Fields, model: &Model) -> Result<Self, ApiError> {
         let pooler = &model.pooler;
-        let is_activated = fields.bool("use_activation")?.or(pooler.use_activation).unwrap_or(true);
+        let is_activated = pooling::use_activation(fields, model)?.unwrap_or(true);
         let activation = if is_activated { pooler.activation } else { Activation::Identity };
         Ok(Self { mean: pooler.logit_mean.unwrap_or(0.0), sigma: pooler.logit_sigma.unwrap_or(1.0), activation })
     }
@@ -171,6 +151,7 @@ impl Pairs {
         mut fields: Fields,
     ) -> Result<(Vec<f32>, Summary), ApiError> {
         let (Self { queries, documents, field }, config) = (self, model.scorer()?);
+        unsupported::reject(&fields, unsupported::SCORES)?;
         let _admitted = state.admit()?;
         // Each pair has a copy of the query.
         if let ([query], Some(_)) = (&queries[..], &config.classifier) {

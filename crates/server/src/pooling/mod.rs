@@ -1,6 +1,7 @@
 //! What the routes of embeddings, scores and classes share. Each turns its texts into inputs (`tokens`), has a vector
 //! computed for each input, and derives its response from the vectors.
 
+pub(crate) mod inputs;
 pub(crate) mod kind;
 pub(crate) mod tokens;
 
@@ -18,6 +19,7 @@ use serde_json::Value;
 use crate::dispatch::work::{MAX_ELEMENTS, Work};
 use crate::dispatch::{Choice, Submission};
 use crate::error::ApiError;
+use crate::fields::Fields;
 use crate::job::blocking;
 use crate::model::Model;
 use crate::state::ServerState;
@@ -97,6 +99,13 @@ impl Pooled {
         let body = if is_small { write() } else { blocking(write).await }?;
         Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
     }
+}
+
+/// Whether vectors are normalized or logits activated, if the request or the node says so. vLLM's field has had several
+/// names.
+pub(crate) fn use_activation(fields: &Fields, model: &Model) -> Result<Option<bool>, ApiError> {
+    let given = ["use_activation", "normalize", "activation", "softmax"].into_iter().map(|name| fields.bool(name));
+    Ok(given.filter_map(Result::transpose).next().transpose()?.or(model.pooler.use_activation))
 }
 
 pub(crate) fn check_count(field: &str, inputs: usize) -> Result<(), ApiError> {

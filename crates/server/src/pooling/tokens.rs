@@ -18,6 +18,7 @@ use crate::fields::Fields;
 use crate::job::blocking;
 use crate::model::Model;
 use crate::text::{TextModel, tokenize_error};
+use crate::unsupported;
 
 /// Less text than this takes less time to tokenize than a handoff to the blocking pool.
 const MAX_INLINE_BYTES: usize = 256;
@@ -115,9 +116,7 @@ impl Tokenizing {
                 return Err(ApiError::field("truncation_side", "`truncation_side` must be \"left\" or \"right\""));
             }
         };
-        if fields.string("padding")?.is_some_and(|padding| padding != "do_not_pad") {
-            return Err(ApiError::unsupported("padding", "inputs are never padded"));
-        }
+        unsupported::reject(fields, unsupported::POOLING)?;
         if let Some(name) = fields.string("prompt_name")? {
             let unknown = || {
                 let names = Vec::from_iter(config.prompts.keys());

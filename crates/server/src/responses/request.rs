@@ -36,9 +36,6 @@ pub(super) fn translate(
     input: &[Value],
     images: Attachments,
 ) -> Result<(ChatRequest, Toolbox), ApiError> {
-    if fields.count("top_logprobs")?.is_some_and(|count| count > 0) {
-        return Err(ApiError::unsupported("top_logprobs", "this API has no logprobs; use /v1/chat/completions"));
-    }
     let passthrough = fields.iter().filter(|(name, _)| !TRANSLATED.contains(&name.as_str()));
     let mut chat: Map<String, Value> = passthrough.map(|(name, value)| (name.clone(), value.clone())).collect();
     let mut names: FieldNames = RENAMED.map(|(chat, own)| (chat.to_owned(), own.to_owned())).into();
@@ -47,6 +44,11 @@ pub(super) fn translate(
     if let Some(text) = fields.string("instructions")? {
         reader.messages.push(json!({"role": "system", "content": text}));
         names.push(("messages[0]".into(), "instructions".into()));
+    }
+    // As in vLLM, the model continues a last message of its own that is unfinished.
+    let is_unfinished = |item: &Value| item["status"] == "in_progress" || item["status"] == "incomplete";
+    if input.last().is_some_and(|item| item["role"] == "assistant" && is_unfinished(item)) {
+        chat.entry("continue_final_message").or_insert(true.into());
     }
     let history = history.iter().map(|item| ("previous_response_id".to_owned(), item, false));
     let input = input.iter().enumerate().map(|(i, item)| (format!("input[{i}]"), item, i + 1 == input.len()));

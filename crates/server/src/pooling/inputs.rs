@@ -1,0 +1,51 @@
+//! The inputs of `/v1/embeddings` and `/classify`: texts, token ids or a conversation.
+
+use std::sync::Arc;
+
+use distkv_model::encoder::Input;
+use serde_json::{Map, Value};
+
+use super::check_count;
+use super::tokens::{Source, Tokenizing};
+use crate::completions::read_inputs;
+use crate::conversation::Conversation;
+use crate::conversation::images::Attachments;
+use crate::dispatch::work::Work;
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::job::blocking;
+use crate::model::Model;
+use crate::tools::ToolExtensions;
+
+pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Result<Vec<Input>, ApiError> {
+    let field = match (fields.get("input"), fields.get("messages")) {
+        (Some(_), Some(_)) => return Err(ApiError::field("messages", "set only one of `input` and `messages`")),
+        (None, Some(_)) => "messages",
+        (_, None) => "input",
+    };
+    let tokenizing = Tokenizing::read(&fields, field, model, work)?;
+    let sources = match fields.get(field).filter(|given| field == "messages" || given[0]["role"].is_string()) {
+        Some(messages) => {
+            let (chat, tools, images) =
+                (as_chat(&fields, messages), ToolExtensions::default(), Attachments::new(false));
+            let conversation = Conversation::translated(&chat, &*model.text, model.policy, &tools, images)?;
+            let (text, purpose) = (model.text.clone(), tokenizing.purpose());
+            vec![Source::Tokens(blocking(move || conversation.prompt(&*text, purpose)).await?.tokens)]
+        }
+        None => read_inputs(&fields, field, model)?.into_iter().map(Into::into).collect(),
+    };
+    check_count(field, sources.len())?;
+    drop(fields);
+    tokenizing.inputs(sources).await
+}
+
+/// The fields of a chat that has no generation prompt by default.
+fn as_chat(fields: &Fields, messages: &Value) -> Fields {
+    let others = fields.iter().filter(|(name, _)| !["input", "messages"].contains(&name.as_str()));
+    let mut map = Map::from_iter(others.map(|(name, value)| (name.clone(), value.clone())));
+    map.insert("messages".into(), messages.clone());
+    if fields.get("add_generation_prompt").is_none() {
+        map.insert("add_generation_prompt".into(), false.into());
+    }
+    fields.translated(map)
+}
