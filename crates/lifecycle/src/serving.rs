@@ -266,6 +266,7 @@ fn member(settings: &Settings, node: &Node, config: &NodeConfig) -> Member {
         key: config.authority_key(),
         takes_links: config.peers.is_some(),
         places_locally: settings.places_locally,
+        is_batch_invariant: settings.is_batch_invariant,
         publish: Box::new(move |row| publishing.publish_listing(row)),
     }
 }

@@ -54,6 +54,7 @@ impl Options for Args {
             is_fixed: !self.can_unload(),
             can_sleep: self.residency.enable_sleep_mode,
             places_locally: self.place == Placement::Local,
+            is_batch_invariant: self.engine.batch_invariant,
             has_http_address: self.http.address.is_some(),
             origins: &self.access.allow_origin,
             min_members: self.min_members,

@@ -10,7 +10,7 @@ use distkv_model::fingerprint::hash_config;
 use distkv_model::load::ScoreHead;
 
 use super::device::DeviceName;
-use super::{ModelIdentity, ModelParts};
+use super::{CheckpointId, ModelIdentity, ModelParts};
 
 /// The last release that changed the bits of `--batch-invariant`. KV that was rounded differently would break that mode's
 /// promise of bitwise equal output, so raise this when `tests/invariant_bits.rs` needs new values, or when a GPU kernel
@@ -61,12 +61,20 @@ pub(super) fn of_model(
         Some(group) => blake3::derive_key("distkv trained weights v1", &group.to_le_bytes()),
         None => blake3::derive_key("distkv checkpoint v1", &[hash_config(&model.config), hash].concat()),
     };
-    let with_head =
-        |head: &Arc<ScoreHead>| blake3::derive_key("distkv classifier v1", &[weights, head.hash()].concat());
-    let weights = model.score_head.as_ref().map_or(weights, with_head);
+    let weights = with_score_head(model, weights);
     let source = if model.batch_invariant { fingerprint(model, weights) } else { weights };
     let ([fingerprint, blocks], has_head) = (fingerprints, model.config.extras.head == Some(Head::Layer));
-    ModelIdentity { weights, source, config: config(model), tensors: hash, fingerprint, blocks, has_head, sizes }
+    ModelIdentity {
+        checkpoint: checkpoint(model, hash),
+        weights,
+        source,
+        config: config(model),
+        tensors: hash,
+        fingerprint,
+        blocks,
+        has_head,
+        sizes,
+    }
 }
 
 /// The [`config`](ModelIdentity::config) of a model, without the settings that depend on how KV is stored.
@@ -75,6 +83,16 @@ fn config(model: &ModelParts) -> [u8; 32] {
     config.extras.keeps_all_kv = false;
     let head = model.score_head.as_ref().map(|head| head.hash()).unwrap_or_default();
     blake3::derive_key("distkv checkpoint config v1", &[hash_config(&config), head].concat())
+}
+
+/// For a model whose tensors have this `hash`.
+fn checkpoint(model: &ModelParts, hash: [u8; 32]) -> CheckpointId {
+    CheckpointId { hash: with_score_head(model, hash), covers_head: model.config.has_head() }
+}
+
+fn with_score_head(model: &ModelParts, hash: [u8; 32]) -> [u8; 32] {
+    let with_head = |head: &Arc<ScoreHead>| blake3::derive_key("distkv classifier v1", &[hash, head.hash()].concat());
+    model.score_head.as_ref().map_or(hash, with_head)
 }
 
 /// What block names are derived from: the model's fingerprint, and the
