@@ -233,7 +233,7 @@ fn a_prefix_that_is_pinned_at_a_creditor_gets_a_replica() {
 }
 
 #[test]
-fn a_request_that_no_longer_fits_ends_without_affecting_others() {
+fn a_request_that_no_longer_fits_fails_without_affecting_others() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     for fabric in [FabricChoice::Shm, FabricChoice::Tcp] {
@@ -242,8 +242,7 @@ fn a_request_that_no_longer_fits_ends_without_affecting_others() {
         assert!(next(&mut long).is_some());
         let short = cluster.submit(prompt(2, 30), 60, false);
         cluster.lenders.pop().unwrap().vanish();
-        // The long request is truncated and keeps the tokens generated so far.
-        assert!(outcome(long).unwrap().len() < 2999);
+        assert!(outcome(long).unwrap_err().contains("has failed or left"));
         assert_eq!(tokens(short).len(), 60);
         cluster.assert_all_returned();
         cluster.stop();

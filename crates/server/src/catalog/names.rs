@@ -76,7 +76,7 @@ pub(crate) struct Target {
     /// Its description applies.
     pub site: Site,
     pub adapter: Option<AdapterTarget>,
-    /// The operators of all its nodes have chosen the name, so it may stand for several checkpoints.
+    /// An operator has chosen the name, so it may stand for several checkpoints.
     is_chosen: bool,
 }
 
@@ -200,7 +200,7 @@ impl Table {
     }
 
     fn is_chosen(&self, key: &(Kind, String)) -> bool {
-        self.names.get(key).into_iter().flatten().all(|site| site.has_chosen(&key.1))
+        self.names.get(key).into_iter().flatten().any(|site| site.has_chosen(&key.1))
     }
 
     /// The paths of a name's checkpoints, if they are known to differ and nobody has chosen that name for them. No request
