@@ -145,8 +145,14 @@ fn a_field_that_another_server_would_act_on_is_refused_on_every_route_unless_it_
     ] {
         routes.iter().for_each(|route| check(route, field, &on, &off));
     }
-    let thinking = |budget: u32| json!({"type": "enabled", "budget_tokens": budget});
-    check(&routes[2], "thinking", &thinking(4), &thinking(8));
+    let mut reasoning = toy::fixed_model("a");
+    reasoning.text = Arc::new(toy::ToyText { template: Some("<think></think>") });
+    let reasoning = Server::start(reasoning);
+    for (server, budget, status) in [(&reasoning, 4, 400), (&reasoning, 8, 200), (&server, 4, 200)] {
+        let mut body = routes[2].1.clone();
+        body["thinking"] = json!({"type": "enabled", "budget_tokens": budget});
+        assert_eq!(server.post("/v1/messages", &body).status, status);
+    }
     check(&routes[3], "include", &json!(["message.output_text.logprobs"]), &json!(["reasoning.encrypted_content"]));
     check(&routes[3], "include_reasoning", &json!(false), &json!(true));
     check(&("/tokenize", json!({"prompt": "a"})), "parse_special", &json!(false), &json!(true));

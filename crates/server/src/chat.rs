@@ -52,6 +52,8 @@ pub(super) struct ChatRequest {
     pub images: Attachments,
     /// A `max_tokens` beyond the context window is lowered instead of refused.
     pub clamps_max_tokens: bool,
+    /// Why the request is refused if the model may reason.
+    pub reasoning_refusal: Option<ApiError>,
 }
 
 pub(super) async fn chat_completions(
@@ -71,6 +73,7 @@ pub(super) async fn chat_completions(
         tools: ToolExtensions::default(),
         images: model.attachments(),
         clamps_max_tokens: false,
+        reasoning_refusal: None,
     };
     run(state, caller, model, request, arrival, |model, options, parser_config| {
         Box::new(ChatFormatter {
@@ -133,6 +136,9 @@ async fn generate(
     let image_bytes = conversation.load_images(state, caller, model, options.salt).await?;
     let text = model.text.clone();
     let (mut options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
+    if let Some(refusal) = request.reasoning_refusal.filter(|_| parser_config.reasoning_end().is_some()) {
+        return Err(refusal);
+    }
     if let Some(reservation) = &admitted.reservation {
         reservation.shrink(image_bytes);
     }

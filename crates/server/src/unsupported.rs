@@ -90,7 +90,7 @@ pub(super) const GENERATION: &[Unsupported] = &[
         "logprobs are requested only with logprobs and prompt_logprobs",
     ),
     unless(is_empty, &["return_prompt_text", "return_tokens"], "it is not implemented; use return_token_ids"),
-    unless(is_empty, &["return_progress", "timings_per_token", "verbose"], "responses have no timings; see /metrics"),
+    unless(is_empty, &["return_assistant_tokens_mask", "verbose"], NOT_IMPLEMENTED),
 ];
 
 /// For the Responses and Messages APIs, in addition to [`GENERATION`].

@@ -58,7 +58,14 @@ pub(super) fn translate(fields: &Fields, mut images: Attachments) -> Result<Chat
     tool_choice(fields, &mut chat)?;
     output_options(fields, &mut chat, &mut names)?;
     let tools = ToolExtensions { deferred, ..ToolExtensions::default() };
-    Ok(ChatRequest { fields: fields.translated(chat), names, tools, images, clamps_max_tokens: true })
+    Ok(ChatRequest {
+        fields: fields.translated(chat),
+        names,
+        tools,
+        images,
+        clamps_max_tokens: true,
+        reasoning_refusal: None,
+    })
 }
 
 fn tool_choice(fields: &Fields, chat: &mut Map<String, Value>) -> Result<(), ApiError> {

@@ -80,7 +80,7 @@ pub(super) struct ParserConfig {
 
 impl ParserConfig {
     /// The marker that ends reasoning; `None` if the output has no reasoning.
-    pub(super) fn reasoning_end(&self) -> Option<&'static str> {
+    pub(crate) fn reasoning_end(&self) -> Option<&'static str> {
         if self.channels {
             Some("<|end|>")
         } else {

@@ -88,6 +88,7 @@ pub(super) fn translate(
             tools: tools.extensions,
             images,
             clamps_max_tokens: true,
+            reasoning_refusal: None,
         },
         tools.toolbox,
     ))
