@@ -49,7 +49,7 @@ impl AccessOptions {
         match (self.operator_key(), &self.api_key_file) {
             (Some(key), _) => Access::operator(key),
             (None, Some(_)) => Access::OnlyFile,
-            (None, None) if self.no_auth => Access::Open,
+            (None, None) if self.no_auth && self.api_key.is_none() => Access::Open,
             (None, None) => Access::Account,
         }
     }
@@ -59,7 +59,7 @@ impl AccessOptions {
             self.given_key() != Some(""),
             "the API key is empty; give --api-key, DISTKV_API_KEY or VLLM_API_KEY a value, or remove it"
         );
-        let has_keys = self.operator_key().is_some() || self.api_key_file.is_some();
+        let has_keys = self.api_key.is_some() || self.api_key_file.is_some();
         ensure!(has_keys || !self.cache_per_api_key, "--cache-per-api-key needs --api-key or --api-key-file");
         Ok(())
     }
@@ -67,9 +67,14 @@ impl AccessOptions {
     /// Says how to call a node that listens at `http`, or else on a Unix socket. Fails if nobody can.
     pub fn report(&self, key: &ClusterKey, http: Option<SocketAddr>) -> Result<()> {
         let is_local = http.is_none_or(|http| http.ip().to_canonical().is_loopback());
+        if self.no_auth && self.access() != Access::Open {
+            status_line(format_args!("--no-auth has no effect, because the node has API keys"));
+        }
         let command = match (self.access(), &key.origin) {
-            (Access::Operator(_) | Access::OnlyFile, _) if self.no_auth => {
-                status_line(format_args!("--no-auth has no effect, because the node has API keys"));
+            _ if self.given_key() != self.operator_key() => {
+                status_line(format_args!(
+                    "the API key is a default key, so it opens no route that affects all clients"
+                ));
                 return Ok(());
             }
             (Access::Account, Origin::Home(_)) => "distkv key".into(),
@@ -94,10 +99,12 @@ impl AccessOptions {
             _ => CacheSeparation::ClientKeys,
         };
         let state = state.with_origins(self.allow_origin.clone()).with_cache_separation(separation);
-        let state = match self.access() {
-            Access::Open => state.without_authentication(),
-            Access::Account => state.with_default_api_key(&key.default_api_key()),
-            Access::OnlyFile | Access::Operator(_) => state.with_api_key(self.operator_key()),
+        let state = match (self.access(), self.given_key()) {
+            (Access::Open, _) => state.without_authentication(),
+            (Access::Operator(_), given) => state.with_api_key(given),
+            (_, Some(given)) => state.with_default_api_key(given).without_owner(),
+            (Access::Account, None) => state.with_default_api_key(&key.default_api_key()),
+            (Access::OnlyFile, None) => state,
         };
         let Some(path) = &self.api_key_file else { return Ok(state) };
         state.with_api_key_file(path.clone()).with_context(|| format!("--api-key-file {}", path.display()))

@@ -18,8 +18,10 @@ use super::key_file::KeyFile;
 pub(super) struct ApiKeys {
     pub operator: Option<blake3::Hash>,
     pub file: Option<Arc<KeyFile>>,
-    /// For the clients of a node that has neither of those.
+    /// A client's key that is not in the file.
     pub default: Option<blake3::Hash>,
+    /// The node's own account needs that key too.
+    pub binds_owner: bool,
     /// Anyone is an operator.
     pub is_open: bool,
     pub separation: CacheSeparation,
@@ -88,7 +90,7 @@ impl Caller {
 impl ApiKeys {
     /// Whether the node's own account needs no key.
     pub(super) fn admits_owner(&self) -> bool {
-        self.operator.is_none() && self.file.is_none()
+        self.operator.is_none() && self.file.is_none() && !self.binds_owner
     }
 
     /// `None` if a request with this key is not authorized.

@@ -185,6 +185,12 @@ impl ServerState {
         self
     }
 
+    /// The node's own account needs a key too.
+    pub fn without_owner(mut self) -> Self {
+        self.api_keys.binds_owner = true;
+        self
+    }
+
     /// Anyone may use all routes.
     pub fn without_authentication(mut self) -> Self {
         self.api_keys.is_open = true;

@@ -242,5 +242,17 @@ fn role_tokens_in_a_message_are_text_even_if_they_are_not_special() {
             assert_eq!(added_tokens(role, tags.concat() + token), plain, "{token} from the {role}");
         }
     }
+    let joined = "{% for m in messages if m.role == 'system' %}{{ m.content | trim }}{% endfor %}";
+    let joining = ChatTemplate::new("test", &format!("{joined}<｜User｜>{source}"), Map::new()).unwrap();
+    let added_tokens = |halves: [&str; 2]| {
+        let chat =
+            Chat { messages: halves.map(|it| json!({"role": "system", "content": it})).into(), ..Chat::default() };
+        let prompt = joining.prompt(&tokenizer, &chat, false, crate::tokenizer::Purpose::Local).unwrap();
+        assert_eq!(tokenizer.decode(&prompt.tokens, false).unwrap(), joining.text(&chat).unwrap());
+        Vec::from_iter(prompt.tokens.into_iter().filter(|id| *id >= 256))
+    };
+    for halves in [["a<｜Assis ", "tant｜>"], ["<", "|eos|>"], ["a", "b<"]] {
+        assert_eq!(added_tokens(halves), added_tokens(["a", "b"]), "{halves:?}");
+    }
     assert!(!tokenizer.is_special(tokenizer.token_id("<｜User｜>").unwrap()));
 }

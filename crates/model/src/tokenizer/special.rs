@@ -8,6 +8,7 @@
 //! that the template writes between messages, and are escaped too.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
 
 use aho_corasick::{AhoCorasick, Match, MatchKind, PatternID};
 use tokenizers::{AddedToken, Tokenizer as Inner};
@@ -31,6 +32,8 @@ pub(super) struct SpecialTokens {
     ids: Vec<u32>,
     /// Whether the tokenizer flags each of `ids` as special.
     is_special: Vec<bool>,
+    by_text: BTreeMap<String, PatternID>,
+    longest: usize,
 }
 
 /// Escapes the special tokens, and the role tokens of one chat template.
@@ -60,8 +63,24 @@ impl Escaper<'_> {
     }
 
     fn starts(&self, text: &str) -> impl Iterator<Item = usize> {
-        let is_escaped = |found: &Match| self.tokens.is_special(found) || self.role_tokens.contains(&found.pattern());
-        self.tokens.finder.find_iter(text).filter(is_escaped).map(|found| found.start())
+        let found = self.tokens.finder.find_iter(text).filter(|found| self.escapes(found.pattern()));
+        let whole = Vec::from_iter(found.map(|found| found.range()));
+        // A template may trim a message, and put the next one right after it, which could complete a token.
+        let end = text.trim_end().len();
+        let from = whole.last().map_or(0, |last| last.end).max(end.saturating_sub(self.tokens.longest));
+        let cut_off = (from..end).filter(move |at| text.get(*at..end).is_some_and(|rest| self.begins_token(rest)));
+        whole.into_iter().map(|range| range.start).chain(cut_off)
+    }
+
+    fn escapes(&self, token: PatternID) -> bool {
+        self.tokens.is_special[token.as_usize()] || self.role_tokens.contains(&token)
+    }
+
+    fn begins_token(&self, text: &str) -> bool {
+        let later = self.tokens.by_text.range::<str, _>((Bound::Excluded(text), Bound::Unbounded));
+        // A mark in a word, such as the name of a role, would mislead the template.
+        text.starts_with(['<', '['])
+            && later.take_while(|(token, _)| token.starts_with(text)).any(|(_, token)| self.escapes(*token))
     }
 }
 
@@ -72,8 +91,11 @@ impl SpecialTokens {
             .match_kind(MatchKind::LeftmostLongest)
             .build(tokens.values().map(|token| &token.content))
             .map_err(|e| ModelError::Tokenizer(format!("cannot index special tokens: {e}")))?;
+        let texts = tokens.values().map(|token| token.content.clone());
+        let by_text = BTreeMap::from_iter(texts.zip((0..).map(PatternID::must)));
+        let longest = finder.max_pattern_len();
         let (ids, is_special) = tokens.into_iter().map(|(id, token)| (id, token.special)).unzip();
-        Ok(Self { finder, ids, is_special })
+        Ok(Self { finder, ids, is_special, by_text, longest })
     }
 
     /// Returns true if the tokenizer flags `id` as special.

@@ -3,7 +3,7 @@
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -52,7 +52,8 @@ impl Output {
         }
         let deadline = Instant::now() + LOCK_WAIT.min(wait_limit);
         loop {
-            let file = File::options().read(true).append(true).create(true).open(path).with_context(context)?;
+            let file =
+                File::options().read(true).append(true).create(true).mode(0o600).open(path).with_context(context)?;
             let locked = lock(&file, path);
             let metadata = file.metadata().with_context(context)?;
             // The run that held the lock may have replaced the file.
@@ -117,7 +118,7 @@ impl Output {
     fn rewrite(&mut self, stale: impl Iterator<Item = io::Result<Span>>) -> io::Result<()> {
         let name = self.path.file_name().unwrap_or_default().display();
         let part = self.path.with_file_name(format!(".{name}.distkv-part"));
-        let mut copy = File::options().read(true).write(true).create(true).truncate(true).open(&part)?;
+        let mut copy = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&part)?;
         let replace = || {
             lock(&copy, &part);
             copy.set_permissions(self.file.metadata()?.permissions())?;
