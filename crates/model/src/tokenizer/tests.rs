@@ -131,8 +131,8 @@ fn invalid_metadata_names_the_key() {
     assert!(error.contains("tokenizer.ggml.model") && error.contains("wordpiece"), "{error}");
     let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("mystery"))]);
     assert!(error.contains("tokenizer.ggml.pre") && error.contains("mystery"), "{error}");
-    // The pre-tokenizer has a default, so the first error is the missing merges.
-    let error = build_error(&[gpt2(), tokens()]);
+    assert!(build_error(&[gpt2(), tokens()]).contains("`tokenizer.ggml.pre`: it is missing"));
+    let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("smollm"))]);
     assert!(error.contains("tokenizer.ggml.merges"), "{error}");
     let error = build_error(&[gpt2()]);
     assert!(error.contains("tokenizer.ggml.tokens"), "{error}");
