@@ -250,7 +250,6 @@ class Node(Server, Client):
 
     def await_addresses(self) -> None:
         self.id, self.url, self.fabric = self.await_line(r"^distkv: instance (\S+) .*; (\S+) fabric (\S+)\n").groups()
-        self.key = default_key() if "clients need the API key" in self.output() else ""
 
     def await_ready(self) -> None:
         try:
@@ -259,6 +258,7 @@ class Node(Server, Client):
         except Failure:
             self.kill()
             raise
+        self.key = default_key() if "clients need the API key" in self.output() else ""
 
     def restart(self) -> None:
         """Starts a node that has ended, with `self.options` and at its old addresses; see `private_host`."""

@@ -8,7 +8,6 @@ use clap::builder::BoolishValueParser;
 use distkv_command::cluster_key::{ClusterKey, DEFAULT_KEY_PREFIX, Origin};
 use distkv_engine::node::Access;
 use distkv_server::{CacheSeparation, ServerState};
-use distkv_support::log::status_line;
 
 #[derive(clap::Args, Clone)]
 pub struct AccessOptions {
@@ -64,32 +63,27 @@ impl AccessOptions {
         Ok(())
     }
 
-    /// Says how to call a node that listens at `http`, or else on a Unix socket. Fails if nobody can.
-    pub fn report(&self, key: &ClusterKey, http: Option<SocketAddr>) -> Result<()> {
+    /// How to call a node that listens at `http`, or else on a Unix socket. Fails if nobody can.
+    pub fn note(&self, key: &ClusterKey, http: Option<SocketAddr>) -> Result<Option<String>> {
         let is_local = http.is_none_or(|http| http.ip().to_canonical().is_loopback());
-        if self.no_auth && self.access() != Access::Open {
-            status_line(format_args!("--no-auth has no effect, because the node has API keys"));
-        }
-        let command = match (self.access(), &key.origin) {
+        let who = if is_local { "other accounts" } else { "clients" };
+        let need = |options: &str| format!("{who} need the API key that `distkv key{options}` prints");
+        Ok(Some(match (self.access(), &key.origin) {
+            (Access::Open, _) => return Ok(None),
+            _ if self.no_auth => "--no-auth has no effect, because the node has API keys".into(),
             _ if self.given_key() != self.operator_key() => {
-                status_line(format_args!(
-                    "the API key is a default key, so it opens no route that affects all clients"
-                ));
-                return Ok(());
+                "the API key is a default key, so it opens no route that affects all clients".into()
             }
-            (Access::Account, Origin::Home(_)) => "distkv key".into(),
-            (Access::Account, Origin::Given(path)) => format!("distkv key --cluster-key-file {}", path.display()),
+            (Access::Account, Origin::Home(_)) => need(""),
+            (Access::Account, Origin::Given(path)) => need(&format!(" --cluster-key-file {}", path.display())),
             (Access::Account, Origin::NoHome(problem)) if !is_local => {
                 bail!("the node has no API key for its clients ({problem}); set --api-key or --cluster-key-file")
             }
-            (Access::Account, Origin::Private | Origin::Parent) if !is_local => {
+            (Access::Account, _) if !is_local => {
                 bail!("the node has no API key for its clients; set --api-key, or listen only on this host")
             }
-            _ => return Ok(()),
-        };
-        let who = if is_local { "other accounts" } else { "clients" };
-        status_line(format_args!("{who} need the API key that `{command}` prints"));
-        Ok(())
+            _ => return Ok(None),
+        }))
     }
 
     pub fn apply(&self, state: ServerState, key: &ClusterKey) -> Result<ServerState> {

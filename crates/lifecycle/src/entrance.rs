@@ -42,6 +42,8 @@ pub struct Entrance {
     pub url: String,
     pub progress: Arc<LoadProgress>,
     pub is_for_peers: bool,
+    /// To print once the server is open.
+    pub notes: Vec<String>,
 }
 
 impl Entrance {
@@ -59,9 +61,8 @@ impl Entrance {
         let (listener, url) = runtime.block_on(options.listen(rank, is_for_peers.then(|| bootstrap.listen.ip())))?;
         let (address, progress) = (listener.address(), Arc::new(LoadProgress::default()));
         // All ranks have the same options, so one speaks for them.
-        if !is_for_peers && rank.is_none_or(|rank| rank.rank == 0) {
-            options.report_access(address)?;
-        }
+        let speaks = !is_for_peers && rank.is_none_or(|rank| rank.rank == 0);
+        let notes = if speaks { options.access_notes(address)? } else { Vec::new() };
         let server = runtime.block_on(async { Server::loading(listener, progress.clone(), settings.origins.to_vec()) });
         tracing::info!(address = address.map(tracing::field::display), "accepting connections");
 
@@ -69,7 +70,7 @@ impl Entrance {
             loaders = loaders::meet(&settings, rank, &mut bootstrap);
         }
         let config = options.node_config(rank, &bootstrap, address, &url)?;
-        Ok(Self { bootstrap, config, ranks, loaders, server, url, progress, is_for_peers })
+        Ok(Self { bootstrap, config, ranks, loaders, server, url, progress, is_for_peers, notes })
     }
 }
 

@@ -78,8 +78,8 @@ pub trait Options: Clone + Send + Sync + 'static {
     /// Refuses the options that contradict each other, before anything is started or downloaded.
     fn check(&self) -> Result<()>;
 
-    /// Says what the clients of a server at `http`, or else on a Unix socket, need. Fails if it can have none.
-    fn report_access(&self, http: Option<SocketAddr>) -> Result<()>;
+    /// What to tell the user that the clients of a server at `http`, or else on a Unix socket, need. Fails if it can have none.
+    fn access_notes(&self, http: Option<SocketAddr>) -> Result<Vec<String>>;
 
     /// Binds the HTTP server's socket, and returns it with its URL. With `any_port_of`, that replaces the user's address.
     fn listen(

@@ -93,7 +93,7 @@ impl<O: Options> Serving<O> {
     pub fn start(models: &[O], runtime: &Runtime, role: &mut Role, purpose: Purpose) -> Result<Self> {
         let (options, settings, _entered) = (&models[0], models[0].settings(), runtime.enter());
         let hangups = list::watch(&settings)?;
-        let Entrance { bootstrap, config, ranks, loaders, server, url, progress, is_for_peers } =
+        let Entrance { bootstrap, config, ranks, loaders, server, url, progress, is_for_peers, notes } =
             Entrance::open(options, runtime, role, purpose)?;
         let watch = ranks.as_ref().map(|ranks| ranks.watch().clone());
         let exit_after = |delay| watch.clone().map(|watch| tokio::spawn(exit::exit_if_failed(watch, delay)));
@@ -163,6 +163,7 @@ impl<O: Options> Serving<O> {
         } else {
             server.open(&state)
         }
+        notes.iter().for_each(|note| status_line(format_args!("{note}")));
         Ok(Self {
             node,
             state,

@@ -19,7 +19,6 @@ use distkv_model::load::ModelFiles;
 use distkv_model::vision::ImageLayout;
 use distkv_server::{DescriptionParts, ImageReader, Listener, ServerState, UpdateApi};
 use distkv_support::Bytes;
-use distkv_support::log::status_line;
 
 use super::catalog::{self, Entry};
 use super::{Args, Placement, assemble, description, group, parallel, updates};
@@ -77,12 +76,11 @@ impl Options for Args {
         self.vllm.spare(self.engine.device).map(drop)
     }
 
-    fn report_access(&self, http: Option<SocketAddr>) -> Result<()> {
+    fn access_notes(&self, http: Option<SocketAddr>) -> Result<Vec<String>> {
         let key = self.fabric.key()?;
-        if self.join.fabric_listen.is_some() && matches!(key.origin, Origin::NoHome(_)) {
-            status_line(format_args!("no node can join this one: {}", key.advice()));
-        }
-        self.access.report(&key, http)
+        let is_cut_off = self.join.fabric_listen.is_some() && matches!(key.origin, Origin::NoHome(_));
+        let on_peers = is_cut_off.then(|| format!("no node can join this one: {}", key.advice()));
+        Ok(on_peers.into_iter().chain(self.access.note(&key, http)?).collect())
     }
 
     async fn listen(&self, rank: Option<&Rank>, any_port_of: Option<IpAddr>) -> Result<(Listener, String)> {
