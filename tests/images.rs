@@ -226,7 +226,8 @@ fn floods_of_large_images_and_stalled_uploads_fit_into_2_gib() {
     let (images, (stalled, all_stalled)) = (chat([user([part.clone(), part])], 1), std::sync::mpsc::channel());
     let stall = || {
         let (mut socket, mut response) = (TcpStream::connect(&node.http).unwrap(), [0; 12]);
-        write!(socket, "POST {CHAT} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", upload.len() + 1).unwrap();
+        write!(socket, "POST {CHAT} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n", upload.len() + 1)
+            .unwrap();
         socket.write_all(&upload).unwrap();
         stalled.send(()).unwrap();
         socket.read_exact(&mut response).unwrap();

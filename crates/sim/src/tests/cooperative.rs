@@ -119,31 +119,6 @@ fn short_requests_on_a_helper_keep_their_inter_token_latency() {
     assert!(report.helped > 0 && report.between_ms.p99 <= 1.3 * without.between_ms.p99);
 }
 
-/// The short requests share the few instances that do not help, so they wait for each other's prefills. The seeds differ
-/// in the schedule of the network.
-#[test]
-fn most_instances_keep_helping_while_short_requests_arrive() {
-    let (prompt, output) = ((200, 2000), (50, 200));
-    let short = Synthetic { requests: 200, rate: 4.0, prompt, output, long_share: 0.0, long: prompt }.jobs(1);
-    let without = run(Config { jobs: short.clone(), ..config(8, LONG) });
-    let alone = run(config(1, LONG)).first_token_ms.max;
-    let mut times = Vec::new();
-    for seed in seeds(3, 9) {
-        // As warm-up, the long request is left out of the latencies.
-        let mut config = Config { seed, warm_up: 1, ..config(8, LONG) };
-        config.jobs.extend(short.clone());
-        let report = run(config);
-        assert!(report.between_ms.p90 <= 1.3 * without.between_ms.p90, "seed {seed}");
-        // Depending on the seed, this ratio is 1.26 to 1.53.
-        assert!(report.between_ms.p99 <= 1.6 * without.between_ms.p99, "seed {seed}");
-        assert!(report.first_token_ms.p99 <= without.first_token_ms.p99 + 300.0, "seed {seed}");
-        times.push(report.seconds * 1e3);
-    }
-    // Single runs are 3.9 to 5.7 times as fast.
-    times.sort_by(f64::total_cmp);
-    assert!(times[times.len() / 2] < alone / 5.0, "{times:?}");
-}
-
 /// The seeded stress scenario, with room for every prompt, idle instances, and prefills that last until a fault.
 #[test]
 fn rings_compute_the_right_tokens_under_faults() {
@@ -161,4 +136,33 @@ fn rings_compute_the_right_tokens_under_faults() {
     }
     println!("{helped:?} tokens by helpers");
     assert!(helped.iter().sum::<u64>() > 20 * seeds.count() as u64 && !helped.contains(&0));
+}
+
+mod long {
+    use super::*;
+
+    /// The short requests share the few instances that do not help, so they wait for each other's prefills. The seeds differ
+    /// in the schedule of the network.
+    #[test]
+    fn most_instances_keep_helping_while_short_requests_arrive() {
+        let (prompt, output) = ((200, 2000), (50, 200));
+        let short = Synthetic { requests: 200, rate: 4.0, prompt, output, long_share: 0.0, long: prompt }.jobs(1);
+        let without = run(Config { jobs: short.clone(), ..config(8, LONG) });
+        let alone = run(config(1, LONG)).first_token_ms.max;
+        let mut times = Vec::new();
+        for seed in seeds(9, 9) {
+            // As warm-up, the long request is left out of the latencies.
+            let mut config = Config { seed, warm_up: 1, ..config(8, LONG) };
+            config.jobs.extend(short.clone());
+            let report = run(config);
+            assert!(report.between_ms.p90 <= 1.3 * without.between_ms.p90, "seed {seed}");
+            // Depending on the seed, this ratio is 1.26 to 1.53.
+            assert!(report.between_ms.p99 <= 1.6 * without.between_ms.p99, "seed {seed}");
+            assert!(report.first_token_ms.p99 <= without.first_token_ms.p99 + 300.0, "seed {seed}");
+            times.push(report.seconds * 1e3);
+        }
+        // Single runs are 3.9 to 5.7 times as fast.
+        times.sort_by(f64::total_cmp);
+        assert!(times[times.len() / 2] < alone / 5.0, "{times:?}");
+    }
 }
