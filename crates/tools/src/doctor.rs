@@ -26,7 +26,7 @@ use serde::Serialize;
 
 use super::status;
 
-/// The report of one machine has `transports`, and that of a cluster a `verdict`.
+/// A machine's report has `transports`, and a cluster's report has a `verdict`.
 const REPORT_FILE: OwnFile = OwnFile {
     what: "a report of `distkv doctor`",
     is_start: |text| {

@@ -49,7 +49,7 @@ pub(super) fn fingerprint(model: &ModelParts, weights: [u8; 32]) -> [u8; 32] {
 }
 
 /// The identity of a model whose checkpoint has this `hash`. It is in the `trained` update group if a trainer can replace
-/// its weights. `fingerprints` are those of the model and of its [blocks](block_fingerprint).
+/// its weights. `fingerprints` has the model's fingerprint and the [block fingerprint](block_fingerprint).
 pub(super) fn of_model(
     model: &ModelParts,
     hash: [u8; 32],

@@ -71,7 +71,7 @@ pub struct ModelIdentity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointId {
     pub hash: [u8; 32],
-    /// The hash covers a prediction head, so it differs from that of the same files without the head.
+    /// The hash covers a prediction head, so the same files have another hash without the head.
     pub covers_head: bool,
 }
 
