@@ -1,5 +1,5 @@
 // A read-only view of a directory that behaves like a slow network file system. All mounts with the same counter file
-// share one bandwidth, and count their bytes and requests in it.
+// share one bandwidth, and count their bytes and requests in it. While its quota is not 0, reads beyond that many bytes wait.
 //
 //   slow_fs DIRECTORY COUNTERS BYTES_PER_S LATENCY_US MOUNTPOINT [FUSE options]
 #define FUSE_USE_VERSION 31
@@ -15,7 +15,7 @@
 #include <unistd.h>
 
 struct counters {
-    _Atomic int64_t bytes, requests, busy_until_ns;
+    _Atomic int64_t bytes, requests, busy_until_ns, quota;
 };
 
 static struct counters *counters;
@@ -46,6 +46,7 @@ static int close_file(const char *path, struct fuse_file_info *file) { return cl
 
 // A request first waits for the latency, and then for its turn on the shared link.
 static int read_file(const char *path, char *to, size_t size, off_t offset, struct fuse_file_info *file) {
+    while (counters->quota && counters->bytes >= counters->quota) usleep(1000);
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
     ssize_t bytes = pread(file->fh, to, size, offset);
