@@ -9,7 +9,8 @@ use serde::Deserialize;
 
 /// The source tree, or the folder of a pack of `scripts/gpu-check`, which has the same golden files.
 pub fn root() -> PathBuf {
-    std::env::var_os("GPU_CHECK_ROOT").map_or(env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
+    let tree = || PathBuf::from(env!("CARGO_MANIFEST_DIR").trim_end_matches("/tests/gpu"));
+    std::env::var_os("GPU_CHECK_ROOT").map_or_else(tree, PathBuf::from)
 }
 
 /// A small model with random weights, and its outputs in Hugging Face transformers.
