@@ -87,7 +87,12 @@ fn kv_scales_bring_large_keys_and_values_into_the_range_of_fp8() {
 fn kv_scales_of_a_latent_cache_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let files = edited(&golden("deepseek-v2-lite"), dir.path(), |tensors| add_kv_scales(tensors, 0.03, 5.0));
-    assert!(kv_scales::read(&files.config, &*files.weights).unwrap_err().to_string().contains("latent"));
+    synth::write_tokenizer(dir.path(), files.config.vocab).unwrap();
+    let mut generate = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    let output =
+        generate.arg("generate").arg(&files.path).args(["--prompt", "a", "--kv-dtype", "fp8"]).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("latent") && stderr.contains("--no-kv-scales"), "{stderr}");
 }
 
 #[test]

@@ -367,8 +367,11 @@ fn a_request_sets_the_size_and_background_of_its_images_also_if_it_is_forwarded(
         "both",
     );
     assert_eq!([&ingress, &runner].map(images_encoded), [0, 3]);
-    let log = serve(&model, &["--mm-processor-kwargs", r#"{"fps": 2}"#, "--media-io-kwargs", "?"]).log();
+    let log = serve(&model, &["--mm-processor-kwargs", r#"{"fps": 2}"#, "--media-io-kwargs", "{}"]).log();
     assert!(log.contains("`fps` has no effect") && log.contains("--media-io-kwargs has no effect"), "{log}");
+    let mut invalid = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    let output = invalid.args(["serve", "absent", "--media-io-kwargs", r#"{"image": {"image_mode": "L"}}"#]).output();
+    assert!(String::from_utf8_lossy(&output.unwrap().stderr).contains("only RGB is supported"));
 }
 
 /// Serves a few files, and redirects `/to/URL`. Returns the port.

@@ -188,22 +188,18 @@ fn generate_applies_a_logit_bias_and_reports_its_proposals() {
 }
 
 #[test]
-fn a_batch_invariant_request_that_borrows_warns_once() {
+fn a_batch_invariant_node_borrows_no_memory() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());
-    let warnings = |kv_tokens: &str, more: &[&str]| {
+    let generate = |more: &[&str]| {
         let mut generate = distkv(&["generate", folder.path().to_str().unwrap(), "--ignore-eos", "--nodes", "4"]);
-        let output = run_with_input(
-            generate.args(["--max-tokens", "200", "--kv-tokens-per-node", kv_tokens]).args(more),
-            b"hello",
-        );
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{stderr}");
-        stderr.matches("is not batch-invariant").count()
+        generate.args(["--json", "--max-tokens", "200", "--kv-tokens-per-node", "96"]).args(more);
+        let output = run_with_input(&mut generate, b"hello");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()["tokens"].as_array().unwrap().len()
     };
-    assert_eq!(warnings("96", &["--batch-invariant"]), 1);
-    assert_eq!(warnings("1024", &["--batch-invariant"]), 0);
-    assert_eq!(warnings("96", &[]), 0);
+    assert_eq!(generate(&[]), 200);
+    assert!(generate(&["--batch-invariant"]) <= 96);
 }
 
 #[test]

@@ -342,7 +342,7 @@ fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {
 /// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.
 fn await_members(node: &Instance, count: usize) -> anyhow::Result<()> {
     let (view, deadline) = (node.view(), Instant::now() + NODE_TIMEOUT);
-    while view.members() < count || !view.covers_lendable_memory(node.stats().blocks.reach) {
+    while view.members() < count || !view.covers_lendable_memory(&node.stats()) {
         if Instant::now() > deadline {
             bail!("the memory of the cluster's {count} other node(s) was not available within {NODE_TIMEOUT:?}");
         }

@@ -239,6 +239,9 @@ fn faulty_graphs_are_not_used_and_the_verdict_is_kept() {
     let again = Server::start(machine.serve_with(&[Feature::Graphs]));
     assert!(again.said.contains("`graphs` did not pass") && !again.said.contains(CHECKING), "{}", again.said);
     drop(again);
+    let mut unchecked = machine.serve_with(&[Feature::Graphs]);
+    unchecked.args(["--gpu-self-test", "off"]);
+    assert_eq!(status(&Server::start(unchecked), Feature::Graphs)["on"], false);
     assert_on(&Server::start(rechecked(machine.serve_with(&[Feature::Graphs]))), &[Feature::Graphs]);
     assert_on(&Server::start(machine.serve_with(&[Feature::Graphs])), &[Feature::Graphs]);
 }

@@ -17,7 +17,8 @@ use crate::{Options, Role, Settings, loaders};
 /// A node that joins nobody may be the restarted first node of a cluster. It waits this long for its former peers, which
 /// contact it every 2 s, before it serves the weights and adapters on its command line.
 const FORMER_PEERS_DELAY: Duration = Duration::from_secs(3);
-/// How long a node that takes updates waits to learn of all members, once it has met one. Any of them may have updates.
+/// A node that takes updates waits until it has heard from all members, since any of them may have some. After this time
+/// it says so.
 const MEMBERS_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What a node is started for.
@@ -96,13 +97,10 @@ impl Joining {
         while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let met = Instant::now();
+        let mut warning = Some(Instant::now() + MEMBERS_PATIENCE);
         while self.takes_updates && node.view().members() > 0 && !node.view().knows_all_members() {
-            if met.elapsed() > MEMBERS_PATIENCE {
-                tracing::warn!(
-                    "this node has not heard from all members, and may lack their adapters and weights at first"
-                );
-                break;
+            if warning.take_if(|due| *due < Instant::now()).is_some() {
+                tracing::warn!("waiting to hear from all members, which may have newer adapters and weights");
             }
             node.ask_for_members();
             tokio::time::sleep(Duration::from_millis(20)).await;

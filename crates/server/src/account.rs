@@ -34,7 +34,8 @@ impl LocalClient {
 async fn find_uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let socket = match ask_kernel(client, server) {
         Ok(socket) => socket,
-        // Sandboxes and small kernels lack that interface. Reading the table takes milliseconds.
+        // Sandboxes and small kernels lack that interface, and may report that like a closed connection. Reading the table
+        // takes milliseconds.
         Err(_) => tokio::task::spawn_blocking(move || read_table(client, server)).await.ok()??,
     };
     // A socket that its process has closed has no inode, and seems to be root's.

@@ -18,9 +18,9 @@ pub(super) enum MaxTokens {
 }
 
 impl MaxTokens {
-    /// Reads the limit and the field that set it. `max_completion_tokens` takes precedence.
+    /// Reads the limit and the field that set it. The precedence is llama-server's and vLLM's.
     pub(super) fn read(fields: &Fields) -> Result<(&'static str, Self), ApiError> {
-        for field in ["max_completion_tokens", "max_tokens", "n_predict"] {
+        for field in ["n_predict", "max_completion_tokens", "max_tokens"] {
             // llama-server clients send -1 for "no limit".
             if fields.i64(field) == Ok(Some(-1)) {
                 return Ok((field, Self::AtMost(usize::MAX)));

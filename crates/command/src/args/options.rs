@@ -96,8 +96,8 @@ pub struct EngineOptions {
     /// Precision of activations in matrix multiplications.
     #[arg(long, env = "DISTKV_MATH", value_enum, default_value_t, help_heading = "Computing")]
     pub math: MathArg,
-    /// Make a request's logits bitwise identical regardless of batching and prefix caching, as long as its KV cache
-    /// stays on its device. Slower; supported on CPUs and Hopper GPUs.
+    /// Make a request's logits bitwise identical regardless of batching and prefix caching. The node then borrows no
+    /// KV memory. Slower; supported on CPUs and Hopper GPUs.
     #[arg(long, env = "DISTKV_BATCH_INVARIANT", help_heading = "Computing")]
     pub batch_invariant: bool,
     #[command(flatten)]
@@ -301,10 +301,12 @@ impl EngineOptions {
         (schedule.max_rows, schedule.max_logits) = (schedule.max_rows + drafts, schedule.max_logits + drafts);
         let mut config = self.with_kv_layout(&files.config).with_max_len(max_model_len);
         if KvDtype::from(self.kv_dtype) == KvDtype::Fp8 && !self.no_kv_scales && files.encoder.is_none() {
-            config.kv_scales = kv_scales::read(&config, &*files.weights).unwrap_or_else(|reason| {
-                tracing::warn!("the checkpoint's KV cache scales are not used, because {reason}");
-                Vec::new()
-            });
+            config.kv_scales = kv_scales::read(&config, &*files.weights).map_err(|reason| {
+                anyhow::anyhow!(
+                    "--kv-dtype fp8 cannot use the checkpoint's KV scales, because {reason}; choose another type, or \
+                     accept clamped keys and values with --no-kv-scales"
+                )
+            })?;
         }
         let of_draft = Self {
             max_model_len: None,

@@ -31,7 +31,7 @@ pub struct TowerOptions {
 impl TowerOptions {
     /// Opens the model with its tower. A tower that cannot be opened is left out with a warning, unless `--mmproj` names it.
     pub fn open(&self, model: &ModelArg) -> anyhow::Result<ModelFiles> {
-        let mut files = model.open()?;
+        let (media, mut files) = (self.media_options().context("--media-io-kwargs")?, model.open()?);
         if self.language_model_only || files.embedding.is_some() {
             return Ok(files);
         }
@@ -43,7 +43,12 @@ impl TowerOptions {
             Ok(None) if self.mm_processor_kwargs.is_some() || self.media_io_kwargs.is_some() => {
                 tracing::warn!("--mm-processor-kwargs and --media-io-kwargs have no effect: the model takes no images");
             }
-            Ok(tower) => files.vision = tower.map(|tower| Arc::new(tower.with_background(self.media_options()))),
+            Ok(tower) => {
+                if self.media_io_kwargs.is_some() && media == ImageOptions::default() {
+                    tracing::warn!("--media-io-kwargs has no effect: only `image.rgba_background_color` is read");
+                }
+                files.vision = tower.map(|tower| Arc::new(tower.with_background(media)));
+            }
             Err(error) if self.mmproj.is_some() => return Err(error.context("--mmproj")),
             Err(error) => {
                 tracing::warn!("the model takes no images: {error:#}; --language-model-only silences this warning")
@@ -63,7 +68,7 @@ impl TowerOptions {
             Some(name) => hub::preview_mmproj(&name, read),
             None => read(self.local_mmproj(model, files).as_deref()),
         };
-        Some(layout.ok()??.with_background(self.media_options()))
+        Some(layout.ok()??.with_background(self.media_options().ok()?))
     }
 
     /// Fails if `--mmproj` names no file.
@@ -98,16 +103,8 @@ impl TowerOptions {
         Ok(tower)
     }
 
-    /// An invalid value is only a warning, because command lines that have one must keep starting.
-    fn media_options(&self) -> ImageOptions {
-        let Some(text) = &self.media_io_kwargs else { return ImageOptions::default() };
-        let read =
-            || anyhow::Ok(ImageOptions::default().with_media_kwargs(&json_object(text).map_err(anyhow::Error::msg)?)?);
-        match read() {
-            Ok(options) if options != ImageOptions::default() => return options,
-            Ok(_) => tracing::warn!("--media-io-kwargs has no effect: only `image.rgba_background_color` is read"),
-            Err(error) => tracing::warn!("--media-io-kwargs has no effect: {error}"),
-        }
-        ImageOptions::default()
+    fn media_options(&self) -> anyhow::Result<ImageOptions> {
+        let Some(text) = &self.media_io_kwargs else { return Ok(ImageOptions::default()) };
+        Ok(ImageOptions::default().with_media_kwargs(&json_object(text).map_err(anyhow::Error::msg)?)?)
     }
 }

@@ -209,6 +209,8 @@ pub struct EngineStats {
     pub speculation: super::speculation::SpeculationStats,
     /// The longest context that fits in local and lendable memory.
     pub reach_tokens: usize,
+    /// False if the engine uses only its own memory.
+    pub borrows: bool,
     /// Nanoseconds since start that the device computed, and that it waited for the host between consecutive steps.
     /// Measured by its own clock, if it has one.
     pub device_ns: (u64, u64),

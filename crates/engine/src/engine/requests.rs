@@ -36,7 +36,6 @@ pub(super) struct Client {
     max_tokens: usize,
     generated: usize,
     started: bool,
-    has_borrowed: bool,
     /// The prompt's logprobs, until they are reported.
     prompt_logprobs: Option<Collected>,
     keeps_stop_token: bool,
@@ -141,7 +140,6 @@ impl Clients {
             max_tokens: request.max_tokens,
             generated: request.resume.len(),
             started: false,
-            has_borrowed: false,
             prompt_logprobs: request.prompt_logprobs.then(Collected::default),
             keeps_stop_token: sampling.keeps_stop_token,
             routing: None,
@@ -196,11 +194,6 @@ impl Clients {
             client.started = true;
             client.send(Output::Started { cached_tokens: sequence.lookup.cached_tokens() });
         }
-    }
-
-    /// Records that a request borrowed memory. True the first time.
-    pub(super) fn note_loan(&mut self, seq: SeqId) -> bool {
-        self.by_seq.get_mut(&seq).is_some_and(|client| !std::mem::replace(&mut client.has_borrowed, true))
     }
 
     /// Removes and returns the sequences whose clients have disconnected.

@@ -22,6 +22,7 @@ pub(super) struct Shared {
     pub stats: Mutex<EngineStats>,
     pub draining: Arc<AtomicBool>,
     pub max_model_len: usize,
+    pub borrows: bool,
     /// The latest report of what creditors may lend.
     pub lendable: Mutex<Lendable>,
     /// The highest `cap` of all those reports.
@@ -117,6 +118,7 @@ impl Submit for Shared {
         stats.blocks.free = counts.free as usize;
         stats.blocks.cached = counts.cached as usize;
         stats.blocks.lent = self.pool.lent() as usize;
+        stats.borrows = self.borrows;
         stats.lost = self.lost.reason();
         stats.partials_rejected = self.exchange.rejected();
         let capacity = self.capacity();

@@ -118,6 +118,8 @@ impl<B: Backend> Engine<B> {
             stats: Mutex::default(),
             draining: draining.clone(),
             max_model_len: config.max_model_len,
+            // Attention over borrowed KV adds in another order.
+            borrows: is_pooled && !config.batch_invariant,
             lendable: Mutex::default(),
             peak_lendable: Default::default(),
             queue: Mutex::new(QueueLimit::new(config.max_waiting)),
@@ -244,9 +246,6 @@ impl<B: Backend> Engine<B> {
             Command::Submit(submission) => self.receive(submission),
             Command::Update(update) => self.update(update),
             Command::Granted { seq, loans } => {
-                if self.config.batch_invariant && !loans.is_empty() && worker.clients.note_loan(seq) {
-                    tracing::warn!(seq, "a request borrows KV memory, so its output is not batch-invariant");
-                }
                 loans.iter().for_each(|it| worker.backend.open(it, iteration.borrows_from(it.loan.creditor)));
                 iteration.granted(seq, loans.into_iter().map(|granted| granted.loan).collect());
             }
@@ -258,7 +257,7 @@ impl<B: Backend> Engine<B> {
                 iteration.creditor_lost(&mut worker.backend, creditor);
             }
             Command::LoansLost { loans } => iteration.loans_lost(loans),
-            Command::Slack(_) if !worker.properties.is_pooled => {}
+            Command::Slack(_) if !worker.shared.borrows => {}
             Command::Slack(latest) => {
                 let Some(slack) = latest.take() else { return };
                 worker.shared.set_lendable(&slack);

@@ -235,7 +235,7 @@ impl Instance {
     pub async fn wait_for_lendable_memory(&self) {
         let Some(engine) = self.handle() else { return };
         let deadline = Instant::now() + Duration::from_secs(1);
-        while !self.view().covers_lendable_memory(engine.stats().blocks.reach) && Instant::now() < deadline {
+        while !self.view().covers_lendable_memory(&engine.stats()) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -9,6 +9,8 @@ use distkv_cluster::control::row::Row;
 use distkv_cluster::control::view::LedgerView;
 use distkv_kv::rblock::InstanceId;
 
+use crate::engine::EngineStats;
+
 /// Snapshot of the control plane's state, readable from other threads.
 #[derive(Clone)]
 pub struct ClusterView(Arc<Mutex<Snapshot>>);
@@ -90,12 +92,12 @@ impl ClusterView {
         self.read(|own, ledger| 1 + ledger.rows().filter(|row| row.instance != own).filter(has_models).count())
     }
 
-    /// Whether `blocks`, the memory that the engine counts on, already includes all that the ledger shows as lendable.
-    pub fn covers_lendable_memory(&self, blocks: usize) -> bool {
+    /// Whether the memory that an `engine` counts on already includes all that it can borrow according to the ledger.
+    pub fn covers_lendable_memory(&self, engine: &EngineStats) -> bool {
         self.read(|own, ledger| {
             let Some((own_row, shape)) = ledger.get(own).and_then(|row| Some((row, row.shape?))) else { return true };
             let lent = ledger.pools_for(own).map(|pool| pool.capacity(&shape) as usize);
-            blocks >= own_row.total() as usize + lent.sum::<usize>()
+            !engine.borrows || engine.blocks.reach >= own_row.total() as usize + lent.sum::<usize>()
         })
     }
 

@@ -38,7 +38,7 @@ pub enum Mode {
     Auto,
     /// At every start.
     On,
-    /// Never. Only the basic features are on, and those that options ask for.
+    /// Never. Only the basic features are on, and those that options ask for. Earlier failures still count.
     Off,
 }
 
@@ -203,8 +203,11 @@ impl<'a> Session<'a> {
     /// Stops at a problem with a feature that has no fallback.
     pub fn check_all(&mut self) -> Result<Qualified, Error> {
         let Request { mode, wanted, preferred, forced, .. } = *self.request;
-        let cache = (mode != Mode::Off).then(|| Cache::open(&self.gpu, self.subject, "")).transpose()?;
         let mut qualified = Qualified { on: forced, ..Qualified::default() };
+        if wanted == Features::NONE {
+            return Ok(qualified);
+        }
+        let cache = Cache::open(&self.gpu, self.subject, "")?;
         for feature in wanted.without(Feature::Nccl).iter() {
             let is_preferred = preferred.has(feature);
             if !rules::applies(feature, self.subject, &self.gpu, qualified.on) {
@@ -215,7 +218,10 @@ impl<'a> Session<'a> {
                 continue;
             }
             let task = Task::Check { feature, base: qualified.on & rules::builds_on(feature) };
-            let verdict = cache.as_ref().map(|cache| self.verdict(cache, &task)).transpose()?;
+            let verdict = match mode {
+                Mode::Off => cache.get(&task).filter(|verdict| verdict.problem().is_some()),
+                Mode::Auto | Mode::On => Some(self.verdict(&cache, &task)?),
+            };
             let is_for_head =
                 self.subject.config.has_head() && matches!(feature, Feature::Speculation | Feature::PredictionHead);
             let is_on = match &verdict {
@@ -227,7 +233,7 @@ impl<'a> Session<'a> {
             qualified.verdicts.extend(verdict.map(|verdict| (feature, verdict)));
             if is_on {
                 qualified.on = qualified.on.with(feature);
-            } else if cache.is_some() && feature.fallback().is_none() {
+            } else if mode != Mode::Off && feature.fallback().is_none() {
                 break;
             }
         }

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use distkv_support::log::status_line;
 use distkv_support::terminal;
 use serde::de::IgnoredAny;
 
@@ -54,7 +53,7 @@ impl Output {
         loop {
             let file =
                 File::options().read(true).append(true).create(true).mode(0o600).open(path).with_context(context)?;
-            let locked = lock(&file, path);
+            let locked = lock(&file);
             let metadata = file.metadata().with_context(context)?;
             // The run that held the lock may have replaced the file.
             if locked && is_same_file(&metadata, &fs::metadata(path).with_context(context)?) {
@@ -120,7 +119,7 @@ impl Output {
         let part = self.path.with_file_name(format!(".{name}.distkv-part"));
         let mut copy = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&part)?;
         let replace = || {
-            lock(&copy, &part);
+            lock(&copy);
             copy.set_permissions(self.file.metadata()?.permissions())?;
             let mut from = 0;
             for span in stale.chain([Ok(Span { offset: self.len, ..Span::default() })]) {
@@ -140,6 +139,12 @@ impl Output {
 
     /// Writes a record through to the operating system, where it survives the death of this process.
     pub fn append(&mut self, record: &str) -> anyhow::Result<()> {
+        // Some file systems have no locks, or locks that other hosts do not see.
+        if self.is_regular {
+            let now = self.file.metadata().with_context(|| format!("cannot write to {}", self.path.display()))?;
+            let is_ours = now.len() == self.len && now.nlink() > 0;
+            ensure!(is_ours, "another program has changed {} during this run", self.path.display());
+        }
         if let Err(error) = terminal::write(&mut self.file, record.as_bytes()) {
             if self.is_regular {
                 // If this fails too, the next run removes the partial record.
@@ -158,17 +163,10 @@ impl Output {
     }
 }
 
-/// Returns false if another process holds the lock.
-fn lock(file: &File, path: &Path) -> bool {
-    match file.try_lock() {
-        Ok(()) => true,
-        Err(TryLockError::WouldBlock) => false,
-        // Lustre without the `flock` mount option.
-        Err(TryLockError::Error(error)) => {
-            status_line(format_args!("cannot lock {} ({error}); make sure that no other run uses it", path.display()));
-            true
-        }
-    }
+/// Returns false if another process holds the lock. Lustre without the `flock` mount option has no locks; there,
+/// [`Output::append`] finds a second run.
+fn lock(file: &File) -> bool {
+    !matches!(file.try_lock(), Err(TryLockError::WouldBlock))
 }
 
 /// True if the file has records and nothing else.
@@ -199,4 +197,27 @@ fn is_torn(span: Span, line: &[u8]) -> bool {
         && !line.ends_with(b"\n")
         && matches!(line.first(), Some(b'{' | 0))
         && serde_json::from_slice::<IgnoredAny>(line).is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_stops_if_another_has_written_or_replaced_its_output() {
+        let changes: [fn(&Path); 2] = [
+            |path| fs::write(path, "{}\n{}\n").unwrap(),
+            |path| drop(tempfile::NamedTempFile::new_in(path.parent().unwrap()).unwrap().persist(path).unwrap()),
+        ];
+        for change in changes {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join("out.jsonl");
+            let mut output = Output::open(&path, &folder.path().metadata().unwrap(), Duration::ZERO).unwrap();
+            output.append("{}\n").unwrap();
+            change(&path);
+            let theirs = fs::read(&path).unwrap();
+            assert!(output.append("{}\n").unwrap_err().to_string().contains("another program"));
+            assert_eq!(fs::read(&path).unwrap(), theirs);
+        }
+    }
 }

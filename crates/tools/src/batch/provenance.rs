@@ -70,7 +70,7 @@ impl Provenances {
         let Some(known) = self.0.get(&new.model) else { return Ok(()) };
         ensure!(
             known.agrees_with(new),
-            "the output has results of {known}, which must not be mixed with those of {new}; resume with the earlier \
+            "the output has results of {known}, which must not be mixed with results of {new}; resume with the earlier \
              model, or use another --output"
         );
         Ok(())
