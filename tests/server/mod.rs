@@ -11,6 +11,7 @@ mod fairness;
 mod fields;
 pub mod http;
 mod lifecycle;
+mod limits;
 mod long_text;
 mod python;
 mod real_engine;

@@ -28,6 +28,8 @@ use crate::{Entry, Options, Purpose, Role, Settings, exit, report, seats};
 
 /// The most requests that are tokenized or have their images fetched at once. Each thread has a stack.
 const BLOCKING_THREADS: usize = 128;
+/// The most threads that carry tokens. They share one dispatcher, so more would only wait for it.
+const MAX_WORKERS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Serves until SIGTERM or SIGINT. Fails if the device or a rank of the instance is lost. `models` has the options for
@@ -37,7 +39,9 @@ pub fn serve(models: Arc<[impl Options]>) -> Result<ExitCode> {
     if role.is_follower() {
         return role.follow(models);
     }
-    let runtime = crate::runtime(2).max_blocking_threads(BLOCKING_THREADS).build();
+    let runtime = crate::runtime(distkv_engine::node::host::cores(None, 1).clamp(2, MAX_WORKERS))
+        .max_blocking_threads(BLOCKING_THREADS)
+        .build();
     let runtime = runtime.context("cannot start the server's threads")?;
     let served = Serving::start(&models, &runtime, &mut role, Purpose::Server).and_then(|mut serving| {
         let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;

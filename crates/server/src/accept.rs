@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -22,6 +23,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use super::account::LocalClient;
+use super::connections::{self, BUFFER_BYTES, Connections, Place, SPARE_TIME};
 use super::tls;
 
 /// Time limit for receiving a complete request header, which also closes idle connections. Longer than the usual idle
@@ -85,11 +87,12 @@ impl Listener {
     pub(super) async fn serve(self, routes: watch::Receiver<Routes>, stop: impl Future<Output = ()>) {
         let (closing, closed) = watch::channel(false);
         let loopback = self.address().filter(|address| address.ip().to_canonical().is_loopback());
-        let dispatcher = Dispatcher { routes, closed, loopback };
+        let (dispatcher, connections) =
+            (Dispatcher { routes, closed, loopback, place: None }, Connections::of_process());
         let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
-                accepted = self.accept(&dispatcher) => accepted,
+                accepted = self.accept(&dispatcher, &connections) => accepted,
                 () = &mut stop => break,
             };
             if let Err(error) = accepted {
@@ -106,17 +109,21 @@ impl Listener {
         closing.closed().await;
     }
 
-    async fn accept(&self, dispatcher: &Dispatcher) -> io::Result<()> {
+    async fn accept(&self, dispatcher: &Dispatcher, connections: &Connections) -> io::Result<()> {
+        let placed = async || Dispatcher { place: Some(connections.place().await.into()), ..dispatcher.clone() };
         match self {
             Self::Tcp(listener) => {
                 let (socket, client) = listener.accept().await?;
-                dispatcher.spawn_tcp(socket, client, None);
+                placed().await.spawn_tcp(socket, client, None);
             }
             Self::Tls(listener, acceptor) => {
                 let (socket, client) = listener.accept().await?;
-                dispatcher.spawn_tcp(socket, client, Some(acceptor));
+                placed().await.spawn_tcp(socket, client, Some(acceptor));
             }
-            Self::Unix(listener) => dispatcher.spawn_unix(listener.accept().await?.0),
+            Self::Unix(listener) => {
+                let (socket, _) = listener.accept().await?;
+                placed().await.spawn_unix(socket);
+            }
         }
         Ok(())
     }
@@ -146,18 +153,31 @@ struct Dispatcher {
     closed: watch::Receiver<bool>,
     /// The listener's address, if only this host reaches it.
     loopback: Option<SocketAddr>,
+    /// Of the one connection that this serves. The backlog at shutdown needs none.
+    place: Option<Arc<Place>>,
 }
 
 impl Dispatcher {
+    fn exceeded(&self) -> Option<usize> {
+        self.place.as_ref()?.exceeded
+    }
+
+    fn spawn(&self, connection: impl Future<Output = ()> + Send + 'static) {
+        match self.exceeded() {
+            None => drop(tokio::spawn(connection)),
+            Some(_) => drop(tokio::spawn(tokio::time::timeout(SPARE_TIME, connection))),
+        }
+    }
+
     fn spawn_tcp(&self, socket: TcpStream, client: SocketAddr, tls: Option<&TlsAcceptor>) {
         // Streamed tokens are small writes that must not be delayed.
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
         match tls {
-            None => tokio::spawn(serve_http(socket, Client::Tcp(client), self.clone(), |routes| &routes.app)),
-            Some(acceptor) => tokio::spawn(handshake(socket, client, acceptor.clone(), self.clone())),
-        };
+            None => self.spawn(serve_http(socket, Client::Tcp(client), self.clone(), |routes| &routes.app)),
+            Some(acceptor) => self.spawn(handshake(socket, client, acceptor.clone(), self.clone())),
+        }
     }
 
     fn accept_backlog(&self, listener: &std::net::TcpListener, tls: Option<&TlsAcceptor>) -> io::Result<()> {
@@ -170,7 +190,7 @@ impl Dispatcher {
 
     fn spawn_unix(&self, socket: UnixStream) {
         let client = Client::Unix(socket.peer_cred().ok().map(|credentials| credentials.uid()));
-        tokio::spawn(serve_http(socket, client, self.clone(), |routes| &routes.app));
+        self.spawn(serve_http(socket, client, self.clone(), |routes| &routes.app));
     }
 }
 
@@ -208,9 +228,10 @@ async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor,
 async fn serve_http(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     client: Client,
-    Dispatcher { routes, mut closed, loopback }: Dispatcher,
+    dispatcher: Dispatcher,
     select: fn(&Routes) -> &Router,
 ) {
+    let (exceeded, Dispatcher { routes, mut closed, loopback, place: _place }) = (dispatcher.exceeded(), dispatcher);
     let (client, local) = match client {
         Client::Tcp(client) => {
             (Some(client), loopback.map(|server| LocalClient::Tcp { client, server, uid: Default::default() }))
@@ -218,7 +239,7 @@ async fn serve_http(
         Client::Unix(uid) => (None, uid.map(|uid| LocalClient::Unix { uid })),
     };
     let mut builder = Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES);
     let (request_seen_tx, mut request_seen) = watch::channel(false);
     let app = service_fn(move |mut request: hyper::Request<Incoming>| {
         request_seen_tx.send_replace(true);
@@ -228,7 +249,9 @@ async fn serve_http(
         if let Some(local) = &local {
             request.extensions_mut().insert(local.clone());
         }
-        TowerToHyperService::new(select(&routes.borrow()).clone()).call(request)
+        let app = select(&routes.borrow()).clone();
+        let app = if let Some(limit) = exceeded { connections::beyond(limit, app) } else { app };
+        TowerToHyperService::new(app).call(request)
     });
     let connection = builder.serve_connection(TokioIo::new(socket), app).with_upgrades();
     let mut connection = pin!(connection);

@@ -12,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::Stream;
 
-use super::job::item_id;
+use super::formatter::item_id;
 
 /// Request ID, supplied by the client or generated here. Client SDKs include it in their errors.
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");

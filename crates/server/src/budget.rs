@@ -1,8 +1,9 @@
-//! The memory that requests may take for their bodies and their images. They reserve it before they read them.
+//! The memory that requests may take on the host. They reserve it before they use it.
 //!
 //! A reservation may grow as long as the *other* reservations are within the limit. The one that has grown last can
 //! therefore always go on, so requests never wait for each other in a cycle, and the limit is exceeded by one request at
-//! most. Small and large reservations each have half of the budget, so that large ones do not lock the small ones out.
+//! most. Each of three sizes has a limit of its own, so that large requests do not lock smaller ones out. So has the
+//! output, so that new requests do not take the memory that running ones need.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,27 +17,36 @@ use super::error::ApiError;
 pub const MIN_BYTES: usize = 512 << 20;
 /// A request gets a 429 if it has to wait for memory for this long.
 const WAIT: Duration = Duration::from_secs(10);
-/// A reservation up to this size is not counted: it is no larger than the buffers of its connection.
-const FREE_BYTES: usize = 512 << 10;
-/// The largest of the small reservations.
-const SMALL_BYTES: usize = 8 << 20;
+/// The largest reservations of the first two sizes.
+const SIZES: [usize; 2] = [256 << 10, 8 << 20];
+/// The three sizes, and the output.
+const PARTS: usize = 4;
 
 pub(super) struct Budget {
-    /// For each of the two sizes.
+    /// For each part.
     limit: usize,
-    /// The bytes of the small and of the large reservations.
-    used: Mutex<[usize; 2]>,
-    freed: Notify,
+    used: Mutex<[usize; PARTS]>,
+    freed: [Notify; PARTS],
 }
 
 impl Budget {
     pub fn new(bytes: usize) -> Arc<Self> {
-        Arc::new(Self { limit: bytes / 2, used: Mutex::default(), freed: Notify::new() })
+        Arc::new(Self { limit: bytes / PARTS, used: Mutex::default(), freed: Default::default() })
+    }
+
+    /// The most that the choices of one request may take, and likewise its output.
+    pub fn per_request(&self) -> usize {
+        2 * self.limit
     }
 
     /// An empty reservation.
     pub fn open(self: &Arc<Self>) -> Arc<Reservation> {
-        Arc::new(Reservation { budget: self.clone(), bytes: AtomicUsize::new(0) })
+        Arc::new(Reservation { budget: self.clone(), bytes: AtomicUsize::new(0), is_output: false })
+    }
+
+    /// An empty reservation for output that its client has not read.
+    pub fn open_for_output(self: &Arc<Self>) -> Reservation {
+        Reservation { budget: self.clone(), bytes: AtomicUsize::new(0), is_output: true }
     }
 }
 
@@ -44,6 +54,7 @@ impl Budget {
 pub(super) struct Reservation {
     budget: Arc<Budget>,
     bytes: AtomicUsize,
+    is_output: bool,
 }
 
 impl Reservation {
@@ -55,35 +66,47 @@ impl Reservation {
     pub async fn grow(&self, bytes: usize) -> Result<(), ApiError> {
         let deadline = tokio::time::Instant::now() + WAIT;
         loop {
-            let freed = self.budget.freed.notified();
-            if bytes <= self.bytes() || self.resize(bytes) {
+            let freed = self.budget.freed[self.part(bytes)].notified();
+            if self.try_grow(bytes) {
                 return Ok(());
             }
             if tokio::time::timeout_at(deadline, freed).await.is_err() {
-                return Err(ApiError::overloaded(
-                    "overloaded: other requests' bodies and images take all memory for them",
-                ));
+                return Err(ApiError::overloaded("overloaded: other requests take all of this node's memory for them"));
             }
         }
+    }
+
+    /// Returns false if there is no room.
+    pub fn try_grow(&self, bytes: usize) -> bool {
+        bytes <= self.bytes() || self.resize(bytes, false)
     }
 
     pub fn shrink(&self, bytes: usize) {
         if bytes < self.bytes() {
-            self.resize(bytes);
-            self.budget.freed.notify_waiters();
+            self.resize(bytes, true);
         }
     }
 
-    /// Returns false if there is no room to grow.
-    fn resize(&self, bytes: usize) -> bool {
-        let counted = |bytes: usize| (usize::from(bytes > SMALL_BYTES), if bytes > FREE_BYTES { bytes } else { 0 });
+    /// Counts `more` bytes even beyond the limit, for what must not fail because its request's work is done.
+    pub fn overdraw(&self, more: usize) {
+        self.resize(self.bytes() + more, true);
+    }
+
+    fn part(&self, bytes: usize) -> usize {
+        if self.is_output { PARTS - 1 } else { SIZES.iter().filter(|size| bytes > **size).count() }
+    }
+
+    fn resize(&self, bytes: usize, is_forced: bool) -> bool {
         let mut used = self.budget.used.lock().unwrap_or_else(PoisonError::into_inner);
-        let ((old_size, old), (size, new), mut others) = (counted(self.bytes()), counted(bytes), *used);
-        others[old_size] -= old;
-        let fits = new <= old || others[size] <= self.budget.limit;
+        let (old, mut others) = (self.bytes(), *used);
+        let (from, to) = (self.part(old), self.part(bytes));
+        others[from] -= old;
+        let fits = is_forced || others[to] <= self.budget.limit;
         if fits {
-            others[size] += new;
-            *used = others;
+            others[to] += bytes;
+            if others[from] < std::mem::replace(&mut *used, others)[from] {
+                self.budget.freed[from].notify_waiters();
+            }
             self.bytes.store(bytes, Ordering::Relaxed);
         }
         fits
@@ -103,19 +126,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_request_may_exceed_the_limit_and_small_ones_pass() {
-        let (budget, large) = (Budget::new(MIN_BYTES), MIN_BYTES / 4);
+    async fn one_request_may_exceed_the_limit_and_smaller_ones_and_output_pass() {
+        let (budget, large) = (Budget::new(MIN_BYTES), MIN_BYTES / PARTS / 2);
         let [first, second, third, small] = [(); 4].map(|()| budget.open());
         first.grow(large).await.unwrap();
         second.grow(large).await.unwrap();
         // Had this to wait for the first, and the first for it, neither would ever finish.
         second.grow(4 * large).await.unwrap();
         let mut waiting = Box::pin(third.grow(large));
-        assert!((&mut waiting).now_or_never().is_none() && first.grow(2 * large).now_or_never().is_none());
-        small.grow(SMALL_BYTES).await.unwrap();
+        assert!((&mut waiting).now_or_never().is_none() && !first.try_grow(2 * large));
+        assert!(small.try_grow(SIZES[1]) && budget.open_for_output().try_grow(large));
         drop(second);
         waiting.await.unwrap();
         drop((first, third, small));
-        assert_eq!(*budget.used.lock().unwrap(), [0, 0]);
+        assert_eq!(*budget.used.lock().unwrap(), [0; PARTS]);
+    }
+
+    #[test]
+    fn small_reservations_count() {
+        let budget = Budget::new(MIN_BYTES);
+        let open = || Some(budget.open()).filter(|reservation| reservation.try_grow(SIZES[0]));
+        let all = Vec::from_iter(std::iter::from_fn(open).take(1 << 20));
+        assert_eq!(all.len(), MIN_BYTES / PARTS / SIZES[0] + 1);
     }
 }

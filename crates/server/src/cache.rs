@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::fields::Fields;
-use super::job::blocking;
 use super::keys::{Caller, Salts};
+use super::offload::blocking;
 use super::state::ServerState;
 
 const MAX_SALT_BYTES: usize = 1024;

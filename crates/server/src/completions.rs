@@ -1,38 +1,33 @@
 //! `/v1/completions`.
 
+mod response;
+
 use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
-use distkv_model::sampler::TokenLogprobs;
 use distkv_model::tokenizer::Purpose;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use super::arrival::Arrival;
+use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
-use super::generation::{Finish, OutputToken};
-use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
+use super::job::Job;
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::model::Model;
+use super::offload::for_client;
 use super::parser::ParserConfig;
-use super::request::{Options, logprob_count, logprob_json, top_logprobs};
+use super::request::{Options, logprob_count};
 use super::state::ServerState;
-use super::text::TextModel;
-use super::text::tokenize_error;
-use super::token_details::TokenDetails;
+use super::text::{TextModel, tokenize_error};
 use super::token_names::TokenNames;
 use super::upload::Upload;
+use response::CompletionFormatter;
 
 /// OpenAI's default.
 const DEFAULT_MAX_TOKENS: usize = 16;
-const OBJECT: &str = "text_completion";
-/// The fields that vLLM's replies have even if they are null.
-const REPLY_FIELDS: [&str; 5] =
-    ["service_tier", "system_fingerprint", "kv_transfer_params", "ec_transfer_params", "metrics"];
-const CHOICE_FIELDS: [&str; 5] =
-    ["token_ids", "prompt_logprobs", "prompt_token_ids", "routed_experts", "weight_versions"];
 
 /// A tokenized prompt, with its text for `echo`.
 struct Prompt {
@@ -73,10 +68,10 @@ pub(super) async fn completions(
 ) -> Result<Response, ApiError> {
     let arrival = Arrival::now();
     let origin = arrival.origin;
-    let fields = Fields::from_body(body).await?;
+    let fields = Fields::with_tokens(body, TokenField::Prompt).await?;
     let model = &Model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
-    let mut options = Options::read(&fields, caller, model)?;
+    let mut options = fields.aside(|| Options::read(&fields, caller, model))?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
         return Err(ApiError::unsupported("suffix", "fill-in-the-middle is not implemented"));
     }
@@ -95,44 +90,27 @@ pub(super) async fn completions(
         ));
     }
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
-    let sources = read_inputs(&fields, "prompt", model)?;
-    options.check_choices(sources.len())?;
-    let names = TokenNames::read(&fields)?;
-    let (served, logprobs) = (model.clone(), options.sampling.logprobs.is_some());
-    let (options, prompts, specs) = blocking(move || {
-        // Keeps the reservation until the texts are tokenized.
-        let _fields = fields;
+    let (names, served, reservation) = (TokenNames::read(&fields)?, model.clone(), fields.reservation());
+    let (options, prompts, echoed) = for_client(move |checkpoint| {
+        let sources = read_inputs(&fields, "prompt", &served)?;
+        options.check_choices(sources.len())?;
         options.compile(&ParserConfig::default(), false, &*served.text)?;
-        let (mut prompts, mut specs) = (Vec::new(), Vec::new());
+        let (mut prompts, mut echoed) = (Vec::new(), Vec::new());
         for source in sources {
-            let prompt = read_prompt(source, &*served.text, options.purpose, special, echo)
+            checkpoint()?;
+            let mut prompt = read_prompt(source, &*served.text, options.purpose, special, echo)
                 .map_err(|error| tokenize_error("prompt", &error))?;
             let max_tokens =
                 options.resolve_max_tokens(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), &served)?;
-            specs.extend(options.specs(&served, &prompt.tokens, &[], max_tokens, echo && logprobs)?);
-            prompts.push(prompt);
+            prompts.push((if echo { prompt.tokens.clone() } else { std::mem::take(&mut prompt.tokens) }, max_tokens));
+            echoed.extend(echo.then_some(prompt));
         }
-        Ok((options, prompts, specs))
+        Ok((options, prompts, echoed))
     })
     .await?;
-    let mut details = TokenDetails::new(options.details, options.n);
-    prompts.iter().for_each(|prompt| details.add_prompt(&prompt.tokens));
-    let job = Job {
-        specs,
-        prompt_tokens: prompts.iter().map(|prompt| prompt.tokens.len()).sum(),
-        n: options.n,
-        stream: options.stream,
-        arrival,
-        formatter: Box::new(CompletionFormatter {
-            envelope: Envelope::new("cmpl", origin, model, &options),
-            text: model.text.clone(),
-            prompts: if echo { prompts } else { Vec::new() },
-            n: options.n,
-            logprobs: options.sampling.logprobs,
-            details,
-            names,
-        }),
-    };
+    let formatter = Box::new(CompletionFormatter::new(origin, model, &options, echoed, names));
+    let scores_echo = echo && options.sampling.logprobs.is_some();
+    let job = Job { options, prompts, images: Vec::new(), scores_echo, arrival, formatter, reservation };
     job.run(&state, model, admitted).await
 }
 
@@ -145,6 +123,9 @@ pub(super) enum Input {
 /// Reads `field` as a string, an array of strings, an array of token IDs, or an array of token ID arrays.
 pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result<Vec<Input>, ApiError> {
     const EXPECTED: &str = "a string, an array of strings, an array of token ids or an array of such arrays";
+    if let Some(lists) = fields.token_lists(field, model.input_vocab)? {
+        return Ok(lists.iter().cloned().map(Input::Tokens).collect());
+    }
     let given = fields.get(field).ok_or_else(|| ApiError::field(field, format!("`{field}` is required")))?;
     let values = match given {
         Value::String(text) => return Ok(vec![Input::Text(text.clone())]),
@@ -192,151 +173,5 @@ fn read_prompt(
             }
             Ok(prompt)
         }
-    }
-}
-
-/// Formats completion responses.
-struct CompletionFormatter {
-    envelope: Envelope,
-    text: Arc<dyn TextModel>,
-    /// Empty unless `echo` is set.
-    prompts: Vec<Prompt>,
-    n: usize,
-    /// The number of top logprobs.
-    logprobs: Option<u32>,
-    details: TokenDetails,
-    names: TokenNames,
-}
-
-impl CompletionFormatter {
-    /// Wraps a choice in a stream chunk.
-    fn frame(&self, choice: Value) -> SseEvent {
-        SseEvent::data(&self.envelope.chunk(OBJECT, choice))
-    }
-
-    fn choice(&mut self, index: usize, text: &str, logprobs: Value, finish_reason: Option<&str>) -> Value {
-        let mut choice = json!({"index": index, "text": text, "logprobs": logprobs, "finish_reason": finish_reason});
-        self.details.write_generated(index, &mut choice);
-        choice
-    }
-
-    fn prompt(&self, choice: usize) -> Option<&Prompt> {
-        self.prompts.get(choice / self.n)
-    }
-
-    /// Builds the `logprobs` object: OpenAI's four parallel arrays.
-    fn logprobs(&self, choice: usize, echoed: Option<&[TokenLogprobs]>, tokens: &[OutputToken]) -> Value {
-        let Some(count) = self.logprobs else { return Value::Null };
-        let mut arrays = LogprobArrays { count, ..LogprobArrays::default() };
-        if let (Some(echoed), Some(prompt)) = (echoed, self.prompt(choice)) {
-            // The first token has no context, so it has no logprobs.
-            let logprobs = std::iter::once(None).chain(echoed.iter().map(Some));
-            for ((&id, &offset), logprobs) in prompt.tokens.iter().zip(&prompt.offsets).zip(logprobs) {
-                arrays.push(&*self.text, self.names, id, logprobs, offset);
-            }
-        }
-        let base = self.prompt(choice).map_or(0, |prompt| prompt.text.chars().count());
-        for token in tokens {
-            arrays.push(&*self.text, self.names, token.id, Some(&token.logprobs), base + token.offset);
-        }
-        arrays.json()
-    }
-}
-
-/// The arrays of a completion's `logprobs`.
-#[derive(Default)]
-struct LogprobArrays {
-    /// The number of top logprobs per token.
-    count: u32,
-    tokens: Vec<Value>,
-    token_logprobs: Vec<Value>,
-    top: Vec<Value>,
-    offsets: Vec<usize>,
-}
-
-impl LogprobArrays {
-    fn push(
-        &mut self,
-        text: &dyn TextModel,
-        names: TokenNames,
-        id: u32,
-        logprobs: Option<&TokenLogprobs>,
-        offset: usize,
-    ) {
-        self.offsets.push(offset);
-        self.tokens.push(names.name(text, id).into());
-        self.token_logprobs.push(logprobs.map_or(Value::Null, |logprobs| logprob_json(logprobs.sampled)));
-        self.top.push(logprobs.map_or(Value::Null, |logprobs| {
-            let mut top = Map::new();
-            for (id, logprob) in top_logprobs(id, logprobs, self.count, true) {
-                let name = names.name(text, id);
-                // If two tokens have the same text, the less likely one is listed by ID.
-                let name = if top.contains_key(&name) { TokenNames::Ids.name(text, id) } else { name };
-                top.insert(name, logprob_json(logprob));
-            }
-            top.into()
-        }));
-    }
-
-    fn json(self) -> Value {
-        json!({
-            "tokens": self.tokens,
-            "token_logprobs": self.token_logprobs,
-            "top_logprobs": self.top,
-            "text_offset": self.offsets,
-        })
-    }
-}
-
-impl ResponseFormatter for CompletionFormatter {
-    fn details(&mut self) -> Option<&mut TokenDetails> {
-        Some(&mut self.details)
-    }
-
-    fn on_choice_usage(&mut self, usage: Usage) {
-        self.envelope.choice_usage = usage;
-    }
-
-    fn on_start(&mut self, index: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
-        let mut choice = match self.prompt(index).map(|prompt| prompt.text.clone()) {
-            Some(echo) => self.choice(index, &echo, self.logprobs(index, prompt_logprobs, &[]), None),
-            None if self.details.has_token_ids() => self.choice(index, "", Value::Null, None),
-            None => return Vec::new(),
-        };
-        self.details.write_prompt(index, None, &*self.text, &mut choice);
-        vec![self.frame(choice)]
-    }
-
-    fn on_text(&mut self, index: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent> {
-        let choice = self.choice(index, text, self.logprobs(index, None, tokens), None);
-        vec![self.frame(choice)]
-    }
-
-    fn on_finish(&mut self, index: usize, end: &Finish) -> Vec<SseEvent> {
-        let mut choice = self.choice(index, "", Value::Null, Some(end.reason));
-        choice["stop_reason"] = end.stop_reason();
-        vec![self.frame(choice)]
-    }
-
-    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
-        self.envelope.done(OBJECT, usage)
-    }
-
-    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
-        let choices = choices.iter().enumerate().map(|(index, choice)| {
-            let echo = self.prompt(index).map_or("", |prompt| prompt.text.as_str());
-            let logprobs = self.logprobs(index, choice.prompt_logprobs.as_deref(), &choice.tokens);
-            let text = format!("{echo}{}", choice.text);
-            let mut object = self.choice(index, &text, logprobs, Some(choice.end.reason));
-            self.details.write_prompt(index, choice.prompt_logprobs.as_deref(), &*self.text, &mut object);
-            object["stop_reason"] = choice.end.stop_reason();
-            self.details.complete(&mut object, &CHOICE_FIELDS);
-            object
-        });
-        let choices = choices.collect();
-        let mut body = self.envelope.body(OBJECT, choices);
-        body["usage"] = usage.json();
-        self.details.complete(&mut body, &REPLY_FIELDS);
-        body
     }
 }

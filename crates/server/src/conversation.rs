@@ -42,7 +42,7 @@ pub(super) struct Conversation {
     template: Option<String>,
     /// Add the tokenizer's BOS and EOS tokens to the prompt.
     add_special: bool,
-    reservation: Option<Arc<Reservation>>,
+    reservation: Arc<Reservation>,
 }
 
 impl Conversation {
@@ -63,6 +63,7 @@ impl Conversation {
         if messages.is_empty() {
             return Err(ApiError::field("messages", "`messages` is empty; it needs at least one message"));
         }
+        fields.include_nested(message::nested_values(messages))?;
         let tools = Tools::read(fields, extensions, policy.is_for_training)?;
         images.options = text.images().map_or(Ok(images.options), |layout| images::options(layout, fields))?;
         let ending = match (fields.bool("continue_final_message")?, fields.bool("add_generation_prompt")?) {
@@ -95,17 +96,16 @@ impl Conversation {
         })
     }
 
-    /// Must precede the rendering. Returns the bytes of the files.
+    /// Must precede the rendering.
     pub(super) async fn load_images(
         &mut self,
         state: &Arc<ServerState>,
         caller: Caller,
         model: &Model,
         salt: Salt,
-    ) -> Result<usize, ApiError> {
-        let Some(reservation) = &self.reservation else { return Ok(0) };
-        self.files = std::mem::take(&mut self.images).load(state, caller, model, reservation, salt).await?;
-        Ok(self.files.iter().flatten().map(|file| file.bytes().len()).sum())
+    ) -> Result<(), ApiError> {
+        self.files = std::mem::take(&mut self.images).load(state, caller, model, &self.reservation, salt).await?;
+        Ok(())
     }
 
     /// Does the slow part of request setup: renders and tokenizes the prompt, configures the output parser and compiles
@@ -124,7 +124,7 @@ impl Conversation {
         let parsed = || ParserConfig {
             reasoning_mode: text.parsers().reasoning_mode(template, &prompt.text),
             call_format: calls,
-            tools: self.tools.callable.clone(),
+            tools: self.tools.callable.as_slice().into(),
             parallel: self.tools.parallel,
             strict_auto: !self.tools.required && self.tools.callable.iter().any(|tool| tool.strict),
             channels: has_channels(template),

@@ -1,5 +1,6 @@
 //! `/v1/embeddings`.
 
+use std::io;
 use std::sync::Arc;
 
 use axum::extract::{Extension, State};
@@ -9,23 +10,25 @@ use base64::engine::general_purpose::STANDARD;
 use half::{bf16, f16};
 use serde::Serialize;
 
+use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::keys::Caller;
 use super::model::Model;
-use super::pooling::{self, Pooled, Summary};
+use super::pooling::{self, Pooled, Summary, Vectors};
+use super::reply::{Array, Sink};
 use super::request::common_work;
 use super::state::ServerState;
 use super::upload::Upload;
 
 #[derive(Serialize)]
-struct List<'a> {
+struct List<'a, D> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<String>,
+    id: Option<&'a str>,
     object: &'static str,
-    data: Vec<Entry<'a>>,
+    data: D,
     #[serde(flatten)]
-    summary: Summary,
+    summary: &'a Summary,
 }
 
 #[derive(Serialize)]
@@ -70,13 +73,15 @@ pub(super) async fn embeddings(
     Extension(caller): Extension<Caller>,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let fields = Fields::from_body(body).await?;
+    let fields = Fields::with_tokens(body, TokenField::Input).await?;
     let model = &Model::of(&state, &fields).await?;
     let format = Format::read(&fields, model)?;
     let _admitted = state.admit()?;
     let work = common_work(&fields, caller, model)?;
     let inputs = pooling::inputs::read(fields, model, &work).await?;
-    pooling::compute(&state, model, work, inputs).await?.respond(move |pooled| format.write(pooled)).await
+    let Pooled { vectors, summary } = pooling::compute(&state, model, work, inputs, 0).await?;
+    let bytes = vectors.iter().len() * (64 + format.dimensions * if format.base64.is_some() { 6 } else { 13 });
+    summary.respond(bytes, move |summary, sink| format.write(vectors, summary, sink))
 }
 
 impl Packing {
@@ -130,20 +135,19 @@ impl Format {
         Ok(Self { id, dimensions, normalizes, base64 })
     }
 
-    fn write(self, Pooled { mut vectors, summary }: Pooled) -> serde_json::Result<Vec<u8>> {
-        let mut data = Vec::new();
-        for (index, vector) in vectors.iter_mut().enumerate() {
-            let vector = &mut vector[..self.dimensions];
-            if self.normalizes {
-                let scale = pooling::norm(vector).recip();
-                vector.iter_mut().for_each(|x| *x = (f64::from(*x) * scale) as f32);
-            }
+    fn write(self, mut vectors: Vectors, summary: &Summary, sink: &mut Sink) -> io::Result<()> {
+        for vector in vectors.iter_mut().filter(|_| self.normalizes).map(|vector| &mut vector[..self.dimensions]) {
+            let scale = pooling::norm(vector).recip();
+            vector.iter_mut().for_each(|x| *x = (f64::from(*x) * scale) as f32);
+        }
+        let entry = |(index, vector)| {
             let embedding = match self.base64 {
                 Some(packing) => Embedding::Base64(STANDARD.encode(packing.bytes(vector))),
                 None => Embedding::Numbers(vector),
             };
-            data.push(Entry { object: "embedding", index, embedding });
-        }
-        serde_json::to_vec(&List { id: self.id, object: "list", data, summary })
+            Entry { object: "embedding", index, embedding }
+        };
+        let data = Array(|| vectors.iter().map(|vector| &vector[..self.dimensions]).enumerate().map(entry));
+        sink.object(&List { id: self.id.as_deref(), object: "list", data, summary }, None)
     }
 }

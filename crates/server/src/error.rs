@@ -9,6 +9,19 @@ use serde_json::{Value, json};
 
 use super::length::prompt_too_long;
 
+/// A longer message, which must have quoted a long value, keeps only its start and its end.
+const MAX_MESSAGE_BYTES: usize = 2048;
+
+fn shortened(mut text: String) -> String {
+    if text.len() > MAX_MESSAGE_BYTES {
+        let boundary = |at: usize| (0..=at).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
+        let cut = boundary(MAX_MESSAGE_BYTES / 2)..boundary(text.len() - MAX_MESSAGE_BYTES / 4);
+        text.replace_range(cut, " … ");
+        text.shrink_to_fit();
+    }
+    text
+}
+
 /// An HTTP status and the fields of an OpenAI error body.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApiError {
@@ -27,7 +40,7 @@ pub struct ApiError {
 
 impl ApiError {
     fn new(status: StatusCode, kind: &'static str, message: impl Into<String>) -> Self {
-        Self { status, message: message.into(), kind, param: None, code: kind, retry_after: None }
+        Self { status, message: shortened(message.into()), kind, param: None, code: kind, retry_after: None }
     }
 
     /// 400: malformed request.
@@ -37,7 +50,7 @@ impl ApiError {
 
     /// 400: `field` has an invalid value.
     pub fn field(field: &str, message: impl Into<String>) -> Self {
-        Self { param: Some(field.to_owned()), ..Self::invalid(message) }
+        Self { param: Some(shortened(field.to_owned())), ..Self::invalid(message) }
     }
 
     /// 400: `field` requests an unsupported feature. `reason` must read well after "because".

@@ -4,55 +4,88 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use super::body::{Counted, MAX_VALUES, TokenField};
 use super::budget::Reservation;
 use super::error::ApiError;
-use super::job::blocking;
+use super::offload::{MAX_INLINE_BYTES, aside, for_client};
 use super::upload::Upload;
 
-/// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
-const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
 /// Parsing, translating and rendering take this many times the size of a body.
 const COPIES: usize = 8;
 /// The most that is reserved for that. A larger body is mostly images, which take less.
 const MAX_RESERVED_BYTES: usize = 256 << 20;
-
-/// Some Windows programs prepend a UTF-8 byte order mark.
-fn without_mark(body: &[u8]) -> &[u8] {
-    body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
-}
+/// What they take in addition for each JSON value.
+const VALUE_BYTES: usize = 512;
 
 /// A request's JSON object. As in OpenAI's API, an explicit null counts as absent.
 ///
 /// Drop it before waiting for the engine, because other requests wait for its reservation.
 pub(super) struct Fields {
     map: Map<String, Value>,
+    /// A field of token IDs, which `map` then lacks.
+    tokens: Option<(&'static str, Vec<Vec<u32>>)>,
     /// The size of the body.
     body_bytes: usize,
     /// That and the size of the stored data.
     bytes: usize,
-    reservation: Option<Arc<Reservation>>,
+    values: usize,
+    reservation: Arc<Reservation>,
 }
 
 impl Fields {
-    /// Parses a body. Large bodies are parsed on the blocking pool.
-    pub(super) async fn from_body(Upload { bytes: body, reservation }: Upload) -> Result<Self, ApiError> {
-        let mut fields = Self { map: Map::new(), body_bytes: body.len(), bytes: 0, reservation: Some(reservation) };
-        fields.include(body.len()).await?;
-        let is_small = body.len() <= MAX_INLINE_PARSE_BYTES;
-        let parse = move || Self::parse(&body).map(|map| fields.translated(map));
-        if is_small { parse() } else { blocking(parse).await }
+    pub(super) async fn from_body(upload: Upload) -> Result<Self, ApiError> {
+        Self::parse(upload, None).await
     }
 
-    /// Counts stored data that the request refers to as part of its body.
-    pub(super) async fn include(&mut self, bytes: usize) -> Result<(), ApiError> {
-        self.bytes += bytes;
-        let Some(reservation) = &self.reservation else { return Ok(()) };
-        reservation.grow((COPIES * self.bytes).min(MAX_RESERVED_BYTES)).await
+    /// For a route that takes token IDs in `field`.
+    pub(super) async fn with_tokens(upload: Upload, field: TokenField) -> Result<Self, ApiError> {
+        Self::parse(upload, Some(field)).await
+    }
+
+    /// Large bodies are parsed on the blocking pool.
+    async fn parse(Upload { bytes: body, reservation }: Upload, field: Option<TokenField>) -> Result<Self, ApiError> {
+        let mut fields = Self::new(Map::new(), reservation);
+        fields.body_bytes = body.len();
+        fields.include(body.len(), 0).await?;
+        let is_small = body.len() <= MAX_INLINE_BYTES;
+        let count = move || Ok((Counted::new(body, field), fields));
+        let (body, mut fields) = if is_small { count() } else { for_client(|_| count()).await }?;
+        fields.include(0, body.values).await?;
+        let parse = move || {
+            fields.map = body.parse()?;
+            fields.tokens = field.map(TokenField::name).zip(body.tokens);
+            Ok(fields)
+        };
+        if is_small { parse() } else { for_client(|_| parse()).await }
+    }
+
+    fn new(map: Map<String, Value>, reservation: Arc<Reservation>) -> Self {
+        Self { map, tokens: None, body_bytes: 0, bytes: 0, values: 0, reservation }
+    }
+
+    /// Counts `bytes` and JSON `values` that the request refers to as part of its body.
+    pub(super) async fn include(&mut self, bytes: usize, values: usize) -> Result<(), ApiError> {
+        (self.bytes, self.values) = (self.bytes + bytes, self.check_values(values)?);
+        self.reservation.grow((COPIES * self.bytes).min(MAX_RESERVED_BYTES) + VALUE_BYTES * self.values).await
+    }
+
+    /// Counts the `values` of JSON texts within the body's strings.
+    pub(super) fn include_nested(&self, values: usize) -> Result<(), ApiError> {
+        self.check_values(values).map(|_| self.reservation.overdraw(VALUE_BYTES * values))
+    }
+
+    fn check_values(&self, more: usize) -> Result<usize, ApiError> {
+        match self.values + more {
+            values @ ..=MAX_VALUES => Ok(values),
+            values => Err(ApiError::invalid(format!(
+                "the request has {values} JSON values besides its token ids, and the limit is {MAX_VALUES}"
+            ))),
+        }
     }
 
     /// The translation of this request to another API.
     pub(super) fn translated(&self, map: Map<String, Value>) -> Self {
-        Self { map, reservation: self.reservation(), ..*self }
+        Self { map, tokens: None, reservation: self.reservation(), ..*self }
     }
 
     pub(super) fn body_bytes(&self) -> usize {
@@ -60,16 +93,34 @@ impl Fields {
     }
 
     /// For work on a copy of the fields, which continues even if the client disconnects.
-    pub(super) fn reservation(&self) -> Option<Arc<Reservation>> {
+    pub(super) fn reservation(&self) -> Arc<Reservation> {
         self.reservation.clone()
     }
 
-    fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
-        match serde_json::from_slice(without_mark(body)) {
-            Ok(Value::Object(map)) => Ok(map),
-            Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", describe(&other)))),
-            // serde_json's message ends with the line and the column.
-            Err(error) => Err(ApiError::invalid(format!("the body is not valid JSON: {error}"))),
+    /// Runs work whose time grows with the size of the request.
+    pub(super) fn aside<T>(&self, work: impl FnOnce() -> T) -> T {
+        aside(self.bytes, work)
+    }
+
+    pub(super) fn has(&self, field: &str) -> bool {
+        self.get(field).is_some() || self.tokens.as_ref().is_some_and(|(name, _)| *name == field)
+    }
+
+    /// The lists of token IDs below `vocab` in `field`, if they have been read as such. Otherwise the field is a value.
+    pub(super) fn token_lists(&self, field: &str, vocab: usize) -> Result<Option<&[Vec<u32>]>, ApiError> {
+        let Some((_, lists)) = self.tokens.as_ref().filter(|(name, _)| *name == field) else { return Ok(None) };
+        match lists.iter().flatten().find(|id| **id as usize >= vocab) {
+            Some(id) => Err(unknown_token(field, *id as usize, vocab)),
+            None => Ok(Some(lists)),
+        }
+    }
+
+    /// A required array of token IDs below `vocab`.
+    pub(super) fn token_ids(&self, field: &str, vocab: usize) -> Result<Vec<u32>, ApiError> {
+        match (self.token_lists(field, vocab)?, self.array(field)?) {
+            (Some(lists), _) => Ok(lists.concat()),
+            (None, Some(values)) => token_ids(field, values, vocab),
+            (None, None) => Err(ApiError::field(field, format!("`{field}` is required"))),
         }
     }
 
@@ -128,9 +179,9 @@ impl Fields {
     }
 }
 
-impl From<Map<String, Value>> for Fields {
-    fn from(map: Map<String, Value>) -> Self {
-        Self { map, body_bytes: 0, bytes: 0, reservation: None }
+impl Drop for Fields {
+    fn drop(&mut self) {
+        aside(self.values * size_of::<Value>() / 8, || self.map.clear());
     }
 }
 
@@ -154,12 +205,12 @@ pub(super) fn type_error(field: &str, expected: &str, value: &Value) -> ApiError
 }
 
 /// Describes a value for an error message: its type, plus the value if it is short.
-fn describe(value: &Value) -> String {
+pub(super) fn describe(value: &Value) -> String {
     match value {
         Value::Null => "null".into(),
         Value::Bool(_) => format!("the boolean {value}"),
         Value::Number(_) => format!("the number {value}"),
-        Value::String(text) if text.chars().count() <= 32 => format!("the string {value}"),
+        Value::String(text) if text.chars().nth(32).is_none() => format!("the string {value}"),
         Value::String(_) => "a string".into(),
         Value::Array(_) => "an array".into(),
         Value::Object(_) => "an object".into(),
@@ -172,10 +223,19 @@ pub(super) fn token_ids(field: &str, values: &[Value], vocab: usize) -> Result<V
         .iter()
         .map(|value| match count(value) {
             Some(id) if id < vocab && u32::try_from(id).is_ok() => Ok(id as u32),
-            Some(id) => {
-                Err(ApiError::field(field, format!("`{field}`: token {id} is outside the vocabulary of {vocab}")))
-            }
+            Some(id) => Err(unknown_token(field, id, vocab)),
             None => Err(type_error(field, "an array of token ids", value)),
         })
         .collect()
+}
+
+fn unknown_token(field: &str, id: usize, vocab: usize) -> ApiError {
+    ApiError::field(field, format!("`{field}`: token {id} is outside the vocabulary of {vocab}"))
+}
+
+#[cfg(test)]
+impl From<Map<String, Value>> for Fields {
+    fn from(map: Map<String, Value>) -> Self {
+        Self::new(map, super::budget::Budget::new(super::budget::MIN_BYTES).open())
+    }
 }

@@ -28,7 +28,7 @@ pub(super) struct ChoiceSpec {
 #[derive(Clone, Debug, Default)]
 pub(super) struct StopOptions {
     /// Stop strings, none empty.
-    pub strings: Vec<String>,
+    pub strings: Arc<[String]>,
     /// Include the matched stop string in the output.
     pub include_in_output: bool,
     /// Include control tokens in the output.
@@ -36,7 +36,7 @@ pub(super) struct StopOptions {
     /// Control tokens that are always included, because the output parser needs them.
     pub marker_tokens: Vec<u32>,
     /// The stop tokens that are not the model's.
-    pub own_tokens: Vec<u32>,
+    pub own_tokens: Arc<[u32]>,
     /// A kept stop token serves only for `stop_reason`, and is no part of the output.
     pub hides_stop_token: bool,
     /// A kept stop token adds its text to the output.
@@ -108,7 +108,7 @@ pub(super) struct Generation<'a> {
     min_tokens: usize,
     keep_control_tokens: bool,
     marker_tokens: Vec<u32>,
-    own_stop_tokens: Vec<u32>,
+    own_stop_tokens: Arc<[u32]>,
     hides_stop_token: bool,
     decodes_stop_token: bool,
     /// The one of `own_stop_tokens` that has been generated.

@@ -11,22 +11,23 @@ use distkv_cluster::dispatch::message::Refusal;
 use distkv_engine::engine::EngineStats;
 use distkv_engine::watchdog;
 use prometheus_client::encoding;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use super::body::TokenField;
 use super::cache;
 use super::catalog;
 use super::conversation::Conversation;
 use super::dispatch::RequestStats;
 use super::error::ApiError;
-use super::fields::{Fields, token_ids};
+use super::fields::Fields;
 use super::instance::{Instance, Monitor};
-use super::job::blocking;
 use super::keys::Caller;
 use super::model::{Model, unknown_model};
+use super::offload::{Checkpoint, for_client};
 use super::prometheus;
+use super::reply::{self, Array};
 use super::state::ServerState;
-use super::text::TextModel;
 use super::text::tokenize_error;
 use super::unsupported;
 use super::upload::Upload;
@@ -172,42 +173,37 @@ pub(super) async fn tokenize(
     unsupported::reject(&fields, unsupported::TOKENIZE)?;
     let special = fields.bool("add_special_tokens")?.or(fields.bool("add_special")?).unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
-    let mut conversation =
-        fields.get("messages").map(|_| Conversation::read(&fields, &*text, model.policy)).transpose()?;
+    let mut conversation = fields
+        .get("messages")
+        .map(|_| fields.aside(|| Conversation::read(&fields, &*text, model.policy)))
+        .transpose()?;
     if let Some(conversation) = &mut conversation {
         let salt = cache::salts(&fields, caller)?.of(model.separation);
         conversation.load_images(&state, caller, model, salt).await?;
     }
-    blocking(move || {
-        let tokens = match (conversation, fields.string("prompt")) {
-            (Some(conversation), _) => conversation.prompt(&*text, purpose)?.tokens,
-            (None, prompt) => {
-                let prompt = prompt?.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
-                text.encode_for(purpose, prompt, special).map_err(|error| tokenize_error("prompt", &error))?
-            }
-        };
-        let token_strs = with_strings.then_some(TokenStrings(&*text, &tokens));
-        Ok(Json(Tokenized { count: tokens.len(), max_model_len, tokens: &tokens, token_strs }).into_response())
+    let reservation = fields.reservation();
+    let tokens = for_client(move |_| match (conversation, fields.string("prompt")) {
+        (Some(conversation), _) => Ok(conversation.prompt(&*text, purpose)?.tokens),
+        (None, prompt) => {
+            let prompt = prompt?.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
+            text.encode_for(purpose, prompt, special).map_err(|error| tokenize_error("prompt", &error))
+        }
+    });
+    let (tokens, text) = (tokens.await?, model.text.clone());
+    reservation.shrink(size_of::<u32>() * tokens.capacity());
+    reply::respond(tokens.len() * if with_strings { 16 } else { 6 }, reservation, move |sink| {
+        let token_strs = with_strings.then_some(Array(|| tokens.iter().map(|id| text.token_text(*id))));
+        sink.object(&Tokenized { count: tokens.len(), max_model_len, tokens: &tokens, token_strs }, None)
     })
-    .await
 }
 
-/// Serialized directly, because a `Value` would take many times the memory of the response.
 #[derive(Serialize)]
-struct Tokenized<'a> {
+struct Tokenized<'a, S> {
     count: usize,
     max_model_len: usize,
     tokens: &'a [u32],
     #[serde(skip_serializing_if = "Option::is_none")]
-    token_strs: Option<TokenStrings<'a>>,
-}
-
-struct TokenStrings<'a>(&'a dyn TextModel, &'a [u32]);
-
-impl Serialize for TokenStrings<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.1.iter().map(|&id| self.0.token_text(id)))
-    }
+    token_strs: Option<S>,
 }
 
 /// Tokenizer metadata for clients that tokenize locally.
@@ -231,14 +227,21 @@ pub(super) async fn detokenize(
     Extension(caller): Extension<Caller>,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let fields = Fields::from_body(body).await?;
+    let fields = Fields::with_tokens(body, TokenField::Tokens).await?;
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
-    let tokens = fields.array("tokens")?.ok_or_else(|| ApiError::field("tokens", "`tokens` is required"))?;
-    let tokens = token_ids("tokens", tokens, model.input_vocab)?;
-    let prompt = model
-        .text
-        .decode(&tokens, fields.bool("skip_special_tokens")?.unwrap_or(false))
-        .map_err(|error| ApiError::field("tokens", format!("cannot detokenize `tokens`: {error:#}")))?;
-    Ok(Json(json!({"prompt": prompt})).into_response())
+    let (model, reservation) = (model.clone(), fields.reservation());
+    let decode = move |_: Checkpoint| {
+        let tokens = fields.token_ids("tokens", model.input_vocab)?;
+        // A few bytes of a body can name a token of hundreds.
+        let bytes: usize = tokens.iter().map(|id| model.text.token_bytes(*id).len()).sum();
+        if bytes > state.max_body_bytes {
+            let message = format!("`tokens` has {bytes} bytes of text, and the limit is {}", state.max_body_bytes);
+            return Err(ApiError::field("tokens", message));
+        }
+        let text = model.text.decode(&tokens, fields.bool("skip_special_tokens")?.unwrap_or(false));
+        text.map_err(|error| ApiError::field("tokens", format!("cannot detokenize `tokens`: {error:#}")))
+    };
+    let prompt = for_client(decode).await?;
+    reply::respond(prompt.len(), reservation, move |sink| sink.object(&Value::from_iter([("prompt", prompt)]), None))
 }

@@ -1,181 +1,106 @@
-//! Runs all choices of a request and sends the response, as one JSON object or as server-sent events (SSE).
+//! Runs all choices of a request within the node's memory budget, and sends the response.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use axum::body::Body;
-use axum::http::header;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
-use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, OptionFuture};
-use futures_util::stream::FuturesUnordered;
-use serde_json::{Value, json};
-use tokio::sync::mpsc;
-use tokio::time::{timeout, timeout_at};
-use tokio_stream::wrappers::ReceiverStream;
+use distkv_model::vision::ImageFile;
+use futures_util::future::OptionFuture;
+use tokio::time::timeout;
 
-use super::arrival::{Arrival, Origin};
-use super::dispatch::{Choice, Submission};
+use super::arrival::Arrival;
+use super::budget::{Budget, Reservation};
+use super::choices::Choices;
+use super::dispatch::{Choice, MIN_BUFFER_BYTES, Submission};
 use super::error::ApiError;
-use super::generation::{ChoiceSpec, Event, Finish, Generation, OutputParams, OutputToken};
+use super::formatter::{ChoiceOutput, Collected, ResponseFormatter};
+use super::generation::{ChoiceSpec, Event, Generation, OutputParams, OutputToken};
 use super::model::Model;
+use super::offload::aside;
+use super::reply;
 use super::request::Options;
 use super::state::{InflightGuard, ServerState};
-use super::text::TextModel;
+use super::streaming::Writer;
 use super::timings::Timings;
-use super::token_details::TokenDetails;
 
-/// Events buffered for a slow client before the server stops reading its choices.
-const BACKLOG: usize = 64;
-
-/// Formats the response of one endpoint. The `on_*` methods return SSE events.
-pub(super) trait ResponseFormatter: Send {
-    /// `None` if the endpoint returns no token details.
-    fn details(&mut self) -> Option<&mut TokenDetails> {
-        None
-    }
-    /// Called before `on_start`, with what is known of the usage by then.
-    fn on_prompt_usage(&mut self, _: &Usage) {}
-    /// Called before each event of a stream's choice, with the tokens of that choice so far.
-    fn on_choice_usage(&mut self, _: Usage) {}
-    /// Called before a choice's first text.
-    fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent>;
-    /// Called for each new piece of text.
-    fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent>;
-    /// Called when a choice finishes.
-    fn on_finish(&mut self, choice: usize, end: &Finish) -> Vec<SseEvent>;
-    /// Called after all choices have finished.
-    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent>;
-    /// Called instead of `on_done` if the request fails mid-stream.
-    fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
-        vec![SseEvent::data(&error.body())]
-    }
-    /// Called when a stream has had no event for a while.
-    fn on_idle(&mut self) -> Vec<SseEvent> {
-        vec![SseEvent::waiting()]
-    }
-    /// Builds the non-streaming response body.
-    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value;
-    /// Called after `on_done` or `full_response`. Their result is sent when the future has resolved.
-    fn storing(&mut self) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
-}
-
-/// One server-sent event.
-pub(super) struct SseEvent(String);
-
-impl SseEvent {
-    pub(super) fn data(data: &Value) -> Self {
-        Self(format!("data: {data}\n\n"))
-    }
-
-    /// An event named after the `type` field of `data`.
-    pub(super) fn named(data: &Value) -> Self {
-        Self(format!("event: {}\ndata: {data}\n\n", data["type"].as_str().unwrap_or_default()))
-    }
-
-    /// A comment, which keeps a stream alive.
-    fn waiting() -> Self {
-        Self(": waiting\n\n".into())
-    }
-
-    /// Like [`add_version`], for an event whose data is an object.
-    fn with_version(self, version: Option<&str>) -> Self {
-        match version.zip(self.0.strip_suffix("}\n\n")) {
-            Some((version, open)) => Self(format!("{open},\"weight_version\":{}}}\n\n", Value::from(version))),
-            None => self,
-        }
-    }
-}
-
-/// Names the last version of the weights that a response has used, if the engine has reported one.
-pub(super) fn add_version(body: &mut Value, version: Option<&str>) {
-    if let Some(version) = version {
-        body["weight_version"] = version.into();
-    }
-}
-
-/// Which chunks of a stream have a `usage`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StreamUsage {
-    Never,
-    /// An extra chunk at the end.
-    AtEnd,
-    /// Also every other chunk, for its own choice.
-    Continuous,
-}
-
-/// The fields around `choices` that completions and chat completions have in common.
-pub(super) struct Envelope {
-    id: String,
-    created: u64,
-    model: String,
-    include_usage: StreamUsage,
-    /// Of the choice that the next chunk belongs to.
-    pub choice_usage: Usage,
-}
-
-impl Envelope {
-    /// The response's ID has `prefix`, e.g. `chatcmpl-…`.
-    pub(super) fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, options: &Options) -> Self {
-        let id = options.request_id.clone().unwrap_or_else(|| format!("{id:032x}"));
-        let (id, model, include_usage) = (format!("{prefix}-{id}"), model.name.clone(), options.include_usage);
-        Self { id, created, model, include_usage, choice_usage: Usage::default() }
-    }
-
-    pub(super) fn body(&self, object: &str, choices: Vec<Value>) -> Value {
-        json!({"id": self.id, "object": object, "created": self.created, "model": self.model, "choices": choices})
-    }
-
-    /// Wraps a choice in a stream chunk.
-    pub(super) fn chunk(&self, object: &str, choice: Value) -> Value {
-        let mut body = self.body(object, vec![choice]);
-        match self.include_usage {
-            StreamUsage::Never => {}
-            StreamUsage::AtEnd => body["usage"] = Value::Null,
-            StreamUsage::Continuous => body["usage"] = self.choice_usage.json(),
-        }
-        body
-    }
-
-    /// The events that end a stream.
-    pub(super) fn done(&self, object: &str, usage: &Usage) -> Vec<SseEvent> {
-        let mut frames = Vec::new();
-        if self.include_usage != StreamUsage::Never {
-            let mut body = self.body(object, Vec::new());
-            body["usage"] = usage.json();
-            frames.push(SseEvent::data(&body));
-        }
-        frames.push(SseEvent("data: [DONE]\n\n".into()));
-        frames
-    }
-}
-
-/// The complete output of a choice.
-#[derive(Default)]
-pub(super) struct ChoiceOutput {
-    pub prompt_logprobs: Option<Vec<TokenLogprobs>>,
-    pub text: String,
-    pub tokens: Vec<OutputToken>,
-    pub end: Finish,
-}
+/// What a choice takes in the server, the dispatcher and the engine, whatever its request.
+const CHOICE_BYTES: usize = 8 << 10;
+/// The server, the dispatcher and the engine each hold a choice's prompt and parameters, and may hold them once more
+/// while they pass them on.
+const COPIES: usize = 4;
+/// Few tokens have a longer text.
+const TEXT_BYTES: usize = 8;
+/// The JSON of one logprob has about this size.
+const LOGPROB_JSON_BYTES: usize = 80;
+/// The reservation for a request's output grows in steps of this size.
+const OUTPUT_STEP: usize = 256 << 10;
 
 /// A request that is ready to run.
 pub(super) struct Job {
-    pub specs: Vec<ChoiceSpec>,
-    /// Total prompt tokens; each prompt counts once, regardless of `n`.
-    pub prompt_tokens: usize,
-    /// Choices per prompt.
-    pub n: usize,
-    pub stream: bool,
+    pub options: Options,
+    /// The tokens of each prompt, with its `max_tokens`.
+    pub prompts: Vec<(Vec<u32>, usize)>,
+    pub images: Vec<ImageFile>,
+    /// The response repeats the prompts, with their logprobs.
+    pub scores_echo: bool,
     pub arrival: Arrival,
     pub formatter: Box<dyn ResponseFormatter>,
+    /// It has covered the body so far, and covers the choices from now on.
+    pub reservation: Arc<Reservation>,
+}
+
+/// The memory that a request takes.
+#[derive(Clone, Copy)]
+struct Sizes {
+    /// Before it has any output.
+    choices: usize,
+    /// The part of `choices` that is for the first output.
+    output: usize,
+    /// The JSON that the prompts cause in the response.
+    repeated: usize,
+    /// The top logprobs of a token, if it has any logprobs.
+    logprobs: Option<usize>,
+    /// The routed experts of a token.
+    routing: usize,
+}
+
+impl Sizes {
+    /// What a collected token takes, if its text has the usual length.
+    fn token(self) -> usize {
+        let logprobs = self.logprobs.map_or(0, |top| size_of::<OutputToken>() + size_of::<(u32, f32)>() * top);
+        // An array may have twice the capacity that it needs.
+        2 * (size_of::<u32>() + TEXT_BYTES + self.routing) + logprobs
+    }
+
+    fn logprobs_json(self) -> usize {
+        self.logprobs.map_or(0, |top| (top + 1) * LOGPROB_JSON_BYTES)
+    }
 }
 
 impl Job {
+    fn sizes(&self) -> Sizes {
+        let Self { options: Options { n, sampling, details, stream, .. }, prompts, .. } = self;
+        let logprobs = sampling.logprobs.map(|top| top as usize).max(details.prompt_logprobs);
+        let routing = details.routing.map_or(0, |(_, shape)| size_of::<u16>() * shape.width());
+        let mut sizes = Sizes { choices: 0, output: 0, repeated: self.formatter.repeated_bytes(), logprobs, routing };
+        let scored = logprobs.filter(|_| self.scores_echo || details.prompt_logprobs.is_some());
+        let scores = scored.map_or(0, |top| size_of::<TokenLogprobs>() + size_of::<(u32, f32)>() * top);
+        let json = scored.map_or(0, |_| sizes.logprobs_json()) + 2 * routing + details.id_bytes();
+        let parameters = size_of_val(&*sampling.logit_bias) + size_of_val(&*self.options.stop_tokens);
+        for (prompt, max_tokens) in prompts {
+            let output = if *stream { MIN_BUFFER_BYTES } else { MIN_BUFFER_BYTES.min(max_tokens * sizes.token()) };
+            let per_token = COPIES * size_of::<u32>() + 2 * (scores + routing);
+            sizes.choices += n * (CHOICE_BYTES + COPIES * parameters + prompt.len() * per_token + output);
+            sizes.output += n * output;
+            sizes.repeated += n * prompt.len() * json;
+        }
+        // A stream's events are written whole, and the others' JSON only as it is read.
+        let kept = if *stream { COPIES * sizes.repeated / n } else { COPIES * self.formatter.repeated_bytes() / n };
+        sizes.choices += kept;
+        sizes
+    }
+
     /// Submits the choices and returns the response. Nothing is sent until engines have accepted all of them, so that a
     /// refusal is an HTTP error. Only a stream that has to wait for a long time begins sooner.
     pub(super) async fn run(
@@ -184,39 +109,69 @@ impl Job {
         model: &Arc<Model>,
         admitted: InflightGuard,
     ) -> Result<Response, ApiError> {
-        let Self { specs, prompt_tokens, n, stream, arrival, mut formatter } = self;
-        let usage = Usage { prompt_tokens, n, ..Usage::default() };
+        let sizes = self.sizes();
+        let Self { options, prompts, images, scores_echo, arrival, mut formatter, reservation } = self;
+        if sizes.choices > state.budget.per_request() {
+            let advice = "lower `n`, or send fewer prompts or logprobs";
+            return Err(too_much("choices need", sizes.choices, &state.budget, advice));
+        }
+        let bytes = sizes.choices + images.iter().map(|image| image.bytes().len()).sum::<usize>();
+        reservation.shrink(bytes);
+        reservation.grow(bytes).await?;
+        let (n, stream, prompt_tokens) = (options.n, options.stream, prompts.iter().map(|(it, _)| it.len()).sum());
+        let specs = aside((sizes.choices - sizes.output) / COPIES, || {
+            let mut specs = Vec::new();
+            for (prompt, max_tokens) in prompts {
+                formatter.details().into_iter().for_each(|details| details.add_prompt(&prompt));
+                specs.extend(options.specs(model, &prompt, &images, max_tokens, scores_echo)?);
+            }
+            Ok::<_, ApiError>(specs)
+        })?;
         let mut submitted = Box::pin(submit(state.clone(), model.clone(), specs, n, stream, arrival.at));
         if !stream {
-            let choices = Choices::new(submitted.await?, &*model.text);
-            let body = collect(choices, &mut *formatter, usage).await?;
-            return Ok(model.provenances.label(axum::Json(body).into_response()));
+            let choices = start(submitted.await?, model, n, prompt_tokens);
+            let unread = state.budget.open_for_output();
+            let output = collect(choices, &mut *formatter, sizes, &unread, &state.budget).await?;
+            let text: usize = output.choices.iter().map(|choice| choice.text.len()).sum();
+            aside(text + sizes.repeated, || formatter.conclude(&output));
+            OptionFuture::from(formatter.storing()).await;
+            let per_token = sizes.logprobs_json() + 2 * sizes.routing + options.details.id_bytes();
+            let bytes = 512 * output.choices.len() + text + sizes.repeated + output.usage.completion_tokens * per_token;
+            let write = move |sink: &mut _| formatter.write(&output, sink).inspect(|()| drop(unread));
+            return Ok(model.provenances.label(reply::respond(bytes, reservation, write)?));
         }
         let accepted = timeout(state.keep_alive, &mut submitted).await.ok().transpose()?;
-        let ((pieces, body), state, text) = (mpsc::channel(BACKLOG), state.clone(), model.text.clone());
+        let (mut writer, response) = Writer::open(formatter, state.keep_alive, sizes.repeated / n);
+        let (state, model, closed) = (state.clone(), model.clone(), writer.closed());
         tokio::spawn(async move {
-            let (_admitted, mut writer) =
-                (admitted, Writer { formatter, pieces: &pieces, keep_alive: state.keep_alive });
+            let _held = (admitted, reservation);
             let send = async {
                 let accepted = match accepted {
                     Some(accepted) => accepted,
                     None => writer.wait_for(submitted).await?,
                 };
-                writer.send_all(Choices::new(accepted, &*text), usage).await
+                writer.send_all(start(accepted, &model, n, prompt_tokens)).await
             };
             let sent = tokio::select! {
+                biased;
                 // The client has disconnected, and dropping the choices cancels them.
-                () = pieces.closed() => return,
+                () = closed => return,
                 sent = state.unless_cut_off(send) => sent.flatten(),
             };
-            // The error event ends the stream, without `on_done`.
+            drop(model);
             if let Err(error) = sent {
-                let events = writer.formatter.on_error(&error);
-                writer.send(events, None).await;
+                writer.fail(&error).await;
             }
         });
-        Ok(event_stream(Body::from_stream(ReceiverStream::new(body).map(Ok::<_, Infallible>))))
+        Ok(response)
     }
+}
+
+fn too_much(what: &str, bytes: usize, budget: &Budget, advice: &str) -> ApiError {
+    let [needed, limit] = [bytes.div_ceil(1 << 20), budget.per_request() >> 20];
+    ApiError::invalid(format!(
+        "this request's {what} {needed} MiB of memory, and this node's limit is {limit} MiB; {advice}"
+    ))
 }
 
 /// A choice that an engine has accepted.
@@ -253,217 +208,38 @@ async fn submit(
     Ok(choices.into_iter().zip(outputs).map(|(choice, (params, timings))| (choice, params, timings)).collect())
 }
 
-/// Collects every choice. Dropping the future cancels them.
+fn start(accepted: Vec<Accepted>, model: &Model, n: usize, prompt_tokens: usize) -> Choices<'_> {
+    let start = |(choice, params, timings)| Generation::new(choice, &*model.text, params, timings);
+    Choices::new(accepted.into_iter().map(start), n, prompt_tokens)
+}
+
+/// Collects every choice, and has `unread` cover what exceeds the `sizes`. Dropping the future cancels the choices.
 async fn collect(
     mut choices: Choices<'_>,
     formatter: &mut dyn ResponseFormatter,
-    mut usage: Usage,
-) -> Result<Value, ApiError> {
-    let mut collected: Vec<ChoiceOutput> = (0..choices.pending.len()).map(|_| ChoiceOutput::default()).collect();
-    while let Some((index, event)) = choices.next(&mut usage, formatter.details()).await {
+    sizes: Sizes,
+    unread: &Reservation,
+    budget: &Budget,
+) -> Result<Collected, ApiError> {
+    let (mut collected, mut bytes) = (Vec::from_iter((0..choices.running()).map(|_| ChoiceOutput::default())), 0);
+    while let Some((index, event)) = choices.next(formatter.details()).await {
         let choice = &mut collected[index];
         match event {
             Event::Started { prompt_logprobs } => choice.prompt_logprobs = prompt_logprobs,
             Event::Text { text, tokens } => {
+                bytes += 2 * text.len().saturating_sub(TEXT_BYTES) + sizes.token() * tokens.len().max(1);
                 choice.text.push_str(&text);
                 choice.tokens.extend(tokens);
             }
             Event::Finished(end) => choice.end = end,
             Event::Failed(error) => return Err(error),
         }
-    }
-    let mut body = formatter.full_response(&collected, &usage);
-    OptionFuture::from(formatter.storing()).await;
-    add_version(&mut body, choices.version.as_deref());
-    Ok(body)
-}
-
-/// Sends server-sent events.
-struct Writer<'a> {
-    formatter: Box<dyn ResponseFormatter>,
-    pieces: &'a mpsc::Sender<String>,
-    keep_alive: Duration,
-}
-
-impl Writer<'_> {
-    async fn send(&mut self, events: Vec<SseEvent>, version: Option<&str>) {
-        // Sending fails only if the client has disconnected, which the caller notices.
-        _ = self.pieces.send(events.into_iter().map(|event| event.with_version(version).0).collect()).await;
-    }
-
-    /// Keeps the stream alive with comments, because none of its choices has begun.
-    async fn wait_for<T>(&mut self, mut work: impl Future<Output = T> + Unpin) -> T {
-        loop {
-            self.send(vec![SseEvent::waiting()], None).await;
-            if let Ok(done) = timeout(self.keep_alive, &mut work).await {
-                return done;
-            }
+        if bytes > budget.per_request() {
+            return Err(too_much("output needs over", bytes, budget, "set `stream`, or lower `n` or `max_tokens`"));
+        }
+        if bytes > sizes.output + unread.bytes() {
+            unread.grow(bytes - sizes.output + OUTPUT_STEP).await?;
         }
     }
-
-    async fn send_all(&mut self, mut choices: Choices<'_>, mut usage: Usage) -> Result<(), ApiError> {
-        let mut last_sent = tokio::time::Instant::now();
-        loop {
-            let next = choices.next(&mut usage, self.formatter.details());
-            let (event, version) = match timeout_at(last_sent + self.keep_alive, next).await {
-                Ok(Some(event)) => (Some(event), choices.version.as_deref()),
-                Ok(None) => break,
-                Err(_) => (None, None),
-            };
-            self.formatter.on_choice_usage(choices.usage);
-            let events = format(&mut *self.formatter, event, &usage)?;
-            if !events.is_empty() {
-                self.send(events, version).await;
-                last_sent = tokio::time::Instant::now();
-            }
-        }
-        let events = self.formatter.on_done(&usage);
-        OptionFuture::from(self.formatter.storing()).await;
-        self.send(events, choices.version.as_deref()).await;
-        Ok(())
-    }
-}
-
-/// The events for a choice's event, or for an idle stream.
-fn format(
-    formatter: &mut dyn ResponseFormatter,
-    event: Option<(usize, Event)>,
-    usage: &Usage,
-) -> Result<Vec<SseEvent>, ApiError> {
-    Ok(match event {
-        None => formatter.on_idle(),
-        Some((index, Event::Started { prompt_logprobs })) => {
-            formatter.on_prompt_usage(usage);
-            formatter.on_start(index, prompt_logprobs.as_deref())
-        }
-        Some((index, Event::Text { text, tokens })) => formatter.on_text(index, &text, &tokens),
-        Some((index, Event::Finished(end))) => formatter.on_finish(index, &end),
-        Some((_, Event::Failed(error))) => return Err(error),
-    })
-}
-
-fn event_stream(body: Body) -> Response {
-    let headers = [
-        (header::CONTENT_TYPE, "text/event-stream"),
-        (header::CACHE_CONTROL, "no-cache"),
-        // Stops nginx from buffering the events.
-        (header::HeaderName::from_static("x-accel-buffering"), "no"),
-    ];
-    (headers, body).into_response()
-}
-
-/// Resolves to a choice's index, its state and its next event.
-type NextEvent<'a> = BoxFuture<'a, (usize, Generation<'a>, Event)>;
-
-/// Merges the event streams of a request's choices.
-struct Choices<'a> {
-    pending: FuturesUnordered<NextEvent<'a>>,
-    /// The version of the weights behind the latest event.
-    version: Option<Arc<str>>,
-    /// The tokens of the latest event's choice.
-    usage: Usage,
-}
-
-impl<'a> Choices<'a> {
-    fn new(accepted: Vec<Accepted>, text: &'a dyn TextModel) -> Self {
-        let start =
-            |(index, (choice, params, timings))| next_event(index, Generation::new(choice, text, params, timings));
-        Self { pending: accepted.into_iter().enumerate().map(start).collect(), version: None, usage: Usage::default() }
-    }
-
-    /// The next event of any choice; `None` once all have ended.
-    async fn next(&mut self, usage: &mut Usage, details: Option<&mut TokenDetails>) -> Option<(usize, Event)> {
-        let (index, generation, event) = self.pending.next().await?;
-        let running = self.account(index, generation, &event, usage, details);
-        self.pending.extend(running.map(|generation| next_event(index, generation)));
-        Some((index, event))
-    }
-
-    /// Returns the choice unless the event has ended it.
-    fn account(
-        &mut self,
-        index: usize,
-        mut generation: Generation<'a>,
-        event: &Event,
-        usage: &mut Usage,
-        details: Option<&mut TokenDetails>,
-    ) -> Option<Generation<'a>> {
-        let tokens = std::mem::take(&mut generation.new_tokens);
-        if let Some(details) = details {
-            details.add_generated(index, tokens);
-            if matches!(event, Event::Finished(_)) {
-                details.add_versions(index, &generation.versions, generation.generated);
-                details.add_routing(index, &generation.routing, generation.prompt_tokens + generation.generated);
-            }
-        }
-        if let Some((version, _)) = generation.versions.last() {
-            self.version = Some(version.clone());
-        }
-        self.usage = Usage {
-            prompt_tokens: generation.prompt_tokens,
-            completion_tokens: generation.generated,
-            cached_tokens: generation.cached_tokens,
-            reasoning_tokens: generation.reasoning_tokens,
-            n: 1,
-        };
-        // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
-        if matches!(event, Event::Started { .. }) && index.is_multiple_of(usage.n.max(1)) {
-            usage.cached_tokens += generation.cached_tokens;
-        }
-        if !matches!(event, Event::Finished(_) | Event::Failed(_)) {
-            return Some(generation);
-        }
-        usage.completion_tokens += generation.generated;
-        usage.reasoning_tokens += generation.reasoning_tokens;
-        None
-    }
-}
-
-fn next_event<'a>(index: usize, mut generation: Generation<'a>) -> NextEvent<'a> {
-    Box::pin(async move {
-        let event = generation.next().await;
-        (index, generation, event)
-    })
-}
-
-/// Token usage of a request.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Usage {
-    pub prompt_tokens: usize,
-    pub completion_tokens: usize,
-    pub cached_tokens: usize,
-    /// Part of `completion_tokens`.
-    pub reasoning_tokens: usize,
-    n: usize,
-}
-
-impl Usage {
-    /// The `usage` object of completions and chat completions.
-    pub(super) fn json(&self) -> Value {
-        let mut usage = json!({
-            "prompt_tokens": self.prompt_tokens,
-            "completion_tokens": self.completion_tokens,
-            "total_tokens": self.prompt_tokens + self.completion_tokens,
-            "prompt_tokens_details": {"cached_tokens": self.cached_tokens},
-        });
-        if self.reasoning_tokens > 0 {
-            usage["completion_tokens_details"] = json!({"reasoning_tokens": self.reasoning_tokens});
-        }
-        usage
-    }
-}
-
-/// Runs CPU-heavy work such as tokenization on the blocking pool, off the threads that serve connections.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-) -> Result<T, ApiError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => Err(ApiError::internal(format!("request preprocessing failed: {error}"))),
-    }
-}
-
-/// A random ID in the style of the Responses and Messages APIs, e.g. `msg_…`.
-pub(super) fn item_id(prefix: &str) -> String {
-    format!("{prefix}_{:032x}", rand::random::<u128>())
+    Ok(Collected { choices: collected, usage: choices.usage, version: choices.version })
 }

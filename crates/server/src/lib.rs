@@ -5,7 +5,7 @@
 //! resolved (`model`, `catalog`), and the prompt is tokenized with the model's `description` (`completions`, `chat`).
 //! Each choice is then submitted (`job`) to the node's dispatcher (`dispatch`), which has it computed here or by a
 //! `peer`. Output tokens are detokenized and checked for stop strings (`generation`, `stop`), and the endpoint's
-//! `ResponseFormatter` writes the JSON. A client disconnect drops the choices, which cancels them.
+//! `formatter` writes the JSON (`reply`, `streaming`). A client disconnect drops the choices, which cancels them.
 
 mod accept;
 mod access;
@@ -13,19 +13,24 @@ mod access_log;
 mod account;
 mod arrival;
 mod blocks;
+mod body;
 mod budget;
 mod cache;
 mod catalog;
 mod chat;
+mod choices;
 mod completions;
+mod connections;
 mod constraint;
 mod conversation;
 mod cors;
 mod description;
 pub mod dispatch;
 mod embeddings;
+mod envelope;
 mod error;
 mod fields;
+mod formatter;
 mod generate;
 mod generation;
 mod health;
@@ -40,6 +45,7 @@ mod loading;
 mod messages;
 mod metrics;
 mod model;
+mod offload;
 mod page;
 mod parsed;
 mod parser;
@@ -48,6 +54,7 @@ mod policy;
 mod pooling;
 mod prometheus;
 mod provenance;
+mod reply;
 mod request;
 mod residence;
 mod responses;
@@ -55,6 +62,7 @@ mod routed_experts;
 mod scores;
 mod state;
 mod stop;
+mod streaming;
 mod text;
 mod timings;
 mod tls;

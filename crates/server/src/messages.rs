@@ -18,9 +18,9 @@ use super::chat;
 use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::job::blocking;
 use super::keys::Caller;
 use super::model::Model;
+use super::offload::for_client;
 use super::state::ServerState;
 use super::unsupported;
 use super::upload::Upload;
@@ -44,7 +44,7 @@ pub(super) async fn messages(
     let thinking = fields.object("thinking")?.filter(|thinking| thinking.get("type").is_none_or(|it| it != "disabled"));
     let budget = thinking.and_then(|thinking| thinking.get("budget_tokens")?.as_u64());
     let model = Model::generating(&state, &fields).await?;
-    let mut request = request::translate(&fields, model.attachments())?;
+    let mut request = fields.aside(|| request::translate(&fields, model.attachments()))?;
     // Anthropic's API requires a budget below `max_tokens`, so the highest one stands for no limit.
     if budget.zip(max_tokens).is_some_and(|(budget, limit)| budget < limit.saturating_sub(1) as u64) {
         let reason = format!("{}; omit it, or set it to max_tokens - 1", unsupported::REASONING_BUDGET);
@@ -66,14 +66,15 @@ pub(super) async fn count_tokens(
     let fields = Fields::from_body(body).await?;
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
-    let request = request::translate(&fields, model.attachments())?;
-    let conversation =
-        Conversation::translated(&request.fields, &*model.text, model.policy, &request.tools, request.images);
+    let request = fields.aside(|| request::translate(&fields, model.attachments()))?;
+    let conversation = fields.aside(|| {
+        Conversation::translated(&request.fields, &*model.text, model.policy, &request.tools, request.images)
+    });
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
     let salt = super::cache::salts(&fields, caller)?.of(model.separation);
     conversation.load_images(&state, caller, model, salt).await?;
     let (text, purpose) = (model.text.clone(), model.counting());
-    let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;
+    let prompt = for_client(move |_| conversation.prompt(&*text, purpose)).await?;
     Ok(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())
 }
 

@@ -9,10 +9,10 @@ use serde_json::{Map, Value};
 use super::cache;
 use super::constraint::{self, StructuredOutput};
 use super::dispatch::work::Work;
+use super::envelope::StreamUsage;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{ChoiceSpec, StopOptions};
-use super::job::StreamUsage;
 use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::model::Model;
@@ -24,6 +24,9 @@ use super::unsupported;
 
 /// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;
+const MAX_STOP_BYTES: usize = 4096;
+/// Each output token is compared with all stop tokens.
+const MAX_STOP_TOKENS: usize = 4096;
 /// Every event of a stream repeats the response's ID.
 const MAX_ID_BYTES: usize = 1024;
 
@@ -87,6 +90,10 @@ impl Options {
         }
         let (max_tokens_field, max_tokens) = MaxTokens::read(fields)?;
         let mut stop_tokens = match fields.array("stop_token_ids")? {
+            Some(ids) if ids.len() > MAX_STOP_TOKENS => {
+                let message = format!("`stop_token_ids` may contain at most {MAX_STOP_TOKENS} ids, not {}", ids.len());
+                return Err(ApiError::field("stop_token_ids", message));
+            }
             Some(ids) => token_ids("stop_token_ids", ids, model.vocab)?,
             None => Vec::new(),
         };
@@ -108,7 +115,7 @@ impl Options {
             max_tokens_field,
             n,
             stop: StopOptions {
-                strings: stop(fields)?,
+                strings: stop(fields)?.into(),
                 include_in_output,
                 decodes_stop_token: is_raw && include_in_output,
                 keep_control_tokens: !fields.bool("skip_special_tokens")?.unwrap_or(true),
@@ -370,6 +377,10 @@ fn stop(fields: &Fields) -> Result<Vec<String>, ApiError> {
     if stops.iter().any(String::is_empty) {
         return Err(ApiError::field("stop", "`stop` must not contain an empty string"));
     }
+    if let Some(long) = stops.iter().map(String::len).find(|bytes| *bytes > MAX_STOP_BYTES) {
+        let message = format!("a string of `stop` may have at most {MAX_STOP_BYTES} bytes, not {long}");
+        return Err(ApiError::field("stop", message));
+    }
     if stops.len() > MAX_STOPS {
         return Err(ApiError::field(
             "stop",
@@ -379,19 +390,21 @@ fn stop(fields: &Fields) -> Result<Vec<String>, ApiError> {
     Ok(stops)
 }
 
-/// Converts a logprob to JSON, which has no infinity: non-finite values become -9999.
-pub(super) fn logprob_json(logprob: f32) -> Value {
-    let logprob = if logprob.is_finite() { logprob } else { -9999.0 };
-    serde_json::Number::from_f64(f64::from(logprob)).map_or(Value::Null, Value::Number)
+/// A logprob for JSON, which has no infinity: non-finite values become -9999.
+pub(super) fn logprob_json(logprob: f32) -> f64 {
+    if logprob.is_finite() { logprob.into() } else { -9999.0 }
 }
 
 /// Returns the `count` top logprobs. With `with_sampled`, the sampled token is appended if it is not among them.
-pub(super) fn top_logprobs(id: u32, logprobs: &TokenLogprobs, count: u32, with_sampled: bool) -> Vec<(u32, f32)> {
-    let mut top: Vec<_> = logprobs.top.iter().copied().take(count as usize).collect();
-    if with_sampled && !top.iter().any(|(token, _)| *token == id) {
-        top.push((id, logprobs.sampled));
-    }
-    top
+pub(super) fn top_logprobs(
+    id: u32,
+    logprobs: &TokenLogprobs,
+    count: u32,
+    with_sampled: bool,
+) -> impl Iterator<Item = (u32, f32)> {
+    let top = logprobs.top.iter().copied().take(count as usize);
+    let is_missing = with_sampled && !top.clone().any(|(token, _)| token == id);
+    top.chain(is_missing.then_some((id, logprobs.sampled)))
 }
 
 #[cfg(test)]

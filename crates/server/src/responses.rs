@@ -18,12 +18,13 @@ use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
 use super::arrival::Arrival;
+use super::body::count_values;
 use super::chat;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
-use super::job::blocking;
 use super::keys::Caller;
 use super::model::Model;
+use super::offload::{aside, for_client};
 use super::state::ServerState;
 use super::unsupported;
 use super::upload::Upload;
@@ -54,11 +55,12 @@ pub(super) async fn responses(
     if stored_bytes > max_bytes {
         return Err(too_long(max_bytes));
     }
-    fields.include(stored_bytes).await?;
+    let count = || history.iter().chain(referenced.values()).map(|item| count_values(item.as_bytes())).sum();
+    fields.include(stored_bytes, aside(stored_bytes, count)).await?;
     let nodes = if fields.bool("store")?.unwrap_or(true) { stores.choose(&model, holder) } else { Vec::new() };
     let origin = nodes.first().map_or(arrival.origin, |node| arrival.origin.with_hint(hint(*node)));
     let images = model.attachments();
-    let (request, toolbox, echoed, entry) = blocking(move || {
+    let (request, toolbox, echoed, entry) = for_client(move |_| {
         let history = history.iter().map(|item| parse_stored(item)).collect::<Result<Vec<_>, _>>()?;
         let input = input(&fields, &referenced)?;
         let (request, toolbox) = request::translate(&fields, &history, &input, images)?;

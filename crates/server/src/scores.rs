@@ -6,16 +6,20 @@ use axum::extract::{Extension, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use distkv_model::load::Activation;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 use super::access_log::REQUEST_ID;
+use super::body::TokenField;
 use super::conversation::variables;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::keys::Caller;
 use super::model::Model;
+use super::offload::aside;
 use super::pooling::tokens::{Source, Tokenizing};
 use super::pooling::{self, Pooled, Summary, Vectors};
+use super::reply::Array;
 use super::request::common_work;
 use super::state::{ServerState, unix_time};
 use super::unsupported;
@@ -24,6 +28,61 @@ use super::upload::Upload;
 /// The fields in which `/v1/score` takes its queries and its documents.
 const PAIR_FIELDS: [[&str; 2]; 4] =
     [["queries", "documents"], ["queries", "items"], ["data_1", "data_2"], ["text_1", "text_2"]];
+
+/// About the size of an entry of a response, without its text or its probabilities.
+const ENTRY_BYTES: usize = 80;
+
+#[derive(Serialize)]
+struct List<'a, D> {
+    id: String,
+    object: &'static str,
+    created: u64,
+    data: D,
+    #[serde(flatten)]
+    summary: &'a Summary,
+}
+
+impl<'a, D> List<'a, D> {
+    fn new(id: String, data: D, summary: &'a Summary) -> Self {
+        Self { id, object: "list", created: unix_time(), data, summary }
+    }
+}
+
+#[derive(Serialize)]
+struct Score {
+    index: usize,
+    object: &'static str,
+    score: f64,
+}
+
+#[derive(Serialize)]
+struct Ranking<'a, R> {
+    id: String,
+    results: R,
+    #[serde(flatten)]
+    summary: &'a Summary,
+}
+
+#[derive(Serialize)]
+struct Ranked<'a> {
+    index: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    document: Option<Document<'a>>,
+    relevance_score: f64,
+}
+
+#[derive(Serialize)]
+struct Document<'a> {
+    text: &'a str,
+}
+
+#[derive(Serialize)]
+struct Class<'a, P> {
+    index: usize,
+    label: Option<&'a String>,
+    probs: P,
+    num_classes: usize,
+}
 
 pub(super) async fn score(
     State(state): State<Arc<ServerState>>,
@@ -36,11 +95,12 @@ pub(super) async fn score(
     model.scorer()?;
     let given = |names: &[&str; 2]| names.iter().filter(|name| fields.get(name).is_some()).count();
     let names = PAIR_FIELDS.into_iter().rev().max_by_key(given).unwrap_or(PAIR_FIELDS[0]);
-    let (id, pairs) = (response_id("score", &headers, &fields)?, Pairs::read(&fields, names)?);
-    let (scores, summary) = pairs.score(&state, caller, model, fields).await?;
-    let entry = |(index, score)| json!({"index": index, "object": "score", "score": score});
-    let data = Value::from_iter(scores.into_iter().enumerate().map(entry));
-    Ok(summary.respond(json!({"id": id, "object": "list", "created": unix_time(), "data": data})))
+    let (id, pairs) = (response_id("score", &headers, &fields)?, fields.aside(|| Pairs::read(&fields, names))?);
+    let (scores, summary) = pairs.score(&state, caller, model, fields, 0).await?;
+    summary.respond(ENTRY_BYTES * scores.len(), move |summary, sink| {
+        let entry = |(index, score): (usize, &f32)| Score { index, object: "score", score: (*score).into() };
+        sink.object(&List::new(id, Array(|| scores.iter().enumerate().map(entry)), summary), None)
+    })
 }
 
 pub(super) async fn rerank(
@@ -54,17 +114,21 @@ pub(super) async fn rerank(
     model.scorer()?;
     // Unlike the queries of /v1/score, it cannot be an array.
     fields.string("query")?;
-    let (id, pairs) = (response_id("score", &headers, &fields)?, Pairs::read(&fields, ["query", "documents"])?);
+    let (id, pairs) =
+        (response_id("score", &headers, &fields)?, fields.aside(|| Pairs::read(&fields, ["query", "documents"]))?);
     let top_n = fields.count("top_n")?.filter(|count| *count > 0).unwrap_or(usize::MAX);
     let documents = fields.bool("return_documents")?.unwrap_or(true).then(|| pairs.documents.clone());
-    let (scores, summary) = pairs.score(&state, caller, model, fields).await?;
-    let mut ranked = Vec::from_iter(scores.into_iter().enumerate());
-    ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
-    let result = |(index, score): (usize, f32)| match &documents {
-        Some(texts) => json!({"index": index, "document": {"text": *texts[index]}, "relevance_score": score}),
-        None => json!({"index": index, "relevance_score": score}),
-    };
-    Ok(summary.respond(json!({"id": id, "results": Value::from_iter(ranked.into_iter().take(top_n).map(result))})))
+    let kept_bytes = documents.iter().flatten().map(|text| text.len()).sum();
+    let (scores, summary) = pairs.score(&state, caller, model, fields, kept_bytes).await?;
+    summary.respond(kept_bytes + ENTRY_BYTES * scores.len(), move |summary, sink| {
+        let mut ranked = Vec::from_iter(scores.into_iter().enumerate());
+        ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
+        let result = |&(index, score): &(usize, f32)| {
+            let document = documents.as_ref().map(|texts| Document { text: &texts[index] });
+            Ranked { index, document, relevance_score: score.into() }
+        };
+        sink.object(&Ranking { id, results: Array(|| ranked.iter().take(top_n).map(result)), summary }, None)
+    })
 }
 
 pub(super) async fn classify(
@@ -73,24 +137,25 @@ pub(super) async fn classify(
     headers: HeaderMap,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let fields = Fields::from_body(body).await?;
+    let fields = Fields::with_tokens(body, TokenField::Input).await?;
     let model = &Model::of(&state, &fields).await?;
     let (labels, head) = (model.classifier()?.labels.clone(), Head::read(&fields, model)?);
     let _admitted = state.admit()?;
     let (id, work) = (response_id("classify", &headers, &fields)?, common_work(&fields, caller, model)?);
     let inputs = pooling::inputs::read(fields, model, &work).await?;
-    let pooled = pooling::compute(&state, model, work, inputs).await?;
-    let write = move |Pooled { mut vectors, summary }| {
-        let entry = |(index, probs): (usize, &mut [f32])| {
-            head.apply(probs);
-            let best = (0..probs.len()).rev().max_by(|a, b| probs[*a].total_cmp(&probs[*b]));
-            let label = best.and_then(|best| labels.get(best));
-            json!({"index": index, "label": label, "probs": probs, "num_classes": probs.len()})
-        };
-        let data = Value::from_iter(vectors.iter_mut().enumerate().map(entry));
-        serde_json::to_vec(&summary.added_to(json!({"id": id, "object": "list", "created": unix_time(), "data": data})))
-    };
-    pooled.respond(write).await
+    let Pooled { mut vectors, summary } = pooling::compute(&state, model, work, inputs, 0).await?;
+    let bytes = ENTRY_BYTES * vectors.iter().len() + 5 * vectors.bytes();
+    summary.respond(bytes, move |summary, sink| {
+        vectors.iter_mut().for_each(|logits| head.apply(logits));
+        let data = Array(|| {
+            vectors.iter().enumerate().map(|(index, probs)| {
+                let best = (0..probs.len()).rev().max_by(|a, b| probs[*a].total_cmp(&probs[*b]));
+                let (label, num_classes) = (best.and_then(|best| labels.get(best)), probs.len());
+                Class { index, label, probs: Array(move || probs.iter().map(|it| f64::from(*it))), num_classes }
+            })
+        });
+        sink.object(&List::new(id, data, summary), None)
+    })
 }
 
 fn response_id(prefix: &str, headers: &HeaderMap, fields: &Fields) -> Result<String, ApiError> {
@@ -142,20 +207,21 @@ impl Pairs {
         Ok(Self { queries, documents, field })
     }
 
-    /// Returns a score for each document.
+    /// Returns a score for each document. The caller keeps `kept_bytes` of the request for its response.
     async fn score(
         self,
         state: &Arc<ServerState>,
         caller: Caller,
         model: &Arc<Model>,
         mut fields: Fields,
+        kept_bytes: usize,
     ) -> Result<(Vec<f32>, Summary), ApiError> {
         let (Self { queries, documents, field }, config) = (self, model.scorer()?);
         unsupported::reject(&fields, unsupported::SCORES)?;
         let _admitted = state.admit()?;
         // Each pair has a copy of the query.
         if let ([query], Some(_)) = (&queries[..], &config.classifier) {
-            fields.include(query.len() * (documents.len() - 1)).await?;
+            fields.include(query.len() * (documents.len() - 1), 0).await?;
         }
         let (work, head) = (common_work(&fields, caller, model)?, Head::read(&fields, model)?);
         let mut tokenizing = Tokenizing::read(&fields, field, model, &work)?;
@@ -174,9 +240,9 @@ impl Pairs {
             None => queries.chain(documents).map(|(text, limit)| Source::Text(text.to_string(), limit)).collect(),
         };
         let inputs = tokenizing.inputs(sources).await?;
-        let Pooled { mut vectors, summary } = pooling::compute(state, model, work, inputs).await?;
+        let Pooled { mut vectors, summary } = pooling::compute(state, model, work, inputs, kept_bytes).await?;
         if config.classifier.is_none() {
-            return Ok((cosines(vectors, query_count, config.dimensions), summary));
+            return Ok((aside(vectors.bytes(), || cosines(&vectors, query_count, config.dimensions)), summary));
         }
         vectors.iter_mut().for_each(|logits| head.apply(logits));
         Ok((vectors.iter_mut().map(|score| score[0]).collect(), summary))
@@ -184,8 +250,8 @@ impl Pairs {
 }
 
 /// The similarity of each document to its query. The first `queries` vectors are those of the queries.
-fn cosines(mut vectors: Vectors, queries: usize, dimensions: Option<usize>) -> Vec<f32> {
-    let vectors = Vec::from_iter(vectors.iter_mut().map(|it| &it[..dimensions.unwrap_or(usize::MAX).min(it.len())]));
+fn cosines(vectors: &Vectors, queries: usize, dimensions: Option<usize>) -> Vec<f32> {
+    let vectors = Vec::from_iter(vectors.iter().map(|it| &it[..dimensions.unwrap_or(usize::MAX).min(it.len())]));
     let cosine = |(a, b): (&&[f32], &&[f32])| {
         let dot: f64 = a.iter().zip(*b).map(|(a, b)| f64::from(*a) * f64::from(*b)).sum();
         (dot / pooling::norm(a) / pooling::norm(b)) as f32

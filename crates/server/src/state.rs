@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::budget::{self, Budget, Reservation};
+use super::budget::{self, Budget};
 use super::catalog::{self, Catalog};
 use super::conversation::images::{ImageReader, MAX_BODY_BYTES_WITH_IMAGES};
 use super::description::{Library, Packed};
@@ -23,9 +23,9 @@ use super::dispatch::{self, Ingress, RequestStats};
 use super::error::ApiError;
 use super::host::{Host, OwnModel};
 use super::instance::{Active, Activity, Instance, Monitor, NOT_JOINED};
-use super::job::blocking;
 use super::key_file::KeyFile;
 use super::keys::{ApiKeys, CacheSeparation, Caller, Presented};
+use super::offload::blocking;
 use super::peer::Member;
 use super::request::derive_seed;
 use super::residence::{KnownModel, Residence};
@@ -269,7 +269,7 @@ impl ServerState {
         if self.catalog.table().takes_images { MAX_BODY_BYTES_WITH_IMAGES } else { self.max_body_bytes }
     }
 
-    /// Raises the memory for the bodies and images of requests above its default of 512 MiB.
+    /// Raises the memory for requests above its default of 512 MiB.
     pub fn with_request_memory(mut self, bytes: usize) -> Self {
         self.budget = Budget::new(bytes.max(budget::MIN_BYTES));
         self
@@ -355,13 +355,13 @@ impl ServerState {
     /// Admits a request, which counts as in flight until the guard is dropped.
     pub(super) fn admit(&self) -> Result<InflightGuard, ApiError> {
         // Counting comes first, so that a drain cannot miss the request.
-        let admitted = InflightGuard { _active: self.activity.enter(), reservation: None };
+        let admitted = InflightGuard { _active: self.activity.enter() };
         self.check_ready().map(|()| admitted)
     }
 
     /// Like [`admit`](Self::admit), but a node that cannot catch up takes updates too, because one may repair that.
     pub(super) fn admit_update(&self) -> Result<InflightGuard, ApiError> {
-        let admitted = InflightGuard { _active: self.activity.enter(), reservation: None };
+        let admitted = InflightGuard { _active: self.activity.enter() };
         let has_failed = self.fixed().is_some_and(|instance| instance.read_updates(Snapshot::failure).is_some());
         if has_failed && !self.is_draining() { Ok(admitted) } else { self.check_ready().map(|()| admitted) }
     }
@@ -400,8 +400,6 @@ impl ServerState {
 /// Guard that counts a request as in flight.
 pub(super) struct InflightGuard {
     _active: Active,
-    /// The memory that the request keeps until it ends.
-    pub reservation: Option<Arc<Reservation>>,
 }
 
 pub(super) fn unix_time() -> u64 {

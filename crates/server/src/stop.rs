@@ -1,6 +1,7 @@
 //! Incremental stop string matching.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::parser::overlap;
 
@@ -10,7 +11,7 @@ use super::parser::overlap;
 /// Hidden text is searched but never emitted. It is used for control tokens, which are omitted from the output but can
 /// still be stop strings.
 pub(super) struct StopMatcher {
-    stops: Vec<String>,
+    stops: Arc<[String]>,
     /// Include the matched stop string in the output.
     include_in_output: bool,
     held: String,
@@ -30,7 +31,7 @@ pub(super) struct StopResult {
 
 impl StopMatcher {
     /// No stop string may be empty.
-    pub(super) fn new(stops: Vec<String>, include_in_output: bool) -> Self {
+    pub(super) fn new(stops: Arc<[String]>, include_in_output: bool) -> Self {
         Self { stops, include_in_output, held: String::new(), hidden: Vec::new(), found: None }
     }
 
@@ -134,7 +135,7 @@ mod tests {
 
     #[test]
     fn hidden_text_is_searched_and_never_shown() {
-        let matcher = |stop: &str, include_in_output| StopMatcher::new(vec![stop.to_owned()], include_in_output);
+        let matcher = |stop: &str, include_in_output| StopMatcher::new([stop.to_owned()].into(), include_in_output);
         let result = |text: &str, stopped| StopResult { text: text.into(), stopped };
         let mut m = matcher("<|end|>", false);
         assert_eq!(m.push("a"), result("a", false));

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use distkv_model::routing::RoutingShape;
 use distkv_model::sampler::TokenLogprobs;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::fields::Fields;
 use super::policy::Policy;
+use super::reply::{Array, Object};
 use super::request::logprob_json;
 use super::routed_experts;
 use super::text::TextModel;
@@ -55,6 +57,11 @@ impl DetailOptions {
         }
     }
 
+    /// About what a token's ID adds to the JSON.
+    pub(super) fn id_bytes(self) -> usize {
+        if self.token_ids { 7 } else { 0 }
+    }
+
     /// For the APIs whose responses have no place for the details.
     pub(super) fn reject(self) -> Result<(), ApiError> {
         let asked = [("prompt_logprobs", self.prompt_logprobs.is_some()), ("return_token_ids", self.token_ids)];
@@ -65,7 +72,54 @@ impl DetailOptions {
     }
 }
 
-/// Collects the details of a response, and writes them into its JSON objects.
+/// A field that is left out if it is `None`, and null if it is `Some(None)`.
+pub(super) type Optional<T> = Option<Option<T>>;
+
+/// The details of a choice's output.
+#[derive(Serialize)]
+pub(super) struct Generated {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    weight_versions: Optional<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    routed_experts: Optional<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token_ids: Optional<Vec<u32>>,
+}
+
+/// The details of a prompt.
+#[derive(Serialize)]
+struct OfPrompt<'a, L> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prompt_token_ids: Optional<&'a [u32]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prompt_logprobs: Optional<L>,
+}
+
+/// Whether a field without a value is null instead of absent, for clients that index vLLM's replies without checking.
+#[derive(Clone, Copy)]
+pub(super) struct Nulls(pub bool);
+
+impl Nulls {
+    pub fn or<T>(self, value: Option<T>) -> Optional<T> {
+        (self.0 || value.is_some()).then_some(value)
+    }
+
+    /// The fields that never have a value.
+    pub fn of(self, fields: &'static [&'static str]) -> impl Serialize + use<> {
+        Object(move || fields.iter().filter(move |_| self.0).map(|field| (field, ())))
+    }
+}
+
+/// The fields of two objects.
+#[derive(Serialize)]
+pub(super) struct Both<A, B> {
+    #[serde(flatten)]
+    pub first: A,
+    #[serde(flatten)]
+    pub second: B,
+}
+
+/// Collects the details of a response.
 pub(super) struct TokenDetails {
     options: DetailOptions,
     /// Choices per prompt.
@@ -91,7 +145,7 @@ impl TokenDetails {
         }
     }
 
-    pub(super) fn add_generated(&mut self, choice: usize, tokens: Vec<u32>) {
+    pub(super) fn add_generated(&mut self, choice: usize, tokens: &[u32]) {
         if self.options.token_ids {
             self.generated[choice].extend(tokens);
         }
@@ -122,58 +176,63 @@ impl TokenDetails {
         }
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.options.is_complete
-    }
-
-    /// Adds the `fields` that `object` lacks as nulls, for clients that index vLLM's replies without checking.
-    pub(super) fn complete(&self, object: &mut Value, fields: &[&str]) {
-        if let Some(object) = object.as_object_mut().filter(|_| self.options.is_complete) {
-            fields.iter().for_each(|field| _ = object.entry(*field).or_insert(Value::Null));
-        }
+    /// For a whole response.
+    pub(super) fn nulls(&self) -> Nulls {
+        Nulls(self.options.is_complete)
     }
 
     pub(super) fn has_token_ids(&self) -> bool {
         self.options.token_ids
     }
 
-    /// Writes the tokens that were generated since the last call, and the versions and experts once the choice has finished.
-    pub(super) fn write_generated(&mut self, choice: usize, object: &mut Value) {
-        if let Some(index) = self.versions.iter().position(|(of, _)| *of == choice) {
-            object["weight_versions"] = self.versions.swap_remove(index).1;
+    /// The tokens that were generated since the last call, and the versions and experts once the choice has finished.
+    pub(super) fn take_generated(&mut self, choice: usize, nulls: Nulls) -> Generated {
+        fn take<T>(all: &mut Vec<(usize, T)>, choice: usize) -> Option<T> {
+            all.iter().position(|(of, _)| *of == choice).map(|index| all.swap_remove(index).1)
         }
-        if let Some(index) = self.routing.iter().position(|(of, _)| *of == choice) {
-            object["routed_experts"] = self.routing.swap_remove(index).1.into();
-        }
-        if self.options.token_ids {
-            object["token_ids"] = std::mem::take(&mut self.generated[choice]).into();
+        Generated {
+            weight_versions: nulls.or(take(&mut self.versions, choice)),
+            routed_experts: nulls.or(take(&mut self.routing, choice)),
+            token_ids: nulls.or(self.options.token_ids.then(|| std::mem::take(&mut self.generated[choice]))),
         }
     }
 
-    pub(super) fn write_prompt(
-        &self,
+    pub(super) fn of_prompt<'a>(
+        &'a self,
         choice: usize,
-        logprobs: Option<&[TokenLogprobs]>,
-        text: &dyn TextModel,
-        object: &mut Value,
-    ) {
-        let Some(prompt) = self.prompts.get(choice / self.n) else { return };
-        if self.options.token_ids {
-            object["prompt_token_ids"] = prompt.as_slice().into();
-        }
-        if let (Some(count), Some(logprobs)) = (self.options.prompt_logprobs, logprobs) {
-            let positions = prompt.iter().skip(1).zip(logprobs).map(|(id, it)| position(*id, it, count, text));
-            // The first token has no context, so it has no logprobs.
-            object["prompt_logprobs"] = [Value::Null].into_iter().chain(positions).collect();
+        logprobs: Option<&'a [TokenLogprobs]>,
+        text: &'a dyn TextModel,
+        nulls: Nulls,
+    ) -> impl Serialize + use<'a> {
+        let prompt = self.prompts.get(choice / self.n).map(Vec::as_slice);
+        let scored = prompt.zip(logprobs).zip(self.options.prompt_logprobs).map(|((prompt, logprobs), count)| {
+            Array(move || {
+                let positions = prompt.iter().skip(1).zip(logprobs).map(move |(id, it)| position(*id, it, count, text));
+                // The first token has no context, so it has no logprobs.
+                [None].into_iter().chain(positions.map(Some))
+            })
+        });
+        OfPrompt {
+            prompt_token_ids: nulls.or(prompt.filter(|_| self.options.token_ids)),
+            prompt_logprobs: nulls.or(scored),
         }
     }
 }
 
 /// The prompt's token and the `count` most likely ones, by ID.
-fn position(id: u32, logprobs: &TokenLogprobs, count: usize, text: &dyn TextModel) -> Value {
-    let entry = |((id, logprob), rank): ((u32, f32), Option<u32>)| {
-        (id.to_string(), json!({"logprob": logprob_json(logprob), "rank": rank, "decoded_token": text.token_text(id)}))
+fn position<'a>(id: u32, logprobs: &'a TokenLogprobs, count: usize, text: &'a dyn TextModel) -> impl Serialize + 'a {
+    #[derive(Serialize)]
+    struct Entry {
+        logprob: f64,
+        rank: Option<u32>,
+        decoded_token: String,
+    }
+    let entry = move |((id, logprob), rank): ((u32, f32), Option<u32>)| {
+        (id, Entry { logprob: logprob_json(logprob), rank, decoded_token: text.token_text(id) })
     };
-    let top = logprobs.top.iter().copied().take(count).zip((1..).map(Some));
-    [((id, logprobs.sampled), logprobs.rank)].into_iter().chain(top).map(entry).collect::<Map<_, _>>().into()
+    Object(move || {
+        let top = logprobs.top.iter().copied().take(count).zip((1..).map(Some));
+        let own = top.clone().find(|((token, _), _)| *token == id).unwrap_or(((id, logprobs.sampled), logprobs.rank));
+        [own].into_iter().chain(top.filter(move |((token, _), _)| *token != id)).map(entry)
+    })
 }

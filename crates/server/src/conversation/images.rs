@@ -23,9 +23,9 @@ use crate::budget::Reservation;
 use crate::catalog;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::job::blocking;
 use crate::keys::Caller;
 use crate::model::{Model, describe};
+use crate::offload::blocking;
 use crate::peer::{self, Call};
 use crate::state::ServerState;
 

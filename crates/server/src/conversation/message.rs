@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::content::{self, Media};
 use super::images::Attachments;
+use crate::body::count_values;
 use crate::error::ApiError;
 use crate::fields::type_error;
 
@@ -70,6 +71,16 @@ fn message(index: usize, value: &Value, media: Media, images: &mut Attachments) 
         }
     }
     Ok(message.into())
+}
+
+/// At least as many values as [`arguments`] reads from the strings of these messages.
+pub(super) fn nested_values(messages: &[Value]) -> usize {
+    let calls = messages.iter().filter_map(|message| message["tool_calls"].as_array()).flatten();
+    let texts = calls.filter_map(|call| call["function"]["arguments"].as_str());
+    // JSON that has been encoded twice hides its punctuation.
+    texts
+        .map(|text| if text.trim_start().starts_with('"') { text.len() / 2 } else { count_values(text.as_bytes()) })
+        .sum()
 }
 
 /// Clients send arguments as a JSON string, but templates expect an object. Invalid JSON, as in a truncated call, is

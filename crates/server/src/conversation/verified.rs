@@ -8,7 +8,7 @@ use distkv_model::error::{ModelError, Result as ModelResult};
 use distkv_model::vision::ImageFile;
 
 use crate::error::ApiError;
-use crate::job::blocking;
+use crate::offload::blocking;
 
 /// The number of files whose result is kept.
 const REMEMBERED: usize = 1 << 16;

@@ -10,7 +10,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use super::{Description, DescriptionParts};
 use crate::error::ApiError;
-use crate::job::blocking;
+use crate::offload::blocking;
 
 /// The least budget, and the default.
 const MIN_BYTES: usize = 1 << 30;

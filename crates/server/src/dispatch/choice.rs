@@ -11,15 +11,17 @@ use tokio::sync::mpsc;
 
 use super::task::{Blocks, Task};
 use super::work::{Detail, Work};
+use crate::budget::Reservation;
 use crate::error::ApiError;
-use crate::job::blocking;
 use crate::model::{Model, unknown_model};
+use crate::offload::blocking;
 use crate::state::ServerState;
 
 /// The output that a stream's client may leave unread before its request leaves its runner. That is about 25,000 tokens
 /// without logprobs. The choices of a request share it, but each has at least the minimum.
 const BUFFER_BYTES: usize = 2 << 20;
-const MIN_BUFFER_BYTES: usize = 64 << 10;
+/// A choice's request has reserved this much. The rest is reserved when it is needed, if there is room.
+pub(crate) const MIN_BUFFER_BYTES: usize = 64 << 10;
 /// The blocks of a longer prompt are named off the server's threads.
 const MAX_INLINE_TOKENS: usize = 32 << 10;
 
@@ -93,6 +95,21 @@ struct Buffer {
     bytes: AtomicUsize,
     limit: usize,
     is_full: AtomicBool,
+    /// For what exceeds [`MIN_BUFFER_BYTES`]. `None` if the handler reads everything at once.
+    reservation: Option<Reservation>,
+}
+
+impl Buffer {
+    fn capacity(&self) -> usize {
+        self.reservation
+            .as_ref()
+            .map_or(self.limit, |reservation| self.limit.min(MIN_BUFFER_BYTES + reservation.bytes()))
+    }
+
+    fn has_room_for(&self, bytes: usize) -> bool {
+        let grows = |reservation: &Reservation| reservation.try_grow(2 * bytes - MIN_BUFFER_BYTES);
+        bytes <= self.capacity() || bytes <= self.limit && self.reservation.as_ref().is_some_and(grows)
+    }
 }
 
 /// The dispatcher's end of a [`Choice`].
@@ -104,9 +121,10 @@ pub(super) struct Client {
 impl Client {
     /// Delivers, and returns true if that has filled the buffer.
     pub fn fills_with(&self, delivery: Delivery) -> bool {
-        let (Buffer { bytes, limit, is_full }, more) = (&*self.buffer, delivery.bytes());
+        let (buffer @ Buffer { bytes, is_full, .. }, more) = (&*self.buffer, delivery.bytes());
         // The flag is set before the delivery, so the reader sees it when it has read everything.
-        let fills = bytes.fetch_add(more, Ordering::SeqCst) + more > *limit && !is_full.swap(true, Ordering::SeqCst);
+        let fills = !buffer.has_room_for(bytes.fetch_add(more, Ordering::SeqCst) + more)
+            && !is_full.swap(true, Ordering::SeqCst);
         // A choice that has been dropped is about to be canceled.
         _ = self.deliveries.send(delivery);
         fills
@@ -134,7 +152,9 @@ impl Choice {
         let (Task { work, model, .. }, (sender, deliveries)) = (&job.request, mpsc::unbounded_channel());
         let (model, prompt_logprobs) =
             (model.clone(), work.prompt_logprobs.then(|| (Vec::new(), work.prompt.len() - 1)));
-        let buffer = Arc::new(Buffer { bytes: AtomicUsize::new(0), limit, is_full: AtomicBool::new(false) });
+        let reservation = (limit < usize::MAX).then(|| state.budget.open_for_output());
+        let buffer =
+            Arc::new(Buffer { bytes: AtomicUsize::new(0), limit, is_full: AtomicBool::new(false), reservation });
         let is_pinned = job.pin.is_some();
         let id = super::submit(state, job, Client { deliveries: sender, buffer: buffer.clone() });
         let ending = Some(FinishReason::Abort);
@@ -148,8 +168,10 @@ impl Choice {
 
     async fn receive(&mut self) -> Result<Option<Output<Detail>>, ApiError> {
         let delivery = self.deliveries.recv().await.ok_or_else(|| ApiError::internal("the request has ended"))?;
-        let (Buffer { bytes, limit, is_full }, less) = (&*self.buffer, delivery.bytes());
-        if bytes.fetch_sub(less, Ordering::SeqCst) - less <= limit / 2 && is_full.swap(false, Ordering::SeqCst) {
+        let (buffer @ Buffer { bytes, is_full, .. }, less) = (&*self.buffer, delivery.bytes());
+        if bytes.fetch_sub(less, Ordering::SeqCst) - less <= buffer.capacity() / 2
+            && is_full.swap(false, Ordering::SeqCst)
+        {
             super::feed(&self.state, Event::Drained(self.id));
         }
         self.ending.take_if(|_| delivery.is_last());

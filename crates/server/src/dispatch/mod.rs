@@ -30,7 +30,7 @@ use choice::{Client, Delivery};
 use task::Task;
 use work::Work;
 
-pub(crate) use choice::{Choice, Submission};
+pub(crate) use choice::{Choice, MIN_BUFFER_BYTES, Submission};
 pub(crate) use link::serve_link;
 pub(crate) use stats::{RequestStats, register};
 

@@ -8,12 +8,12 @@ use distkv_cluster::dispatch::message::{self, Offer, OfferId, Refusal};
 use distkv_cluster::residency;
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
 use distkv_model::adapter::Adapter;
-use futures_util::FutureExt;
 use tokio::sync::mpsc;
 
 use super::work::{Detail, Work, split};
+use crate::budget::Reservation;
 use crate::instance::{Active, Instance};
-use crate::job::blocking;
+use crate::offload::blocking;
 use crate::provenance::Provenance;
 use crate::state::{InflightGuard, ServerState};
 use crate::timings::Timings;
@@ -83,21 +83,21 @@ impl Run<'_> {
     }
 
     /// Treats another node's request as it would a client's.
-    async fn guard(&self) -> Result<Option<InflightGuard>, Refusal> {
+    async fn guard(&self) -> Result<Option<(InflightGuard, Arc<Reservation>)>, Refusal> {
         if self.is_local {
             return Ok(None);
         }
         let (state, work) = (self.state, &self.offer.request);
         state.authorize(work.key).await.or(Err(Refusal::Unauthorized))?;
-        let mut admitted = state.admit().map_err(|error| match state.is_draining() {
+        let admitted = state.admit().map_err(|error| match state.is_draining() {
             true => Refusal::Engine(Rejected::Draining),
             false => Refusal::NotReady(error.message),
         })?;
         // The offer is in memory already, so it must not wait for any.
-        let reservation = admitted.reservation.insert(state.budget.open());
-        let has_room = reservation.grow(work.bytes()).now_or_never().is_some();
+        let reservation = state.budget.open();
+        let has_room = reservation.try_grow(work.bytes());
         let overloaded = || Refusal::Engine(Rejected::Overloaded { waiting: state.stats().waiting });
-        has_room.then_some(Some(admitted)).ok_or_else(overloaded)
+        has_room.then_some(Some((admitted, reservation))).ok_or_else(overloaded)
     }
 
     async fn accept(&self) -> Result<Accepted, Refusal> {

@@ -1,16 +1,38 @@
 //! Writes the output as the content blocks and events of the Messages API.
 
+use std::io;
+
 use distkv_model::sampler::TokenLogprobs;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error_body;
 use crate::blocks::{Block, Blocks, Change, Kind};
 use crate::chat::call_id;
 use crate::error::ApiError;
+use crate::formatter::{Collected, Events, ResponseFormatter, Usage, item_id};
 use crate::generation::{Finish, OutputToken};
-use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, item_id};
 use crate::model::Model;
 use crate::parser::{OutputParser, ParserConfig, Part};
+use crate::reply::Sink;
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "content_block_delta")]
+struct DeltaEvent {
+    index: usize,
+    delta: Delta,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type")]
+enum Delta {
+    #[serde(rename = "text_delta")]
+    Text { text: String },
+    #[serde(rename = "thinking_delta")]
+    Thinking { thinking: String },
+    #[serde(rename = "input_json_delta")]
+    Input { partial_json: String },
+}
 
 pub(super) struct MessagesFormatter {
     id: String,
@@ -55,8 +77,7 @@ impl MessagesFormatter {
         })
     }
 
-    fn parts(&mut self, parts: Vec<Part>, end: bool) -> Vec<SseEvent> {
-        let mut frames = Vec::new();
+    fn parts(&mut self, parts: Vec<Part>, end: bool, events: &mut Events) {
         let (ids, format) = (&mut self.ids, self.parser_config.call_format);
         let mut on_change = |change: Change, index: usize, block: &Block| {
             let event = match change {
@@ -70,21 +91,20 @@ impl MessagesFormatter {
                 }
                 Change::Delta(more) => {
                     let delta = match block.kind {
-                        Kind::Text => json!({"type": "text_delta", "text": more}),
-                        Kind::Reasoning => json!({"type": "thinking_delta", "thinking": more}),
-                        Kind::ToolCall(_) => json!({"type": "input_json_delta", "partial_json": more}),
+                        Kind::Text => Delta::Text { text: more },
+                        Kind::Reasoning => Delta::Thinking { thinking: more },
+                        Kind::ToolCall(_) => Delta::Input { partial_json: more },
                     };
-                    json!({"type": "content_block_delta", "index": index, "delta": delta})
+                    return events.named("content_block_delta", &DeltaEvent { index, delta });
                 }
                 Change::Stop => json!({"type": "content_block_stop", "index": index}),
             };
-            frames.push(SseEvent::named(&event));
+            events.typed(&event);
         };
         self.blocks.push(parts, &mut on_change);
         if end {
             self.blocks.end(&mut on_change);
         }
-        frames
     }
 
     fn reason(&self, usage: &Usage) -> &'static str {
@@ -119,45 +139,39 @@ impl ResponseFormatter for MessagesFormatter {
         self.prompt_usage = *usage;
     }
 
-    fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
-        let message = self.body(Vec::new(), None, &self.prompt_usage);
-        vec![SseEvent::named(&json!({"type": "message_start", "message": message}))]
+    fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>, events: &mut Events) {
+        events.typed(&json!({"type": "message_start", "message": self.body(Vec::new(), None, &self.prompt_usage)}));
     }
 
-    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken]) -> Vec<SseEvent> {
+    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken], events: &mut Events) {
         let parts = self.parser.push(text);
-        self.parts(parts, false)
+        self.parts(parts, false, events);
     }
 
-    fn on_finish(&mut self, _: usize, end: &Finish) -> Vec<SseEvent> {
+    fn on_finish(&mut self, _: usize, end: &Finish, events: &mut Events) {
         let parts = self.parser.finish();
-        let frames = self.parts(parts, true);
+        self.parts(parts, true, events);
         self.end = end.clone();
-        frames
     }
 
-    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
+    fn on_done(&mut self, usage: &Usage, events: &mut Events) {
         let delta = json!({"stop_reason": self.reason(usage), "stop_sequence": self.end.stop});
         let usage = self.body(Vec::new(), None, usage)["usage"].take();
-        vec![
-            SseEvent::named(&json!({"type": "message_delta", "delta": delta, "usage": usage})),
-            SseEvent::named(&json!({"type": "message_stop"})),
-        ]
+        events.typed(&json!({"type": "message_delta", "delta": delta, "usage": usage}));
+        events.typed(&json!({"type": "message_stop"}));
     }
 
-    fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
-        vec![SseEvent::named(&error_body(error))]
+    fn on_error(&mut self, error: &ApiError, events: &mut Events) {
+        events.typed(&error_body(error));
     }
 
-    fn on_idle(&mut self) -> Vec<SseEvent> {
-        vec![SseEvent::named(&json!({"type": "ping"}))]
+    fn on_idle(&mut self, events: &mut Events) {
+        events.typed(&json!({"type": "ping"}));
     }
 
-    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
-        let Some(choice) = choices.first() else { return Value::Null };
-        drop(self.on_text(0, &choice.text, &[]));
-        drop(self.on_finish(0, &choice.end));
+    fn write(&mut self, output: &Collected, sink: &mut Sink) -> io::Result<()> {
+        output.replay(self);
         let content = self.blocks.all.iter().zip(&self.ids).map(|(block, id)| content(block, id, false)).collect();
-        self.body(content, Some(self.reason(usage)), usage)
+        sink.object(&self.body(content, Some(self.reason(&output.usage)), &output.usage), output.version.as_deref())
     }
 }

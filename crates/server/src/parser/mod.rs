@@ -10,6 +10,8 @@ mod scan;
 mod sections;
 mod tool_calls;
 
+use std::sync::Arc;
+
 use super::constraint::quoted::TextGrammar;
 use super::constraint::{json_rule, literal};
 use channels::ChannelParser;
@@ -69,7 +71,7 @@ pub(super) struct ParserConfig {
     pub reasoning_mode: ReasoningMode,
     /// The tool call format; `None` if no tool may be called.
     pub call_format: Option<ToolCallFormat>,
-    pub tools: Vec<Tool>,
+    pub tools: Arc<[Tool]>,
     /// Allow more than one tool call.
     pub parallel: bool,
     /// Tool calls are optional, but some tools are strict (`strict` with `tool_choice: auto`).

@@ -273,7 +273,7 @@ fn dsml_tags_may_contain_a_control_token() {
     assert!(grammar::control_token(&grammars.text, arguments::dsml::TOKEN).is_some());
     for (kind, is_text_allowed) in [("integer", false), ("string", true)] {
         let tools = vec![strict(json!({"type": "object", "properties": {"x": {"type": kind}}}))];
-        let config = ParserConfig { tools, strict_auto: true, ..config_for(ToolCallFormat::Dsml) };
+        let config = ParserConfig { tools: tools.into(), strict_auto: true, ..config_for(ToolCallFormat::Dsml) };
         let [number, text] = ["12", "a </b>"].map(|value| dsml(&format!("I look. {}", DSML_CALL.replace('#', value))));
         assert_eq!(grammars.accepts(&config, None, ["a < b", &number, &text]), [true, true, is_text_allowed]);
     }
@@ -290,7 +290,7 @@ fn deepseek_v4_may_call_tools_without_closing_its_reasoning() {
     let (output, calls) = (dsml(DSML_V4_CALLS), [("f", json!({"x": "杭州"})), ("g", json!({}))]);
     check(&config, &format!("Hm.</think>I look.{output}"), "I look.", "Hm.", &calls);
     check(&config, &format!("Hm.{output}"), "", "Hm.", &calls);
-    let constrained = ParserConfig { tools: vec![strict(json!({}))], ..config };
+    let constrained = ParserConfig { tools: [strict(json!({}))].into(), ..config };
     check(&constrained, &format!("Hm.{output}"), "", &format!("Hm.{output}"), &[]);
 }
 
@@ -303,7 +303,8 @@ fn forced_calls_of_deepseek_v4_may_have_its_empty_lines() {
         for (reasoning_mode, thought) in
             [(ReasoningMode::Never, ""), (ReasoningMode::Open(format::THINK), "Hm.</think>")]
         {
-            let config = ParserConfig { reasoning_mode, tools: tools.clone(), ..config_for(ToolCallFormat::DsmlV4) };
+            let config =
+                ParserConfig { reasoning_mode, tools: tools.as_slice().into(), ..config_for(ToolCallFormat::DsmlV4) };
             let outputs = [&calls, calls.trim_start(), &calls.replace("tool_calls", "function_calls"), "No."];
             let outputs = outputs.map(|output| format!("{thought}{output}"));
             let allowed = grammars.accepts(&config, None, outputs.each_ref().map(String::as_str));
@@ -360,7 +361,8 @@ fn optional_strict_calls_must_match_their_schema() {
     ] {
         for mode in [ReasoningMode::Never, ReasoningMode::Optional(("<think>", "</think>"))] {
             let tools = vec![Tool { name: "f".into(), parameters: parameters.clone(), strict: true, input: None }];
-            let config = ParserConfig { reasoning_mode: mode, tools, strict_auto: true, ..config_for(format) };
+            let config =
+                ParserConfig { reasoning_mode: mode, tools: tools.into(), strict_auto: true, ..config_for(format) };
             let (right, wrong) = (call.replace('#', "12"), call.replace('#', "\"a\""));
             let allowed = grammars.accepts(&config, None, ["\nPlain text, <b> and more.", &right, &wrong]);
             assert_eq!(allowed, [true, true, false], "{format:?} {mode:?}");
@@ -375,7 +377,8 @@ fn optional_strict_calls_must_match_their_schema() {
 #[test]
 fn harmony_enforces_structured_output_with_strict_tools() {
     let tools = vec![Tool { name: "f".into(), parameters: json!({"type": "object"}), strict: true, input: None }];
-    let config = ParserConfig { channels: true, tools, strict_auto: true, ..config_for(ToolCallFormat::Hermes) };
+    let config =
+        ParserConfig { channels: true, tools: tools.into(), strict_auto: true, ..config_for(ToolCallFormat::Hermes) };
     let outputs = ["<|channel|>final<|message|>yes", "<|channel|>final<|message|>perhaps"];
     let grammars = Grammars::new();
     assert_eq!(grammars.accepts(&config, Some("form: \"yes\"\n"), outputs), [true, false]);
@@ -436,7 +439,7 @@ fn assert_callable(tools: &[Tool], cases: &[(&str, Value, bool)]) {
     let grammars = Grammars::new();
     for (name, arguments, expected) in cases {
         for (format, call) in calls(name, arguments) {
-            let config = ParserConfig { tools: tools.to_vec(), ..config_for(format) };
+            let config = ParserConfig { tools: tools.to_vec().into(), ..config_for(format) };
             assert_eq!(grammars.accepts(&config, None, [&call]), [*expected], "{format:?}: {call}");
         }
     }
@@ -516,7 +519,7 @@ fn strings_between_tags_are_unquoted_whatever_their_schema_looks_like() {
     let unit = json!({"anyOf": [{"$ref": "#/$defs/Unit"}, {"type": "null"}]});
     for (schema, expected) in [(unit, [true, true, false]), (json!({"type": ["string", "null"]}), [true; 3])] {
         let parameters = json!({"type": "object", "properties": {"a": schema}, "$defs": {"Unit": {"enum": ["km"]}}});
-        let config = ParserConfig { tools: vec![strict(parameters)], ..config_for(ToolCallFormat::Tagged) };
+        let config = ParserConfig { tools: [strict(parameters)].into(), ..config_for(ToolCallFormat::Tagged) };
         let call = |value| {
             format!("<tool_call>\n<function=f>\n<parameter=a>\n{value}\n</parameter>\n</function>\n</tool_call>")
         };
@@ -590,7 +593,7 @@ fn a_custom_tools_input_matches_its_grammar_in_every_format() {
                 ),
             ),
         ] {
-            let config = ParserConfig { tools: tools.clone(), ..config_for(format) };
+            let config = ParserConfig { tools: tools.as_slice().into(), ..config_for(format) };
             assert_eq!(grammars.accepts(&config, None, [&call]), [expected], "{call}");
             assert_eq!(parse(&config, &[&call]).2, [("f".to_owned(), json!({"input": input}))]);
         }

@@ -1,5 +1,7 @@
 //! Streaming tool call parser for each [`ToolCallFormat`].
 
+use std::sync::Arc;
+
 use serde_json::Value;
 
 use super::arguments::{self, dsml, gemma, parse_tagged, python};
@@ -9,7 +11,7 @@ use super::{Part, Tool, scan};
 /// Splits text into content and tool calls.
 pub(super) struct ToolCallParser {
     format: ToolCallFormat,
-    tools: Vec<Tool>,
+    tools: Arc<[Tool]>,
     parallel: bool,
     call_count: usize,
     held: String,
@@ -37,8 +39,8 @@ enum State {
 }
 
 impl ToolCallParser {
-    pub(super) fn new(format: ToolCallFormat, tools: &[Tool], parallel: bool) -> Self {
-        Self { format, tools: tools.to_vec(), parallel, call_count: 0, held: String::new(), state: State::Text(true) }
+    pub(super) fn new(format: ToolCallFormat, tools: &Arc<[Tool]>, parallel: bool) -> Self {
+        Self { format, tools: tools.clone(), parallel, call_count: 0, held: String::new(), state: State::Text(true) }
     }
 
     pub(super) fn has_calls(&self) -> bool {

@@ -13,26 +13,27 @@ use crate::conversation::images::Attachments;
 use crate::dispatch::work::Work;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::job::blocking;
 use crate::model::Model;
+use crate::offload::for_client;
 use crate::tools::ToolExtensions;
 
 pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Result<Vec<Input>, ApiError> {
-    let field = match (fields.get("input"), fields.get("messages")) {
-        (Some(_), Some(_)) => return Err(ApiError::field("messages", "set only one of `input` and `messages`")),
-        (None, Some(_)) => "messages",
-        (_, None) => "input",
+    let field = match (fields.has("input"), fields.has("messages")) {
+        (true, true) => return Err(ApiError::field("messages", "set only one of `input` and `messages`")),
+        (false, true) => "messages",
+        (_, false) => "input",
     };
     let tokenizing = Tokenizing::read(&fields, field, model, work)?;
     let sources = match fields.get(field).filter(|given| field == "messages" || given[0]["role"].is_string()) {
         Some(messages) => {
-            let (chat, tools, images) =
-                (as_chat(&fields, messages), ToolExtensions::default(), Attachments::new(false));
-            let conversation = Conversation::translated(&chat, &*model.text, model.policy, &tools, images)?;
+            let conversation = fields.aside(|| {
+                let (chat, tools) = (as_chat(&fields, messages), ToolExtensions::default());
+                Conversation::translated(&chat, &*model.text, model.policy, &tools, Attachments::new(false))
+            })?;
             let (text, purpose) = (model.text.clone(), tokenizing.purpose());
-            vec![Source::Tokens(blocking(move || conversation.prompt(&*text, purpose)).await?.tokens)]
+            vec![Source::Tokens(for_client(move |_| conversation.prompt(&*text, purpose)).await?.tokens)]
         }
-        None => read_inputs(&fields, field, model)?.into_iter().map(Into::into).collect(),
+        None => fields.aside(|| read_inputs(&fields, field, model))?.into_iter().map(Into::into).collect(),
     };
     check_count(field, sources.len())?;
     drop(fields);

@@ -6,23 +6,23 @@ pub(crate) mod kind;
 pub(crate) mod tokens;
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 
-use axum::Json;
-use axum::http::header;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use distkv_engine::engine::{InputSpan, Output};
 use distkv_model::encoder::Input;
 use serde::Serialize;
-use serde_json::Value;
 
+use crate::budget::Reservation;
 use crate::dispatch::work::{MAX_ELEMENTS, Work};
 use crate::dispatch::{Choice, Submission};
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::job::blocking;
 use crate::model::Model;
+use crate::offload::aside;
 use crate::provenance::Provenances;
+use crate::reply::{self, Sink};
 use crate::state::ServerState;
 
 /// Maximum inputs per request, as in OpenAI's API.
@@ -34,8 +34,6 @@ const WINDOW: usize = 32;
 /// An encoder's inputs share a choice up to at least this many tokens. That spreads the cost of dispatching over short
 /// inputs, and still divides a large request among replicas.
 const PACK_TOKENS: usize = 1024;
-/// A response with more numbers than this is written off the server's threads.
-const MAX_INLINE_NUMBERS: usize = 32 << 10;
 
 /// The vectors of a request's inputs.
 pub(crate) struct Pooled {
@@ -59,6 +57,9 @@ pub(crate) struct Summary {
     weight_version: Option<String>,
     #[serde(skip)]
     provenances: Arc<Provenances>,
+    /// Covers the vectors.
+    #[serde(skip)]
+    reservation: Arc<Reservation>,
 }
 
 #[derive(Serialize)]
@@ -68,40 +69,28 @@ struct Usage {
 }
 
 impl Vectors {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &[f32]> {
+        self.values.chunks_exact(self.width)
+    }
+
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut [f32]> {
         self.values.chunks_exact_mut(self.width)
+    }
+
+    pub fn bytes(&self) -> usize {
+        size_of_val(&*self.values)
     }
 }
 
 impl Summary {
-    /// `body` must be an object.
-    pub fn added_to(self, body: Value) -> impl Serialize {
-        #[derive(Serialize)]
-        struct Both {
-            #[serde(flatten)]
-            body: Value,
-            #[serde(flatten)]
-            summary: Summary,
-        }
-        Both { body, summary: self }
-    }
-
-    pub fn respond(self, body: Value) -> Response {
-        self.provenances.clone().label(Json(self.added_to(body)).into_response())
-    }
-}
-
-impl Pooled {
-    /// The response whose JSON body `write` returns.
-    pub async fn respond(
+    /// The response of about `bytes` that `write` produces. It must include the summary's fields.
+    pub fn respond(
         self,
-        write: impl FnOnce(Self) -> serde_json::Result<Vec<u8>> + Send + 'static,
+        bytes: usize,
+        write: impl FnOnce(&Self, &mut Sink) -> io::Result<()> + Send + 'static,
     ) -> Result<Response, ApiError> {
-        let (is_small, provenances) =
-            (self.vectors.values.len() <= MAX_INLINE_NUMBERS, self.summary.provenances.clone());
-        let write = move || write(self).map_err(|error| ApiError::internal(format!("cannot write JSON: {error}")));
-        let body = if is_small { write() } else { blocking(write).await }?;
-        Ok(provenances.label(([(header::CONTENT_TYPE, "application/json")], body).into_response()))
+        let (provenances, reservation) = (self.provenances.clone(), self.reservation.clone());
+        Ok(provenances.label(reply::respond(bytes, reservation, move |sink| write(&self, sink))?))
     }
 }
 
@@ -119,16 +108,22 @@ pub(crate) fn check_count(field: &str, inputs: usize) -> Result<(), ApiError> {
     }
 }
 
-/// Computes the vectors of `inputs`, all with the same weights. `work` has no prompt.
+/// Computes the vectors of `inputs`, all with the same weights. `work` has no prompt. The caller keeps `kept_bytes`
+/// of the request for its response.
 pub(crate) async fn compute(
     state: &Arc<ServerState>,
     model: &Arc<Model>,
     work: Work,
     inputs: Vec<Input>,
+    kept_bytes: usize,
 ) -> Result<Pooled, ApiError> {
-    let (width, tokens) = (model.hidden, inputs.iter().map(|input| input.tokens.len()).sum());
+    let (width, tokens): (_, usize) = (model.hidden, inputs.iter().map(|input| input.tokens.len()).sum());
+    // The tokens are here and in the engine, and the vectors in their choices and in `values`.
+    let (reservation, bytes) = (state.budget.open(), 3 * size_of::<u32>() * tokens);
+    reservation.grow(bytes + 2 * size_of::<f32>() * inputs.len() * width + kept_bytes).await?;
     let mut values = Vec::with_capacity(inputs.len() * width);
-    let mut packs = pack(&work, inputs, model.pooler.is_encoder.then_some(MAX_ELEMENTS / width)).into_iter();
+    let max_inputs = model.pooler.is_encoder.then_some(MAX_ELEMENTS / width);
+    let mut packs = aside(tokens, || pack(&work, inputs, max_inputs)).into_iter();
     let window = if model.pooler.is_encoder { usize::MAX } else { WINDOW };
     let (mut running, mut pin, mut version) = (VecDeque::new(), None, None);
     loop {
@@ -149,8 +144,8 @@ pub(crate) async fn compute(
         values.extend(vectors);
     }
     let usage = Usage { prompt_tokens: tokens, total_tokens: tokens };
-    let summary =
-        Summary { model: model.name.clone(), usage, weight_version: version, provenances: model.provenances.clone() };
+    let provenances = model.provenances.clone();
+    let summary = Summary { model: model.name.clone(), usage, weight_version: version, provenances, reservation };
     Ok(Pooled { vectors: Vectors { values, width }, summary })
 }
 

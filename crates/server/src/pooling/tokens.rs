@@ -15,8 +15,8 @@ use crate::completions;
 use crate::dispatch::work::Work;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::job::blocking;
 use crate::model::Model;
+use crate::offload::{Checkpoint, for_client};
 use crate::text::{TextModel, tokenize_error};
 use crate::unsupported;
 
@@ -89,7 +89,7 @@ pub(crate) struct Tokenizing {
     /// For the template of pairs.
     pub variables: Map<String, Value>,
     /// It lasts until the texts are tokenized, even if the client disconnects.
-    _reservation: Option<Arc<Reservation>>,
+    _reservation: Arc<Reservation>,
 }
 
 impl Tokenizing {
@@ -144,14 +144,14 @@ impl Tokenizing {
         let bytes: usize = sources.iter().map(Source::bytes).sum();
         let has_template = self.config.chat.is_some() || matches!(self.model.pooler.pairs, PairFormat::Template(_));
         if bytes + sources.len() * (self.config.prompt.len() + 1) <= MAX_INLINE_BYTES && !has_template {
-            return self.each(sources);
+            return self.each(sources, &|| Ok(()));
         }
         let cores = CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS));
         let share = sources.len().div_ceil((bytes / MIN_BYTES_PER_THREAD).clamp(1, *cores));
         let (tokenizing, mut sources, mut parts) = (Arc::new(self), sources.into_iter(), Vec::new());
         while sources.len() > 0 {
             let (tokenizing, part) = (tokenizing.clone(), sources.by_ref().take(share).collect());
-            parts.push(blocking(move || tokenizing.each(part)));
+            parts.push(for_client(move |checkpoint| tokenizing.each(part, checkpoint)));
         }
         Ok(try_join_all(parts).await?.into_iter().flatten().collect())
     }
@@ -162,10 +162,11 @@ impl Tokenizing {
         if self.keep.is_some() { self.model.counting() } else { Purpose::Prompt { context, salt: self.salt } }
     }
 
-    fn each(&self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
+    fn each(&self, sources: Vec<Source>, checkpoint: Checkpoint) -> Result<Vec<Input>, ApiError> {
         let (field, failed) = (self.field, |error| tokenize_error(self.field, &error));
         let prompt_tokens = self.unpooled_tokens().map_err(failed)?;
         let input = |source| {
+            checkpoint()?;
             let input = match source {
                 Source::Tokens(tokens) => Ok(self.sliced(Joined { tokens, second_segment: None })),
                 Source::Text(text, limit) => self.single(&text, limit).map(|input| Input { prompt_tokens, ..input }),

@@ -1,7 +1,10 @@
 //! Writes the output as the items and events of the Responses API.
 
+use std::io;
+
 use distkv_model::sampler::TokenLogprobs;
 use futures_util::future::BoxFuture;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::locate::PendingEntry;
@@ -11,13 +14,20 @@ use crate::blocks::{Block, Blocks, Change, Kind};
 use crate::chat::call_id;
 use crate::error::ApiError;
 use crate::fields::Fields;
+use crate::formatter::{Collected, Events, ResponseFormatter, Usage};
 use crate::generation::{Finish, OutputToken};
-use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage};
 use crate::model::Model;
 use crate::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
+use crate::reply::Sink;
 
-/// The request fields that the response echoes, with their defaults.
-pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Map<String, Value> {
+/// The request fields that the response echoes.
+pub(super) struct Echo {
+    fields: Map<String, Value>,
+    /// The size of the request, of which the formatter keeps these fields and the input.
+    bytes: usize,
+}
+
+pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Echo {
     let defaults = [
         ("instructions", Value::Null),
         ("max_output_tokens", Value::Null),
@@ -34,29 +44,31 @@ pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Map<String, Val
     ];
     let echoed =
         defaults.into_iter().map(|(name, value)| (name.to_owned(), fields.get(name).cloned().unwrap_or(value)));
-    echoed.chain([("store".to_owned(), is_stored.into())]).collect()
+    Echo { fields: echoed.chain([("store".to_owned(), is_stored.into())]).collect(), bytes: fields.body_bytes() }
 }
 
 pub(super) struct ResponsesFormatter {
     id: String,
     created: u64,
     model: String,
-    echoed_fields: Map<String, Value>,
+    echo: Echo,
     parser: OutputParser,
     blocks: Blocks,
-    events: Events,
+    items: Items,
     /// `None` if the response is not to be stored.
     entry: Option<PendingEntry>,
     storing: Option<BoxFuture<'static, ()>>,
+    /// A response that is not streamed, once it is complete.
+    concluded: Value,
 }
 
 /// Turns the changes of output blocks into events.
-struct Events {
+struct Items {
     origin: Origin,
     toolbox: Toolbox,
     call_format: Option<ToolCallFormat>,
     /// One for each block.
-    items: Vec<Item>,
+    all: Vec<Item>,
     /// Number of events sent, which is the next `sequence_number`.
     sent: u64,
     /// The output was cut off by the token limit.
@@ -108,12 +120,41 @@ fn text_part(text: &str) -> Value {
     json!({"type": "output_text", "text": text, "annotations": [], "logprobs": []})
 }
 
-impl Events {
-    fn frame(&mut self, kind: &str, mut event: Value) -> SseEvent {
+/// The event that most tokens cause.
+#[derive(Serialize)]
+struct Delta<'a> {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_index: Option<usize>,
+    delta: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    logprobs: Option<[(); 0]>,
+    item_id: &'a str,
+    output_index: usize,
+    sequence_number: u64,
+}
+
+impl Items {
+    fn delta(&mut self, delta: &str, output_index: usize, block: &Block, events: &mut Events) {
+        let item = &self.all[output_index];
+        let (kind, is_text) = match (&block.kind, item.tool_kind()) {
+            (Kind::Text, _) => ("response.output_text.delta", true),
+            (Kind::Reasoning, _) => ("response.reasoning_text.delta", true),
+            (_, Some(ToolKind::Function)) => ("response.function_call_arguments.delta", false),
+            _ => return,
+        };
+        let (content_index, logprobs) = is_text.then_some((0, [])).unzip();
+        let (item_id, sequence_number) = (&*item.id, self.sent);
+        events.named(kind, &Delta { kind, content_index, delta, logprobs, item_id, output_index, sequence_number });
+        self.sent += 1;
+    }
+
+    fn frame(&mut self, kind: &str, mut event: Value, events: &mut Events) {
         event["type"] = format!("response.{kind}").into();
         event["sequence_number"] = self.sent.into();
         self.sent += 1;
-        SseEvent::named(&event)
+        events.typed(&event);
     }
 
     fn start(&mut self, block: &Block) {
@@ -127,16 +168,16 @@ impl Events {
         };
         let (item, call) = (self.origin.new_item_id(), rand::random());
         let call = tool.map(|tool| (call_id(self.call_format, call), tool));
-        self.items.push(Item { id: format!("{prefix}_{item:032x}"), call, status: "in_progress" });
+        self.all.push(Item { id: format!("{prefix}_{item:032x}"), call, status: "in_progress" });
     }
 
-    fn change(&mut self, change: &Change, index: usize, block: &Block) -> Vec<SseEvent> {
+    fn change(&mut self, change: &Change, index: usize, block: &Block, events: &mut Events) {
         match change {
             Change::Start => self.start(block),
-            Change::Delta(_) => {}
-            Change::Stop => self.items[index].status = if self.truncated { "incomplete" } else { "completed" },
+            Change::Delta(more) => return self.delta(more, index, block, events),
+            Change::Stop => self.all[index].status = if self.truncated { "incomplete" } else { "completed" },
         }
-        let item = &self.items[index];
+        let item = &self.all[index];
         let whole = |kind| (kind, json!({"output_index": index, "item": item.json(block)}));
         let inner = content_events(change, item, block).into_iter().map(|(kind, mut event)| {
             (event["item_id"], event["output_index"]) = (item.id.as_str().into(), index.into());
@@ -144,25 +185,20 @@ impl Events {
         });
         let added = (*change == Change::Start).then(|| whole("output_item.added"));
         let done = (*change == Change::Stop).then(|| whole("output_item.done"));
-        let events: Vec<_> = added.into_iter().chain(inner).chain(done).collect();
-        events.into_iter().map(|(kind, event)| self.frame(kind, event)).collect()
+        let all: Vec<_> = added.into_iter().chain(inner).chain(done).collect();
+        all.into_iter().for_each(|(kind, event)| self.frame(kind, event, events));
     }
 }
 
-/// The events about what is inside an item, each with its type.
+/// The events at the start or the end of what is inside an item, each with its type.
 fn content_events(change: &Change, item: &Item, block: &Block) -> Vec<(&'static str, Value)> {
     let text = block.content.as_str();
     let part = |kind| (kind, json!({"content_index": 0, "part": text_part(text)}));
     let with = |kind, field: &str, text: &str| (kind, json!({"content_index": 0, field: text, "logprobs": []}));
     match (&block.kind, item.tool_kind(), change) {
         (Kind::Text, _, Change::Start) => vec![part("content_part.added")],
-        (Kind::Text, _, Change::Delta(more)) => vec![with("output_text.delta", "delta", more)],
         (Kind::Text, _, Change::Stop) => vec![with("output_text.done", "text", text), part("content_part.done")],
-        (Kind::Reasoning, _, Change::Delta(more)) => vec![with("reasoning_text.delta", "delta", more)],
         (Kind::Reasoning, _, Change::Stop) => vec![with("reasoning_text.done", "text", text)],
-        (_, Some(ToolKind::Function), Change::Delta(more)) => {
-            vec![("function_call_arguments.delta", json!({"delta": more}))]
-        }
         (_, Some(ToolKind::Function), Change::Stop) => {
             let name = item.call.as_ref().map(|(_, tool)| &tool.name);
             vec![("function_call_arguments.done", json!({"name": name, "arguments": text}))]
@@ -185,7 +221,7 @@ impl ResponsesFormatter {
         model: &Model,
         parser_config: &ParserConfig,
         toolbox: Toolbox,
-        echoed_fields: Map<String, Value>,
+        echo: Echo,
         entry: Option<PendingEntry>,
     ) -> Self {
         let call_format = parser_config.call_format;
@@ -193,21 +229,21 @@ impl ResponsesFormatter {
             id: format!("resp_{:032x}", origin.id),
             created: origin.created,
             model: model.name.clone(),
-            echoed_fields,
+            echo,
             parser: OutputParser::new(parser_config),
             blocks: Blocks::default(),
-            events: Events { origin, toolbox, call_format, items: Vec::new(), sent: 0, truncated: false },
+            items: Items { origin, toolbox, call_format, all: Vec::new(), sent: 0, truncated: false },
             entry,
             storing: None,
+            concluded: Value::Null,
         }
     }
 
     fn body(&self, status: &str, usage: Option<&Usage>) -> Value {
-        let output: Value =
-            self.events.items.iter().zip(&self.blocks.all).map(|(item, block)| item.json(block)).collect();
+        let output: Value = self.items.all.iter().zip(&self.blocks.all).map(|(item, block)| item.json(block)).collect();
         let mut body = json!({
             "id": self.id, "object": "response", "created_at": self.created, "status": status, "error": null,
-            "incomplete_details": self.events.truncated.then(|| json!({"reason": "max_output_tokens"})),
+            "incomplete_details": self.items.truncated.then(|| json!({"reason": "max_output_tokens"})),
             "model": self.model, "output": output,
             "usage": usage.map(|usage| json!({
                 "input_tokens": usage.prompt_tokens,
@@ -218,83 +254,85 @@ impl ResponsesFormatter {
             })),
         });
         if let Value::Object(body) = &mut body {
-            body.extend(self.echoed_fields.clone());
+            body.extend(self.echo.fields.clone());
         }
         body
     }
 
     /// The finished response. It is stored before the client can learn that it has finished.
     fn complete(&mut self, usage: &Usage) -> (&'static str, Value) {
-        let status = if self.events.truncated { "incomplete" } else { "completed" };
+        let status = if self.items.truncated { "incomplete" } else { "completed" };
         let response = self.body(status, Some(usage));
         self.storing = self.entry.take().map(|entry| Box::pin(entry.complete(&response)) as _);
         (status, response)
     }
 
-    fn push(&mut self, parts: Vec<Part>) -> Vec<SseEvent> {
-        let mut frames = Vec::new();
-        self.blocks.push(parts, |change, index, block| frames.extend(self.events.change(&change, index, block)));
-        frames
+    fn push(&mut self, parts: Vec<Part>, events: &mut Events) {
+        self.blocks.push(parts, |change, index, block| self.items.change(&change, index, block, events));
     }
 
-    /// The events that begin the stream, unless they have been sent.
-    fn opening(&mut self) -> Vec<SseEvent> {
-        if self.events.sent > 0 {
-            return Vec::new();
+    /// Writes the events that begin the stream, unless they have been sent.
+    fn open(&mut self, events: &mut Events) {
+        if self.items.sent == 0 {
+            self.report("created", events);
+            self.report("in_progress", events);
         }
-        let response = self.body("in_progress", None);
-        ["created", "in_progress"].map(|kind| self.events.frame(kind, json!({"response": response}))).into()
+    }
+
+    fn report(&mut self, kind: &str, events: &mut Events) {
+        self.items.frame(kind, Value::from_iter([("response", self.body("in_progress", None))]), events);
     }
 }
 
 impl ResponseFormatter for ResponsesFormatter {
-    fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
-        self.opening()
+    fn repeated_bytes(&self) -> usize {
+        self.echo.bytes
     }
 
-    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken]) -> Vec<SseEvent> {
+    fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>, events: &mut Events) {
+        self.open(events);
+    }
+
+    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken], events: &mut Events) {
         let parts = self.parser.push(text);
-        self.push(parts)
+        self.push(parts, events);
     }
 
-    fn on_finish(&mut self, _: usize, end: &Finish) -> Vec<SseEvent> {
+    fn on_finish(&mut self, _: usize, end: &Finish, events: &mut Events) {
         let parts = self.parser.finish();
-        let mut frames = self.push(parts);
-        self.events.truncated = end.reason != "stop";
-        self.blocks.end(&mut |change, index, block| frames.extend(self.events.change(&change, index, block)));
-        frames
+        self.push(parts, events);
+        self.items.truncated = end.reason != "stop";
+        self.blocks.end(&mut |change, index, block| self.items.change(&change, index, block, events));
     }
 
-    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
+    fn on_done(&mut self, usage: &Usage, events: &mut Events) {
         let (status, response) = self.complete(usage);
-        vec![self.events.frame(status, json!({"response": response}))]
+        self.items.frame(status, Value::from_iter([("response", response)]), events);
     }
 
-    fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
-        let (mut frames, mut response) = (self.opening(), self.body("failed", None));
+    fn on_error(&mut self, error: &ApiError, events: &mut Events) {
+        self.open(events);
+        let mut response = self.body("failed", None);
         response["error"] =
             json!({"code": if error.status == 500 { "server_error" } else { error.code }, "message": error.message});
-        frames.push(self.events.frame("failed", json!({"response": response})));
-        frames
+        self.items.frame("failed", Value::from_iter([("response", response)]), events);
     }
 
     /// Codex gives up on a stream without events, and an SSE comment does not count as one.
-    fn on_idle(&mut self) -> Vec<SseEvent> {
-        if self.events.sent == 0 {
-            return self.opening();
-        }
-        let response = self.body("in_progress", None);
-        vec![self.events.frame("in_progress", json!({"response": response}))]
+    fn on_idle(&mut self, events: &mut Events) {
+        if self.items.sent == 0 { self.open(events) } else { self.report("in_progress", events) }
     }
 
-    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
-        let Some(choice) = choices.first() else { return Value::Null };
-        drop(self.on_text(0, &choice.text, &[]));
-        drop(self.on_finish(0, &choice.end));
-        self.complete(usage).1
+    fn conclude(&mut self, output: &Collected) {
+        output.replay(self);
+        self.concluded = self.complete(&output.usage).1;
     }
 
     fn storing(&mut self) -> Option<BoxFuture<'static, ()>> {
         self.storing.take()
+    }
+
+    fn write(&mut self, output: &Collected, sink: &mut Sink) -> io::Result<()> {
+        sink.object(&self.concluded, output.version.as_deref())
     }
 }

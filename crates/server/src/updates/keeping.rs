@@ -20,7 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
 
 use crate::catalog::{self, Ask, Listing};
-use crate::job::blocking;
+use crate::offload::blocking;
 use crate::peer::{self, Call};
 use crate::state::ServerState;
 

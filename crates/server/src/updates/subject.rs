@@ -13,9 +13,9 @@ use crate::catalog::{self, Ask, Site, Table};
 use crate::error::ApiError;
 use crate::host::OwnModel;
 use crate::instance::{Active, Instance};
-use crate::job::blocking;
 use crate::missing_route;
 use crate::model::unknown_model;
+use crate::offload::blocking;
 use crate::state::ServerState;
 
 /// The `model` of the query, or else the node's first. A node with a fixed model ignores the query.

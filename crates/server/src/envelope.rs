@@ -1,0 +1,115 @@
+//! The fields around `choices` that completions and chat completions have in common.
+
+use serde::Serialize;
+
+use super::arrival::Origin;
+use super::formatter::{Events, Usage};
+use super::model::Model;
+use super::request::Options;
+
+/// Which chunks of a stream have a `usage`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StreamUsage {
+    Never,
+    /// An extra chunk at the end.
+    AtEnd,
+    /// Also every other chunk, for its own choice.
+    Continuous,
+}
+
+pub(super) struct Envelope {
+    pub id: String,
+    created: u64,
+    model: String,
+    include_usage: StreamUsage,
+    /// Of the choice that the next chunk belongs to.
+    pub choice_usage: Usage,
+}
+
+#[derive(Serialize)]
+struct Body<'a, C, R> {
+    id: &'a str,
+    object: &'static str,
+    created: u64,
+    model: &'a str,
+    choices: C,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    usage: Option<Option<UsageFields>>,
+    #[serde(flatten)]
+    rest: R,
+}
+
+#[derive(Serialize)]
+struct UsageFields {
+    prompt_tokens: usize,
+    completion_tokens: usize,
+    total_tokens: usize,
+    prompt_tokens_details: PromptDetails,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    completion_tokens_details: Option<CompletionDetails>,
+}
+
+#[derive(Serialize)]
+struct PromptDetails {
+    cached_tokens: usize,
+}
+
+#[derive(Serialize)]
+struct CompletionDetails {
+    reasoning_tokens: usize,
+}
+
+impl From<Usage> for UsageFields {
+    fn from(Usage { prompt_tokens, completion_tokens, cached_tokens, reasoning_tokens }: Usage) -> Self {
+        Self {
+            prompt_tokens,
+            completion_tokens,
+            total_tokens: prompt_tokens + completion_tokens,
+            prompt_tokens_details: PromptDetails { cached_tokens },
+            completion_tokens_details: (reasoning_tokens > 0).then_some(CompletionDetails { reasoning_tokens }),
+        }
+    }
+}
+
+impl Envelope {
+    /// The response's ID has `prefix`, e.g. `chatcmpl-…`.
+    pub fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, options: &Options) -> Self {
+        let id = options.request_id.clone().unwrap_or_else(|| format!("{id:032x}"));
+        let (id, model, include_usage) = (format!("{prefix}-{id}"), model.name.clone(), options.include_usage);
+        Self { id, created, model, include_usage, choice_usage: Usage::default() }
+    }
+
+    fn body<C, R>(&self, object: &'static str, choices: C, usage: Option<Option<Usage>>, rest: R) -> Body<'_, C, R> {
+        let usage = usage.map(|usage| usage.map(Into::into));
+        Body { id: &self.id, object, created: self.created, model: &self.model, choices, usage, rest }
+    }
+
+    /// A whole response, to which `rest` adds its fields.
+    pub fn whole(
+        &self,
+        object: &'static str,
+        choices: impl Serialize,
+        usage: Usage,
+        rest: impl Serialize,
+    ) -> impl Serialize {
+        self.body(object, choices, Some(Some(usage)), rest)
+    }
+
+    /// Wraps a choice in a stream chunk, to which `rest` adds its fields.
+    pub fn chunk(&self, object: &'static str, choice: impl Serialize, rest: impl Serialize) -> impl Serialize {
+        let usage = match self.include_usage {
+            StreamUsage::Never => None,
+            StreamUsage::AtEnd => Some(None),
+            StreamUsage::Continuous => Some(Some(self.choice_usage)),
+        };
+        self.body(object, [choice], usage, rest)
+    }
+
+    /// Ends a stream.
+    pub fn done(&self, object: &'static str, usage: &Usage, events: &mut Events) {
+        if self.include_usage != StreamUsage::Never {
+            events.data(&self.whole(object, [(); 0], *usage, ()));
+        }
+        events.text("data: [DONE]\n\n");
+    }
+}

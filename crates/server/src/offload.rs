@@ -1,0 +1,71 @@
+//! Keeps work that grows with a request's size off the threads that carry tokens.
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::oneshot;
+
+use super::error::ApiError;
+
+/// Work on fewer bytes than this takes less time than handing it over.
+pub(crate) const MAX_INLINE_BYTES: usize = 64 << 10;
+
+/// Runs `work` on the blocking pool. It runs to its end even if the future is dropped.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) => Err(ApiError::internal(format!("request preprocessing failed: {error}"))),
+    }
+}
+
+/// Fails once nobody waits for the result.
+pub(crate) type Checkpoint<'a> = &'a dyn Fn() -> Result<(), ApiError>;
+
+/// Like [`blocking`], for work that only serves the client. Once the future is dropped, the work does not begin, or ends
+/// at its next checkpoint.
+pub(crate) async fn for_client<T: Send + 'static>(
+    work: impl FnOnce(Checkpoint) -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let (client, _waiting) = oneshot::channel::<()>();
+    let checkpoint = move || if client.is_closed() { Err(ApiError::invalid("the client has gone")) } else { Ok(()) };
+    blocking(move || checkpoint().and_then(|()| work(&checkpoint))).await
+}
+
+/// Runs `work` on this thread. If it handles many `bytes`, another thread takes over this one's tasks meanwhile.
+pub(crate) fn aside<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    let has_workers = || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if bytes > MAX_INLINE_BYTES && has_workers() { tokio::task::block_in_place(work) } else { work() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn work_ends_at_a_checkpoint_once_its_client_has_gone() {
+        let ((report, reports), (resume, resumed)) = (channel(), channel::<()>());
+        let mut work = Box::pin(for_client(move |checkpoint| {
+            report.send(checkpoint().is_ok()).unwrap();
+            _ = resumed.recv();
+            report.send(checkpoint().is_ok()).unwrap();
+            Ok(())
+        }));
+        assert!((&mut work).now_or_never().is_none() && reports.recv().unwrap());
+        drop((work, resume));
+        assert!(!reports.recv().unwrap());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_beside_large_work() {
+        let (sender, receiver) = channel();
+        let large = tokio::spawn(async move {
+            tokio::spawn(async move { sender.send(()) });
+            aside(MAX_INLINE_BYTES + 1, move || receiver.recv())
+        });
+        large.await.unwrap().unwrap();
+    }
+}
