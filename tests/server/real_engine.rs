@@ -248,6 +248,21 @@ fn structured_output_is_enforced() {
 }
 
 #[test]
+fn thousands_of_choices_are_served() {
+    let labels: Vec<_> = (0..2500).map(|i| format!("label {i}")).collect();
+    let (text, reason) = RealServer::start(1024).chat(0, json!({"guided_choice": labels}));
+    assert!(labels.contains(&text) && reason == "stop", "{text}");
+}
+
+#[test]
+fn a_grammar_that_fails_during_generation_is_the_clients_error() {
+    let real = RealServer::start(1024);
+    let body = json!({"prompt": "a", "grammar": "start: /[ab]/ T\nT: /a+/ & /b+/"});
+    let reply = real.server.as_ref().unwrap().post("/v1/completions", &body);
+    assert_eq!((reply.status, &reply.json()["error"]["code"]), (400, &json!("grammar_failed")), "{}", reply.body);
+}
+
+#[test]
 fn unsupported_constraints_are_rejected_with_the_cause() {
     let real = RealServer::start(1024);
     let server = real.server.as_ref().unwrap();
@@ -257,6 +272,7 @@ fn unsupported_constraints_are_rejected_with_the_cause() {
         ("guided_regex", json!("a("), "regex parse error: unclosed group"),
         ("guided_json", json!({"type": "string", "pattern": "["}), "unclosed character class"),
         ("guided_grammar", json!("start: missing"), "missing"),
+        ("regex", json!("a?".repeat(20_000)), "more than 1000 optional parts"),
     ] {
         let reply = server.post("/v1/completions", &json!({"prompt": "a", field: value}));
         assert_eq!(reply.status, 400, "{value}: {}", reply.body);

@@ -13,10 +13,11 @@ use distkv_engine::engine::{
 };
 use distkv_engine::node::ModelIdentity;
 use distkv_error::Problem;
+use distkv_kv::name::Salt;
 use distkv_model::chat::{Chat, Ending, Prompt};
 use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
-use distkv_model::structured_output::Constraint;
+use distkv_model::structured_output::{Constraint, GrammarSource};
 use distkv_model::tokenizer::Purpose;
 use distkv_server::peer::Member;
 use distkv_server::{
@@ -93,8 +94,8 @@ impl TextModel for ToyText {
         Ok(prompt)
     }
 
-    fn compile(&self, grammar: &str) -> Result<Constraint, Problem> {
-        Ok(Constraint::from_text(grammar))
+    fn compile(&self, grammar: GrammarSource<'_>, _: Salt) -> Result<Constraint, Problem> {
+        Ok(Constraint::from_text(&grammar.text()?))
     }
 
     fn bos_eos(&self) -> [Option<String>; 2] {

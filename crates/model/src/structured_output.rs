@@ -2,54 +2,70 @@
 //!
 //! The node that receives a request compiles its grammar. If another node runs the request, the grammar is sent as text
 //! and compiled again. The matcher's state follows from the generated tokens, so a request can resume elsewhere.
+//!
+//! llguidance's compiler is recursive, cannot be interrupted, and checks its own limits only between steps that may each
+//! take gigabytes. A grammar is therefore measured first ([`lark`], [`schema`], [`extent`]), and compiled only if it is
+//! within the [`bounds`], on a thread whose stack fits its depth.
 
+mod bounds;
+mod cache;
+mod compile;
+mod extent;
+mod lark;
+mod matcher;
+mod schema;
 mod solidus;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use distkv_error::Problem;
-use llguidance::api::TopLevelGrammar;
+use distkv_kv::name::Salt;
+use llguidance::ParserFactory;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
-use llguidance::{Matcher, ParserFactory};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use self::cache::Cache;
+use self::compile::Compiled;
+use self::matcher::Origin;
+use self::solidus::Aliases;
 use crate::tokenizer::Tokenizer;
-use solidus::{Aliases, ends_in_escape};
 
-/// Maximum grammar size, in bytes.
-pub const MAX_GRAMMAR: usize = 1 << 18;
+pub use self::bounds::{Bound, MAX_GRAMMAR, MAX_MASK_TIME, MAX_PARENTHESES, excerpt};
+pub use self::extent::{Extent, RegexMeter};
+pub use self::matcher::{GrammarMatcher, Interrupt, TokenMask};
+
 /// The `x-guidance` option of a JSON schema that allows all escapes in its strings.
 pub const ALL_JSON_ESCAPES: &str = "json_allow_general_unicode_escapes";
+/// The memory for the compiled grammars of one model.
+const CACHE_BYTES: usize = 256 << 20;
 
-/// The grammar that a completion must match.
+/// The grammar that a completion must match. The choices of a request have clones of one constraint.
 #[derive(Clone)]
 pub struct Constraint {
     /// Source text.
     grammar: Arc<str>,
-    /// Matcher state before the first token. `None` if the grammar came from another node and is not compiled yet.
-    start: Option<Arc<Mutex<GrammarMatcher>>>,
+    /// `None` if the grammar came from another node and is not compiled yet.
+    origin: Option<Arc<Origin>>,
 }
 
 impl Constraint {
     /// Creates an uncompiled constraint; compile it with [`GrammarCompiler::compile`] before use.
     pub fn from_text(grammar: &str) -> Self {
-        Self { grammar: grammar.into(), start: None }
+        Self { grammar: grammar.into(), origin: None }
+    }
+
+    fn new(compiled: Arc<Compiled>) -> Self {
+        Self { grammar: compiled.grammar.clone(), origin: Some(Arc::new(Origin::new(compiled))) }
     }
 
     pub fn grammar(&self) -> &str {
         &self.grammar
     }
 
-    /// Returns a matcher advanced past the `generated` tokens, or `None` if the grammar is not compiled.
-    pub fn matcher(&self, generated: &[u32]) -> Option<GrammarMatcher> {
-        let start = self.start.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut matcher =
-            GrammarMatcher { matcher: start.matcher.deep_clone(), vocabulary: start.vocabulary.clone(), ..*start };
-        drop(start);
-        // The matcher keeps any error, and the next `next_token_mask` call reports it.
-        let _ = generated.iter().try_for_each(|token| matcher.accept(*token));
-        Some(matcher)
+    /// Returns a matcher for the first token, or `None` if the grammar is not compiled.
+    pub fn matcher(&self) -> Option<GrammarMatcher> {
+        self.origin.as_deref().map(Origin::matcher)
     }
 }
 
@@ -83,18 +99,47 @@ pub fn regex_rule(regex: &str) -> String {
     format!("/{}/", llguidance::regex_to_lark(regex, "dw"))
 }
 
-/// Compiles grammars for one vocabulary.
+/// A grammar in llguidance's Lark dialect.
+#[derive(Clone, Copy)]
+pub enum GrammarSource<'a> {
+    Text(&'a str),
+    /// `text` is called only if the grammar is not cached. `inputs` must determine what it returns.
+    Derived {
+        inputs: &'a [u8],
+        text: &'a dyn Fn() -> Result<String, Problem>,
+    },
+}
+
+impl GrammarSource<'_> {
+    pub fn text(self) -> Result<Arc<str>, Problem> {
+        match self {
+            Self::Text(text) => Ok(text.into()),
+            Self::Derived { text, .. } => text().map(Arc::from),
+        }
+    }
+
+    fn key(self, salt: Salt) -> cache::Key {
+        let (kind, bytes) = match self {
+            Self::Text(text) => (0, text.as_bytes()),
+            Self::Derived { inputs, .. } => (1, inputs),
+        };
+        blake3::Hasher::new().update(&salt.0).update(&[kind]).update(bytes).finalize().into()
+    }
+}
+
+/// Compiles and caches the grammars for one vocabulary.
 pub struct GrammarCompiler {
     tokenizer: Tokenizer,
     vocab: usize,
     eos_tokens: Vec<u32>,
     /// Built on first use, because it takes about a second for a large vocabulary.
-    factory: OnceLock<Result<(ParserFactory, Arc<Vocabulary>), Problem>>,
+    vocabulary: OnceLock<Result<Arc<Vocabulary>, Problem>>,
+    cache: Cache<Result<Arc<Compiled>, Problem>>,
 }
 
 /// The model's tokens, followed by their aliases.
 struct Vocabulary {
-    env: TokEnv,
+    factory: ParserFactory,
     /// The number of the model's tokens.
     size: usize,
     aliases: Aliases,
@@ -103,30 +148,29 @@ struct Vocabulary {
 impl GrammarCompiler {
     /// Creates a compiler for a model with `vocab` logits and the EOS tokens `eos_tokens`.
     pub fn new(tokenizer: Tokenizer, vocab: usize, eos_tokens: Vec<u32>) -> Self {
-        Self { tokenizer, vocab, eos_tokens, factory: OnceLock::new() }
+        Self { tokenizer, vocab, eos_tokens, vocabulary: OnceLock::new(), cache: Cache::new(CACHE_BYTES) }
     }
 
-    /// Compiles a grammar in llguidance's Lark dialect. The error is a one-line reason for the client.
-    pub fn compile(&self, grammar: &str) -> Result<Constraint, Problem> {
-        if grammar.len() > MAX_GRAMMAR {
-            return Err(Problem(format!("the grammar has {} bytes; at most {MAX_GRAMMAR} are allowed", grammar.len())));
-        }
-        let parsed = TopLevelGrammar::from_lark(grammar.to_owned());
-        let (factory, vocabulary) = self
-            .factory
-            .get_or_init(|| self.factory().map_err(|e| Problem(format!("{e:#}"))))
-            .as_ref()
-            .map_err(Problem::clone)?;
-        let parser = factory.create_parser(parsed).map_err(|e| summary(&format!("{e:#}")))?;
-        let mut matcher = Matcher::new(Ok(parser));
-        // Reject a grammar that allows no first token now, before generation starts.
-        matcher.compute_mask().map_err(|e| summary(&format!("{e:#}")))?;
-        let has_json = grammar.contains(ALL_JSON_ESCAPES);
-        let matcher = GrammarMatcher { matcher, vocabulary: vocabulary.clone(), has_json, in_escape: false };
-        Ok(Constraint { grammar: grammar.into(), start: Some(Arc::new(Mutex::new(matcher))) })
+    /// Blocks until the grammar is compiled, unless a request with the same `salt` has had it before. The error is a
+    /// one-line reason for the client.
+    pub fn compile(&self, source: GrammarSource<'_>, salt: Salt) -> Result<Constraint, Problem> {
+        let vocabulary =
+            self.vocabulary.get_or_init(|| self.build_vocabulary().map_err(|e| Problem(format!("{e:#}")))).clone()?;
+        let compiled = self.cache.get_or_insert_with(source.key(salt), || {
+            let verdict = source.text().map_or_else(|error| Ok(Err(error)), |text| compile::run(text, vocabulary));
+            match verdict {
+                Ok(compiled) => {
+                    let bytes = compiled.as_ref().map_or(0, |compiled| compiled.bytes);
+                    (compiled.map(Arc::new), Some(bytes))
+                }
+                // Another attempt may succeed, when the host is less busy.
+                Err(problem) => (Err(problem), None),
+            }
+        });
+        compiled.map(Constraint::new)
     }
 
-    fn factory(&self) -> anyhow::Result<(ParserFactory, Arc<Vocabulary>)> {
+    fn build_vocabulary(&self) -> anyhow::Result<Arc<Vocabulary>> {
         let eos = *self.eos_tokens.first().ok_or_else(|| anyhow::anyhow!("the model has no EOS token"))?;
         let token_bytes = |id: u32| {
             let mut bytes = self.tokenizer.token_bytes(id);
@@ -143,72 +187,8 @@ impl GrammarCompiler {
         let env: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
         let mut factory = ParserFactory::new_simple(&env)?;
         factory.quiet();
-        // Keep llguidance's error messages short, because they are returned to clients.
-        factory.limits_mut().verbose_errors = false;
-        Ok((factory, Arc::new(Vocabulary { env, size: self.vocab, aliases })))
-    }
-}
-
-/// The first line of a message from llguidance. An error in a regex has its reason on a later line.
-fn summary(message: &str) -> String {
-    let mut lines = message.lines();
-    let first = lines.next().unwrap_or_default();
-    match lines.find_map(|line| line.strip_prefix("error: ")) {
-        Some(reason) if first.ends_with(':') => format!("{first} {reason}"),
-        _ => first.to_owned(),
-    }
-}
-
-/// Tracks the grammar state of one completion.
-#[derive(Clone)]
-pub struct GrammarMatcher {
-    matcher: Matcher,
-    vocabulary: Arc<Vocabulary>,
-    /// Aliases apply only to grammars with JSON strings.
-    has_json: bool,
-    /// The output ends with a backslash that starts an escape.
-    in_escape: bool,
-}
-
-/// The tokens that may come next.
-pub struct TokenMask(Vec<u32>);
-
-impl TokenMask {
-    /// One bit per token, least significant bit first.
-    pub fn bits(&self) -> &[u32] {
-        &self.0
-    }
-}
-
-impl GrammarMatcher {
-    /// Computes the mask for the next token. If the grammar is complete, the mask allows only EOS.
-    pub fn next_token_mask(&mut self) -> Result<TokenMask, Problem> {
-        let mut mask = self.matcher.compute_mask_or_eos().map_err(|e| summary(&e.to_string()))?;
-        let Vocabulary { size, aliases, .. } = &*self.vocabulary;
-        for &(token, alias) in aliases.pairs(self.in_escape).iter().filter(|_| self.has_json) {
-            if mask.is_allowed(alias) {
-                mask.allow_token(token);
-            }
-        }
-        let mut bits = mask.as_slice()[..size.div_ceil(32)].to_vec();
-        if let Some(last) = bits.get_mut(size / 32) {
-            *last &= (1 << (size % 32)) - 1;
-        }
-        Ok(TokenMask(bits))
-    }
-
-    /// Advances the matcher by `token`.
-    pub fn accept(&mut self, token: u32) -> Result<(), Problem> {
-        let Vocabulary { env, aliases, .. } = &*self.vocabulary;
-        let alias = aliases.of(token, self.in_escape).filter(|_| self.has_json);
-        let alias = alias.filter(|_| self.matcher.validate_tokens(&[token]).is_ok_and(|valid| valid == 0));
-        self.in_escape = ends_in_escape(env.tok_trie().token(token), self.in_escape);
-        self.matcher.consume_token(alias.unwrap_or(token)).map_err(|e| Problem(summary(&e.to_string())))
-    }
-
-    /// Returns true if only EOS may follow.
-    pub fn is_terminated(&self) -> bool {
-        self.matcher.is_stopped()
+        *factory.limits_mut() = bounds::parser_limits();
+        Ok(Arc::new(Vocabulary { factory, size: self.vocab, aliases }))
     }
 }
 

@@ -54,6 +54,8 @@ pub(super) struct Batcher {
     pub has_skipped_prefill: bool,
     /// See [`Event::BusyNeighbor`](super::interface::Event::BusyNeighbor).
     pub has_busy_neighbor: bool,
+    /// See [`Event::AwaitedMasks`](super::interface::Event::AwaitedMasks).
+    pub awaited_masks: Vec<SeqId>,
     /// Blocks that the step may still take for checkpoints of recurrent states.
     checkpoint_budget: usize,
     proposal_budget: Budget,
@@ -75,6 +77,7 @@ impl Batcher {
             skips_prefill: false,
             has_skipped_prefill: false,
             has_busy_neighbor: false,
+            awaited_masks: Vec::new(),
             checkpoint_budget: 0,
             proposal_budget: Budget::default(),
         }
@@ -89,6 +92,7 @@ impl Batcher {
         locator: &dyn Locator,
     ) {
         batch.clear();
+        admitted.iter_mut().for_each(|s| s.awaits_mask = self.awaited_masks.contains(&s.id));
         if memory.mode.head.is_some() {
             head::prepare(admitted);
         }
@@ -253,7 +257,7 @@ impl Batcher {
             }
             end = end_for_images(s, start..end, self.config.max_rows - batch.tokens.len(), memory);
         }
-        if !fills_gap && end == next.end && batch.logit_rows.len() >= self.config.max_logits {
+        if !fills_gap && end == next.end && (s.awaits_mask || batch.logit_rows.len() >= self.config.max_logits) {
             return 0;
         }
         end = memory.allocate(s, start..end);

@@ -68,6 +68,9 @@ pub enum RequestError {
     /// The completion has outgrown the KV memory that remains after a node was lost.
     #[error("{0}")]
     MemoryLost(String),
+    /// Its grammar exceeds a bound, or allows no continuation of its output.
+    #[error("{0}")]
+    Grammar(String),
 }
 
 impl RequestError {
@@ -82,7 +85,7 @@ impl RequestError {
 
     /// True if the same request may succeed on another instance, or later.
     pub fn may_retry(&self) -> bool {
-        !matches!(self, Self::Image(_))
+        !matches!(self, Self::Image(_) | Self::Grammar(_))
     }
 
     /// True if the cluster has the memory that the request needs, but cannot use it at present.
@@ -97,6 +100,7 @@ impl RequestError {
         | Self::MemoryLost(message)
         | Self::Image(message)
         | Self::Behind(message)
+        | Self::Grammar(message)
         | Self::NodeEnds(message)
         | Self::Internal(message)) = self;
         message

@@ -27,6 +27,7 @@ use crate::market::fixtures::{late, market, offer};
 
 mod images;
 mod local_groups;
+mod masks;
 mod proposals;
 pub mod stages;
 
@@ -115,6 +116,9 @@ pub struct World {
     pub verified: [usize; 2],
     /// Prompts have images, which are bidirectional if true.
     images: Option<bool>,
+    /// The probability that a sequence's mask is late for a step, and again for each further step.
+    pub late_masks: f64,
+    awaited_masks: Vec<SeqId>,
 }
 
 impl World {
@@ -171,6 +175,8 @@ impl World {
             speculates: false,
             verified: [0; 2],
             images: None,
+            late_masks: 0.0,
+            awaited_masks: Vec::new(),
         };
         world.tell();
         world
@@ -405,6 +411,7 @@ impl World {
     fn poll_batch(&mut self, batch: &mut Batch) {
         self.propose();
         self.encode_images();
+        self.finish_masks();
         self.scheduler.poll_batch(Duration::ZERO, batch);
         let (chosen, previous) = (std::mem::take(&mut self.chosen), std::mem::take(&mut self.uncommitted));
         self.scheduler.commit(&previous);
@@ -512,9 +519,9 @@ impl World {
             })
             .filter(|key| unrepaid.contains(key))
             .collect();
-        let mut undone = BTreeSet::new();
+        let mut undone = self.delay_masks(&batch);
         for (item, context) in batch.items.iter().zip(&contexts) {
-            if context.loans.iter().any(|(key, _)| gone.contains(key)) {
+            if undone.contains(&item.seq) || context.loans.iter().any(|(key, _)| gone.contains(key)) {
                 undone.insert(item.seq);
                 self.spoil(&batch, item);
             }
@@ -623,6 +630,7 @@ pub fn one_seed_with_images(seed: u64, groups: LocalGroups, images: Option<bool>
     world.scheduler = world.scheduler.with_mode(mode);
     (world.slow, world.images) = (chance.random_bool(0.5), images);
     (world.ahead, world.speculates) = (seed % 4 > 1, seed % 5 > 2);
+    world.late_masks = if seed % 7 == 6 { 0.2 } else { 0.0 };
     world.planned = [0.0, 0.1, 0.5][(seed % 3) as usize];
     let rate = [0.0, 0.02, 0.1, 0.3][chance.random_range(0..4)];
     let count = chance.random_range(1..9);

@@ -158,6 +158,10 @@ pub enum Event<'a> {
     /// The driver has spent the time of a prefill chunk on encoding images. If sequences decode, the next step has no
     /// prefill.
     EncodedImages,
+    /// These sequences sit out the steps that would sample for them, until a later list omits them.
+    AwaitedMasks(Vec<SeqId>),
+    /// The token mask for a sequence's rows in the step in progress is not ready. Invalidates those rows.
+    LateMask(SeqId),
     /// Creditors granted a sequence's request. If the sequence is gone, the loans are repaid.
     Granted(SeqId, Vec<HeldLoan>),
     /// No creditor granted a sequence's request. The reason is for the client, if the sequence fails.

@@ -185,6 +185,11 @@ impl Scheduler {
                 }
             }
             Event::EncodedImages => self.batcher.skips_prefill = true,
+            Event::AwaitedMasks(sequences) => self.batcher.awaited_masks = sequences,
+            Event::LateMask(seq) => {
+                self.coordinator.fail(seq);
+                find(admitted, seq).into_iter().for_each(Sequence::undo_rows);
+            }
             Event::Granted(seq, loans) => self.granted(seq, loans),
             Event::Refused(seq, reason) => self.refused(seq, reason),
             Event::Lost(creditor, loan) => {

@@ -140,6 +140,8 @@ pub struct Sequence {
     pub progress: Progress,
     pub lookup: Lookup,
     pub(super) precedence: Precedence,
+    /// See [`Event::AwaitedMasks`](super::interface::Event::AwaitedMasks).
+    pub(super) awaits_mask: bool,
     state: State,
     pending: Option<Pending>,
     setback: Setback,
@@ -168,6 +170,7 @@ impl Sequence {
             progress,
             lookup: Lookup::new(),
             precedence: Precedence::default(),
+            awaits_mask: false,
             state: State::Queued,
             pending: None,
             setback: Setback::default(),
@@ -194,7 +197,7 @@ impl Sequence {
         match self.state {
             State::Queued | State::Pinning | State::Borrowing | State::Loading | State::AwaitingHelpers => true,
             // These waits do not end the state, because a sequence may get further rows during them.
-            State::Runnable => self.pending.is_some() || self.awaits_image() || self.awaits_step(),
+            State::Runnable => self.pending.is_some() || self.awaits_image() || self.awaits_mask || self.awaits_step(),
         }
     }
 
@@ -300,6 +303,11 @@ impl Sequence {
         self.blocks.full.undo_assignments();
     }
 
+    /// Invalidates its rows in the step in progress, which any later stages still compute.
+    pub(super) fn undo_rows(&mut self) {
+        if self.progress.flight.staged { _ = self.undo_flight() } else { self.undo_step() }
+    }
+
     // ---- its tokens and blocks --------------------------------------------------------
 
     pub fn block_tokens(&self) -> usize {
@@ -395,7 +403,7 @@ impl Sequence {
     }
 
     /// The device is still sampling the newest token.
-    pub(super) fn awaits_token(&self) -> bool {
+    pub fn awaits_token(&self) -> bool {
         self.tokens.last().is_some_and(|token| token & CHOSEN != 0)
     }
 

@@ -45,6 +45,8 @@ pub enum Wait {
     Helpers,
     /// The vision tower encodes its next image.
     Image,
+    /// A thread computes the tokens that its grammar allows next.
+    Mask,
     Load(Source),
     /// Write-back or a spill frees the blocks for a load.
     WriteBack,
@@ -75,6 +77,7 @@ impl Wait {
             Self::Loan => ("loan", "creditors to reply".into()),
             Self::Helpers => ("helpers", "invited helpers to reply".into()),
             Self::Image => ("image", "its next image to be encoded".into()),
+            Self::Mask => ("grammar", "the tokens that its grammar allows next".into()),
             Self::Load(Source::Host) => ("load", "cached KV from host memory".into()),
             Self::Load(Source::Disk) => ("load", "cached KV from the disk".into()),
             Self::Load(Source::Peer(peer)) => ("load", format!("cached KV from {}", peer.owner())),
@@ -114,6 +117,8 @@ fn of_admitted(scheduler: &Scheduler, s: &Sequence) -> Wait {
         Wait::Helpers
     } else if s.awaits_image() {
         Wait::Image
+    } else if s.awaits_mask {
+        Wait::Mask
     } else if s.precedence.is_starved {
         of_starved(scheduler, s)
     } else if !s.has_memory() || matches!(s.pending(), Some(Pending::Blocks(_) | Pending::Replica(_))) {
@@ -143,7 +148,7 @@ fn of_starved(scheduler: &Scheduler, s: &Sequence) -> Wait {
 fn is_live(scheduler: &Scheduler, wait: Wait) -> Option<bool> {
     match wait {
         // Transfers have deadlines for each chunk. A claimant that is stuck itself says so on its own node.
-        Wait::Device | Wait::Image | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
+        Wait::Device | Wait::Image | Wait::Mask | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
         Wait::ClusterMemory => Some(scheduler.memory.cluster.will_be_released),
         // Otherwise it waits for another oversized prompt of this instance to start.
         Wait::Deferral => {

@@ -1,58 +1,139 @@
 //! Translates the structured output fields of OpenAI, vLLM and llama-server into one Lark grammar.
 
-use distkv_model::structured_output::{ALL_JSON_ESCAPES, regex_rule};
+use distkv_error::Problem;
+use distkv_kv::name::Salt;
+use distkv_model::structured_output::{ALL_JSON_ESCAPES, Constraint, GrammarSource, excerpt, regex_rule};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use self::gbnf::Chars;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
+use super::parser::{self, ParserConfig, ReasoningMode, Tool};
+use super::text::TextModel;
 
 mod gbnf;
 pub(super) mod quoted;
 pub(super) mod schema;
+
+/// The most bytes that a grammar is derived from. They include descriptions and comments, which the grammar omits.
+const MAX_SOURCE: usize = 4 << 20;
 
 /// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StructuredOutput {
     /// The request field it came from, for error messages.
     pub field: String,
-    /// Lark rules; the rule named `form` matches the output.
-    pub rules: String,
+    form: Form,
+}
+
+/// A constraint as the client has written it.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+enum Form {
+    Json(Value),
+    Regex(String),
+    Choice(Vec<String>),
+    /// GBNF (as for llama-server) or Lark.
+    Grammar(String),
 }
 
 impl StructuredOutput {
-    fn new(field: &str, rules: String) -> Self {
-        Self { field: field.to_owned(), rules }
+    fn new(field: &str, form: Form) -> Self {
+        Self { field: field.to_owned(), form }
     }
 
     /// Constrains the output to JSON that matches `schema`.
-    pub(super) fn json(field: &str, schema: &Value) -> Self {
-        Self::new(field, format!("form: {}\n", json_rule(schema)))
+    pub(super) fn json(field: &str, schema: Value) -> Self {
+        Self::new(field, Form::Json(schema))
     }
 
     fn regex(field: &str, regex: &str) -> Self {
-        Self::new(field, format!("form: {}\n", regex_rule(regex)))
+        Self::new(field, Form::Regex(regex.to_owned()))
     }
 
     fn choice(field: &str, choices: &[Value]) -> Result<Self, ApiError> {
         let choice = |value: &Value| match value {
-            Value::String(text) if !text.is_empty() => Ok(literal(text)),
+            Value::String(text) if !text.is_empty() => Ok(text.clone()),
             _ => Err(type_error(field, "an array of non-empty strings", value)),
         };
         let choices = choices.iter().map(choice).collect::<Result<Vec<_>, _>>()?;
         if choices.is_empty() {
             return Err(ApiError::field(field, format!("`{field}` is empty; it needs at least one choice")));
         }
-        Ok(Self::new(field, format!("form: {}\n", choices.join(" | "))))
+        Ok(Self::new(field, Form::Choice(choices)))
     }
 
-    /// Accepts GBNF (as llama-server does) or Lark.
-    fn grammar(field: &str, grammar: &str) -> Result<Self, ApiError> {
-        if !grammar.contains("::=") {
-            return Ok(Self::new(field, format!("form: %lark {{\n{grammar}\n}}\n")));
-        }
-        let rules = gbnf::to_lark(grammar).map_err(|error| ApiError::field(field, format!("`{field}`: {error}")))?;
-        Ok(Self::new(field, rules))
+    fn grammar(field: &str, grammar: &str) -> Self {
+        Self::new(field, Form::Grammar(grammar.to_owned()))
     }
+
+    /// Lark rules in which `form` matches the output.
+    fn rules(&self, config: &ParserConfig) -> Result<String, Problem> {
+        Ok(match &self.form {
+            Form::Json(schema) => format!("form: {}\n", json_rule(schema)),
+            Form::Regex(regex) => format!("form: {}\n", regex_rule(regex)),
+            // As one terminal, the choices form a trie, and the parser sees only one symbol.
+            Form::Choice(choices) => {
+                let choices: Vec<_> = choices.iter().map(|choice| literal(choice)).collect();
+                format!("form: CHOICE\nCHOICE: {}\n", choices.join("|"))
+            }
+            Form::Grammar(grammar) if grammar.contains("::=") => gbnf::to_lark(grammar, rivals(config))?,
+            Form::Grammar(grammar) => format!("form: %lark {{\n{grammar}\n}}\n"),
+        })
+    }
+}
+
+/// The first characters of what the model may write instead of the structured output.
+fn rivals(config: &ParserConfig) -> Chars {
+    match config.reasoning_mode {
+        _ if config.channels => Chars::NONE,
+        _ if config.call_format.is_some() => Chars::ALL,
+        ReasoningMode::Optional((marker, _)) => Chars::of(marker.chars().take(1)),
+        ReasoningMode::Never | ReasoningMode::Open(_) => Chars::NONE,
+    }
+}
+
+/// Compiles the grammar of a request's whole output, unless it is cached. Errors name `field`. May be slow.
+pub(super) fn compile(
+    field: &str,
+    output: Option<&StructuredOutput>,
+    config: &ParserConfig,
+    text: &dyn TextModel,
+    salt: Salt,
+) -> Result<Constraint, ApiError> {
+    let grammar = || {
+        let rules = output.map(|output| output.rules(config)).transpose()?;
+        Ok(parser::grammar(config, rules.as_deref(), text))
+    };
+    let inputs = inputs(output, config);
+    let compiled = match inputs.len() > MAX_SOURCE {
+        true => Err(Problem(format!("its source has more than {MAX_SOURCE} bytes"))),
+        false => text.compile(GrammarSource::Derived { inputs: &inputs, text: &grammar }, salt),
+    };
+    compiled.map_err(|error| ApiError {
+        code: "unsupported",
+        ..ApiError::field(field, format!("cannot compile a grammar for `{field}`: {error}"))
+    })
+}
+
+/// All that a grammar depends on. Writing this is many times faster than writing the grammar.
+fn inputs(output: Option<&StructuredOutput>, config: &ParserConfig) -> Vec<u8> {
+    let ParserConfig { reasoning_mode, call_format, tools, parallel, strict_auto, channels } = config;
+    let format = format!("{:?}", (reasoning_mode, call_format, parallel, strict_auto, channels));
+    let tools: Vec<_> = tools
+        .iter()
+        .map(|Tool { name, parameters, strict, input }| (name, strict.then_some(parameters), input))
+        .collect();
+    serde_json::to_vec(&(format, output.map(|output| &output.form), tools)).expect("all keys are strings")
+}
+
+/// Compiles the structured output that the `fields` of a completion request ask for, if any. For fuzzing.
+pub fn compile_structured_output(
+    fields: Map<String, Value>,
+    text: &dyn TextModel,
+) -> Result<Option<Constraint>, ApiError> {
+    let compile = |it: StructuredOutput| compile(&it.field, Some(&it), &ParserConfig::default(), text, Salt::NONE);
+    read(&Fields::from(fields))?.map(compile).transpose()
 }
 
 /// The right-hand side of a rule for JSON that matches `schema`. Whitespace is limited to one space or an indented
@@ -87,7 +168,7 @@ pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError
     }
     for field in ["guided_json", "json_schema"] {
         if let Some(schema) = fields.get(field) {
-            outputs.push(StructuredOutput::json(field, &as_schema(field, schema)?));
+            outputs.push(StructuredOutput::json(field, as_schema(field, schema)?));
         }
     }
     for field in ["guided_regex", "regex"] {
@@ -99,7 +180,7 @@ pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError
     for field in ["guided_grammar", "grammar"] {
         // llama-server clients send an empty grammar.
         if let Some(grammar) = fields.string(field)?.filter(|grammar| !grammar.trim().is_empty()) {
-            outputs.push(StructuredOutput::grammar(field, grammar)?);
+            outputs.push(StructuredOutput::grammar(field, grammar));
         }
     }
     if let [first, second, ..] = outputs.as_slice() {
@@ -118,7 +199,7 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutpu
             // llama-server accepts a `schema` with type `json_object` too.
             "json_object" => {
                 let schema = format.get("schema").filter(|schema| !schema.is_null()).cloned();
-                Ok(Some(StructuredOutput::json(FIELD, &schema.unwrap_or_else(object))))
+                Ok(Some(StructuredOutput::json(FIELD, schema.unwrap_or_else(object))))
             }
             "json_schema" => {
                 let inner = format.get("json_schema").or(format.get("schema")).unwrap_or(&Value::Null);
@@ -134,11 +215,11 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutpu
                         "`response_format.json_schema.schema` is required",
                     )
                 })?;
-                Ok(Some(StructuredOutput::json(FIELD, &schema)))
+                Ok(Some(StructuredOutput::json(FIELD, schema)))
             }
             other => Err(ApiError::unsupported(
                 "response_format",
-                &format!("its type is {other:?}; use text, json_object or json_schema"),
+                &format!("its type is {:?}; use text, json_object or json_schema", excerpt(other)),
             )),
         },
         other => Err(type_error("response_format.type", "a string", other.unwrap_or(&Value::Null))),
@@ -149,13 +230,13 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutpu
 fn structured_outputs(options: &Map<String, Value>) -> Result<Option<StructuredOutput>, ApiError> {
     let mut outputs = Vec::new();
     for (name, value) in options.iter().filter(|(_, value)| !value.is_null() && **value != Value::Bool(false)) {
-        let field = format!("structured_outputs.{name}");
+        let field = format!("structured_outputs.{}", excerpt(name));
         let text = || value.as_str().ok_or_else(|| type_error(&field, "a string", value));
         match name.as_str() {
-            "json" => outputs.push(StructuredOutput::json(&field, &as_schema(&field, value)?)),
-            "json_object" => outputs.push(StructuredOutput::json(&field, &json!({"type": "object"}))),
+            "json" => outputs.push(StructuredOutput::json(&field, as_schema(&field, value)?)),
+            "json_object" => outputs.push(StructuredOutput::json(&field, json!({"type": "object"}))),
             "regex" => outputs.push(StructuredOutput::regex(&field, text()?)),
-            "grammar" => outputs.push(StructuredOutput::grammar(&field, text()?)?),
+            "grammar" => outputs.push(StructuredOutput::grammar(&field, text()?)),
             "choice" => {
                 let choices = value.as_array().ok_or_else(|| type_error(&field, "an array", value))?;
                 outputs.push(StructuredOutput::choice(&field, choices)?);

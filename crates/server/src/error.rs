@@ -275,6 +275,7 @@ impl From<RequestError> for ApiError {
             | RequestError::MemoryAway(message)
             | RequestError::MemoryLost(message) => Self::unavailable(message),
             RequestError::Image(message) => Self { code: "invalid_image", ..Self::invalid(message) },
+            RequestError::Grammar(message) => Self { code: "grammar_failed", ..Self::invalid(message) },
             RequestError::Behind(message) => Self::not_ready(&message),
             RequestError::NodeEnds(message) => Self { code: "node_ends", ..Self::internal(message) },
             RequestError::Internal(message) => Self::internal(message),

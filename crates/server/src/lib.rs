@@ -88,6 +88,7 @@ use keys::Caller;
 
 pub use accept::Listener;
 pub use catalog::Listing;
+pub use constraint::compile_structured_output;
 pub use conversation::images::{FetchImage, ImageReader};
 pub use description::{Description, DescriptionError, DescriptionParts, Outline, Packed, Settings};
 pub use error::ApiError;

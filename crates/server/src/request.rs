@@ -16,7 +16,7 @@ use super::generation::{ChoiceSpec, StopOptions};
 use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::model::Model;
-use super::parser::{self, ParserConfig};
+use super::parser::ParserConfig;
 use super::policy::Policy;
 use super::text::TextModel;
 use super::token_details::DetailOptions;
@@ -191,17 +191,13 @@ impl Options {
         must_call: bool,
         text: &dyn TextModel,
     ) -> Result<(), ApiError> {
-        let (field, rules) = match &self.structured_output {
+        let (field, output) = match &self.structured_output {
             _ if must_call => ("tool_choice", None),
-            Some(output) => (output.field.as_str(), Some(output.rules.as_str())),
+            Some(output) => (output.field.as_str(), Some(output)),
             None if parser_config.strict_auto => ("tools", None),
             None => return Ok(()),
         };
-        let constraint = text.compile(&parser::grammar(parser_config, rules, text)).map_err(|error| ApiError {
-            code: "unsupported",
-            ..ApiError::field(field, format!("cannot compile a grammar for `{field}`: {error}"))
-        })?;
-        self.sampling.constraint = Some(constraint);
+        self.sampling.constraint = Some(constraint::compile(field, output, parser_config, text, self.salt)?);
         Ok(())
     }
 

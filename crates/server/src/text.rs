@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use distkv_error::Problem;
+use distkv_kv::name::Salt;
 use distkv_model::chat::{Chat, ChatTemplate, Prompt};
 use distkv_model::error::ModelError;
-use distkv_model::structured_output::{Constraint, GrammarCompiler};
+use distkv_model::structured_output::{Constraint, GrammarCompiler, GrammarSource};
 use distkv_model::tokenizer::{DecodeStream, Purpose, Tokenizer};
 use distkv_model::vision::{ImageFile, ImageLayout, PromptImage};
 use serde_json::{Map, Value};
@@ -62,8 +63,8 @@ pub trait TextModel: Send + Sync {
     }
     /// The text of [`prompt`](Self::prompt), without the cost of tokenizing it.
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
-    /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
-    fn compile(&self, grammar: &str) -> Result<Constraint, Problem>;
+    /// Compiles a grammar, or finds it in the cache of `salt`. The error names the invalid construct, or the bound.
+    fn compile(&self, grammar: GrammarSource<'_>, salt: Salt) -> Result<Constraint, Problem>;
     /// The text of the BOS and EOS tokens.
     fn bos_eos(&self) -> [Option<String>; 2];
     /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
@@ -188,8 +189,8 @@ impl TextModel for ModelText {
         Ok(self.chat_template(template)?.text(&self.with_defaults(chat))?)
     }
 
-    fn compile(&self, grammar: &str) -> Result<Constraint, Problem> {
-        self.compiler.compile(grammar)
+    fn compile(&self, grammar: GrammarSource<'_>, salt: Salt) -> Result<Constraint, Problem> {
+        self.compiler.compile(grammar, salt)
     }
 
     fn bos_eos(&self) -> [Option<String>; 2] {

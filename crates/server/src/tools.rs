@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use distkv_model::structured_output::excerpt;
 use serde_json::{Value, json};
 
 use super::constraint::quoted::TextGrammar;
@@ -61,7 +62,7 @@ impl Tools {
                 };
                 callable.retain(|tool| tool.name == name);
                 if callable.is_empty() {
-                    let message = format!("`tool_choice` names {name:?}, which is not among `tools`");
+                    let message = format!("`tool_choice` names {:?}, which is not among `tools`", excerpt(name));
                     return Err(ApiError::field("tool_choice", message));
                 }
                 parallel = false;
@@ -96,7 +97,7 @@ fn parse_tool(index: usize, tool: &Value) -> Result<Tool, ApiError> {
         // Some clients omit `type`.
         None if tool["function"].is_object() => {}
         Some(kind) => {
-            let reason = format!("only function tools are supported, not type {kind:?}");
+            let reason = format!("only function tools are supported, not type {:?}", excerpt(kind));
             return Err(ApiError::unsupported(&field(""), &reason));
         }
         None => return Err(type_error(&field(".type"), "a string", &tool["type"])),

@@ -1,88 +1,175 @@
-//! Token masks for structured output. A thread pool computes each mask while the device runs the step that needs it.
+//! Token masks for structured output, and what the engine does when one is late.
+//!
+//! A thread computes each mask while the device runs the step that needs it. The engine waits only briefly for a mask. If
+//! that is not enough, the sequence's rows of the step are discarded. The sequence then counts as *slow*: until its masks
+//! are fast again, it joins a step only once its mask is ready.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
-use std::thread;
+mod pool;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use distkv_error::Problem;
 use distkv_model::structured_output::{Constraint, GrammarMatcher, TokenMask};
+use distkv_schedule::batch::BatchItem;
+use distkv_schedule::interface::Event;
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::{SeqId, Sequence};
 
-/// The threads start with the first request that has a grammar.
-const CORES_PER_THREAD: usize = 4;
-const MAX_THREADS: usize = 8;
+use self::pool::{Job, Task};
 
-type Work = Box<dyn FnOnce() + Send>;
+pub(super) use self::pool::Masks;
 
-/// The thread pool.
-#[derive(Default)]
-pub(super) struct Masks {
-    threads: Vec<Sender<Work>>,
-    next: usize,
+/// How much time the engine has for masks.
+#[derive(Clone, Copy)]
+struct Patience {
+    /// The longest wait for all the masks of a step.
+    wait: Duration,
+    /// A sequence is slow if its [`RecentCost`] is higher. Less than `wait`, so that a late mask makes it slow.
+    slow: Duration,
 }
 
-/// The state of a grammar before the next token is sampled.
+impl Patience {
+    /// A lone request delays only one that arrives during the wait. Its steps should not depend on the host's load,
+    /// because a GPU's rounding depends on them.
+    const fn new(is_alone: bool) -> Self {
+        let (wait, slow) = if is_alone { (250, 100) } else { (50, 10) };
+        Self { wait: Duration::from_millis(wait), slow: Duration::from_millis(slow) }
+    }
+}
+
+/// The time of a sequence's slowest recent mask. It decays by a quarter with each mask.
+#[derive(Clone, Copy, Default)]
+struct RecentCost(Duration);
+
+impl RecentCost {
+    fn observe(&mut self, time: Duration) {
+        self.0 = time.max(self.0 * 3 / 4);
+    }
+
+    fn is_slow(self, is_alone: bool) -> bool {
+        self.0 > Patience::new(is_alone).slow
+    }
+}
+
+/// The state of a grammar before a token is sampled.
 pub(super) struct GrammarState {
-    pub matcher: GrammarMatcher,
+    matcher: GrammarMatcher,
     pub allowed: TokenMask,
     /// The grammar is complete, so the output must end.
     pub is_terminated: bool,
 }
 
-/// A mask that is being computed.
-pub(super) struct Pending(Receiver<Result<GrammarState, Problem>>);
-
-impl Pending {
-    /// The error is the message for the client.
-    pub(super) fn wait(self) -> Result<GrammarState, Problem> {
-        self.0.recv().unwrap_or_else(|_| Err("the answer's grammar cannot be followed".into()))
-    }
+/// The masks of one sequence.
+pub(super) struct SequenceMasks {
+    /// For the next token, and then after each token of `proposal` as far as the grammar allows. An error is the reason
+    /// for the client.
+    states: VecDeque<Result<GrammarState, Problem>>,
+    proposal: VecDeque<u32>,
+    /// Computes further `states`.
+    job: Option<Job>,
+    cost: RecentCost,
 }
 
-impl Masks {
-    /// Computes the first mask of a request, after the tokens that it has `generated` before it was resumed.
-    pub(super) fn begin(&mut self, constraint: Constraint, generated: Vec<u32>) -> Pending {
-        self.compute(move || {
-            constraint.matcher(&generated).ok_or_else(|| "the answer's grammar is not compiled".into())
-        })
+impl SequenceMasks {
+    /// Starts on the mask that follows the tokens that a request has `generated` before it was resumed.
+    pub fn begin(constraint: Constraint, generated: Vec<u32>, pool: &mut Masks) -> Self {
+        // Following those tokens may take long.
+        let cost = RecentCost(if generated.is_empty() { Duration::ZERO } else { Patience::new(true).wait });
+        let job = pool.start(Task::Begin { constraint, generated }, cost.is_slow(false));
+        Self { states: VecDeque::new(), proposal: VecDeque::new(), job: Some(job), cost }
     }
 
-    /// Computes the mask after `token`.
-    pub(super) fn advance(&mut self, mut matcher: GrammarMatcher, token: u32) -> Pending {
-        self.compute(move || matcher.accept(token).map(|()| matcher))
+    /// `None` if the masks for the step were late.
+    pub fn next(&self) -> Option<&Result<GrammarState, Problem>> {
+        self.states.front().filter(|_| self.job.is_none())
     }
 
-    fn compute(&mut self, matcher: impl FnOnce() -> Result<GrammarMatcher, Problem> + Send + 'static) -> Pending {
-        if self.threads.is_empty() {
-            let cores = thread::available_parallelism().map_or(1, usize::from);
-            self.threads.extend((0..(cores / CORES_PER_THREAD).clamp(1, MAX_THREADS)).filter_map(start));
-        }
-        let (sender, pending) = sync_channel(1);
-        let work = move || {
-            let state = matcher().and_then(|mut matcher| {
-                let (is_terminated, allowed) = (matcher.is_terminated(), matcher.next_token_mask()?);
-                Ok(GrammarState { matcher, allowed, is_terminated })
-            });
-            // The request may have ended meanwhile.
-            let _ = sender.send(state);
+    /// The mask after this many tokens of the proposal, if a token may follow them.
+    pub fn allowed(&self, proposed: usize) -> Option<&TokenMask> {
+        let state = self.next().and(self.states.get(proposed))?.as_ref().ok()?;
+        (!state.is_terminated).then_some(&state.allowed)
+    }
+
+    /// Moves past `token`, which has been sampled with the [`next`](Self::next) mask.
+    pub fn accept(&mut self, token: u32, pool: &mut Masks) {
+        let Some(Ok(GrammarState { matcher, .. })) = self.states.pop_front() else {
+            unreachable!("a token is sampled only with its mask")
         };
-        self.next = (self.next + 1) % self.threads.len().max(1);
-        // Without a thread the sender is dropped, so `Pending::wait` fails.
-        if let Some(thread) = self.threads.get(self.next) {
-            let _ = thread.send(Box::new(work));
+        if self.proposal.pop_front() != Some(token) || self.states.is_empty() {
+            self.states.clear();
+            self.proposal.clear();
+            self.job = Some(pool.start(Task::Follow { matcher, tokens: vec![token] }, self.cost.is_slow(false)));
         }
-        Pending(pending)
+    }
+
+    /// Starts on the masks after each token of `proposal`, unless they are known.
+    fn look_ahead(&mut self, proposal: &[u32], pool: &mut Masks) {
+        let Some(first) = proposal.first().filter(|_| self.job.is_none() && self.proposal != proposal) else { return };
+        self.states.truncate(1);
+        self.proposal = proposal.iter().copied().collect();
+        if let (Some(true), Some(Ok(state))) = (self.allowed(0).map(|mask| mask.allows(*first)), self.states.front()) {
+            let task = Task::Follow { matcher: state.matcher.clone(), tokens: proposal.to_vec() };
+            self.job = Some(pool.start(task, self.cost.is_slow(false)));
+        }
+    }
+
+    /// Waits for the job until `deadline`. Returns true if none is left.
+    fn receive(&mut self, deadline: Instant) -> bool {
+        if let Some(outcome) = self.job.as_ref().and_then(|job| job.wait(deadline)) {
+            self.job = None;
+            self.states.extend(outcome.states);
+            self.cost.observe(outcome.cost);
+        }
+        self.job.is_none()
     }
 }
 
-fn start(number: usize) -> Option<Sender<Work>> {
-    let (sender, work) = channel::<Work>();
-    // Grammars come from clients. One that makes the library panic fails its request, and the thread continues.
-    let run = move || work.into_iter().for_each(|work| drop(catch_unwind(AssertUnwindSafe(work))));
-    match thread::Builder::new().name(format!("mask-{number}")).spawn(run) {
-        Ok(_) => Some(sender),
-        Err(error) => {
-            tracing::error!(%error, "no thread for the masks of constrained answers");
-            None
+/// Tells the scheduler which sequences sit out the next step.
+pub(super) fn before_step<'a>(
+    sequences: impl Iterator<Item = (SeqId, &'a mut SequenceMasks)>,
+    is_alone: bool,
+    scheduler: &mut Scheduler,
+) {
+    let mut awaited = Vec::new();
+    for (seq, masks) in sequences.filter(|(_, masks)| masks.cost.is_slow(is_alone)) {
+        masks.job.iter().for_each(Job::wake_when_done);
+        // While a device samples a token, the work on the mask that follows it has not even begun.
+        if !masks.receive(Instant::now()) || scheduler.get(seq).is_some_and(Sequence::awaits_token) {
+            awaited.push(seq);
+        }
+        if !is_alone {
+            // The step would wait for the masks after the proposed tokens.
+            scheduler.handle(Event::Proposal(seq, Vec::new()));
         }
     }
+    scheduler.handle(Event::AwaitedMasks(awaited));
+}
+
+/// Waits for the masks of the items that the step in progress samples for, and takes out those whose masks are late.
+/// Returns true if there are any.
+pub(super) fn before_sampling(
+    mut items: Vec<(&BatchItem, &mut SequenceMasks)>,
+    is_alone: bool,
+    pool: &mut Masks,
+    scheduler: &mut Scheduler,
+) -> bool {
+    let wait = Patience::new(is_alone).wait;
+    let deadline = Instant::now() + wait;
+    // One late mask must not keep the other sequences from starting on their proposals.
+    for until in [Instant::now(), deadline] {
+        for (item, masks) in &mut items {
+            masks.receive(until);
+            masks.look_ahead(&item.proposal, pool);
+        }
+    }
+    items.retain_mut(|(_, masks)| !masks.receive(deadline));
+    for (item, masks) in &mut items {
+        masks.cost.observe(wait);
+        scheduler.handle(Event::LateMask(item.seq));
+        scheduler.handle(Event::Proposal(item.seq, item.proposal.clone()));
+    }
+    !items.is_empty()
 }

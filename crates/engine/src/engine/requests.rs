@@ -1,23 +1,23 @@
 //! Per-request state of an engine: the client's parameters, and what it has been sent.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use distkv_cluster::step_loop::Verdict;
 use distkv_compute::device::{SampleRequest, SampledToken};
-use distkv_error::Problem;
 use distkv_model::sampler::Sampler;
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::helper::HELPED;
 use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::failure::{FinishReason, RequestError};
+use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::{SeqId, Sequence};
 use tokio::sync::mpsc;
 
 use super::handle::{Output, Request};
-use super::masks::{GrammarState, Masks, Pending};
+use super::masks::{self, Masks, SequenceMasks};
 use super::routing::{Recording, RoutingCache};
 use super::scores::{self, Collected};
 
@@ -29,9 +29,9 @@ pub(super) struct Client {
     cancelled: Arc<AtomicBool>,
     sampler: Sampler,
     /// The allowed next tokens, if the output is constrained by a grammar.
-    mask: Option<Mask>,
-    /// While a device samples from the rows of a proposal: the state after each of its tokens.
-    ahead: VecDeque<Ahead>,
+    masks: Option<SequenceMasks>,
+    /// While a device samples from the rows of a proposal: the sampler after each of its tokens.
+    ahead: Vec<Sampler>,
     stop_tokens: Vec<u32>,
     max_tokens: usize,
     generated: usize,
@@ -44,29 +44,6 @@ pub(super) struct Client {
     request: Option<Box<Request>>,
 }
 
-/// What a client's sampling will be if a proposed `token` is accepted.
-struct Ahead {
-    token: u32,
-    sampler: Sampler,
-    grammar: Option<GrammarState>,
-}
-
-/// The allowed next tokens.
-enum Mask {
-    Pending(Pending),
-    /// The mask has been received, or computing it failed.
-    Known(Box<Result<GrammarState, Problem>>),
-}
-
-impl Mask {
-    fn wait(self) -> Result<GrammarState, Problem> {
-        match self {
-            Self::Pending(pending) => pending.wait(),
-            Self::Known(step) => *step,
-        }
-    }
-}
-
 /// A step's result for one sequence.
 pub(super) enum Computed<'a> {
     /// Its rows of logits, `[item.logits, vocab]`.
@@ -75,7 +52,6 @@ pub(super) enum Computed<'a> {
     Sampled(std::vec::IntoIter<SampledToken>),
 }
 
-#[derive(Default)]
 pub(super) struct Clients {
     by_seq: BTreeMap<SeqId, Client>,
     masks: Masks,
@@ -84,8 +60,24 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    pub(super) fn new(routing: Option<RoutingCache>) -> Self {
-        Self { routing, ..Self::default() }
+    pub(super) fn new(routing: Option<RoutingCache>, masks: Masks) -> Self {
+        Self { by_seq: BTreeMap::new(), masks, routing }
+    }
+
+    /// Call this before a step is scheduled, and after its proposals are made.
+    pub(super) fn poll_masks(&mut self, scheduler: &mut Scheduler) {
+        let is_alone = self.by_seq.len() == 1;
+        let constrained = self.by_seq.iter_mut().filter_map(|(seq, client)| Some((*seq, client.masks.as_mut()?)));
+        masks::before_step(constrained, is_alone, scheduler);
+    }
+
+    /// Call this before the step of `items` is completed. Returns true if a mask is late.
+    pub(super) fn await_masks(&mut self, items: &[BatchItem], scheduler: &mut Scheduler) -> bool {
+        let is_alone = self.by_seq.len() == 1;
+        let sampled: BTreeMap<_, _> = items.iter().filter(|item| item.ends).map(|item| (item.seq, item)).collect();
+        let constrained = self.by_seq.iter_mut().filter_map(|(seq, client)| Some((seq, client.masks.as_mut()?)));
+        let needed = constrained.filter_map(|(seq, masks)| Some((*sampled.get(seq)?, masks)));
+        masks::before_sampling(needed.collect(), is_alone, &mut self.masks, scheduler)
     }
 
     /// Prepares for a request that is about to be scheduled. If it wants its routing, returns the first position that must
@@ -134,8 +126,8 @@ impl Clients {
             outputs,
             cancelled,
             sampler: Sampler::resumed(sampling, prompt, resume, rand::random()).suppress_eos(stop_tokens, resume.len()),
-            mask: constraint.map(|constraint| Mask::Pending(self.masks.begin(constraint, resume.clone()))),
-            ahead: VecDeque::new(),
+            masks: constraint.map(|constraint| SequenceMasks::begin(constraint, resume.clone(), &mut self.masks)),
+            ahead: Vec::new(),
             stop_tokens: request.stop_tokens.clone(),
             max_tokens: request.max_tokens,
             generated: request.resume.len(),
@@ -270,7 +262,7 @@ impl Clients {
         let mut requests = (Vec::new(), Vec::new());
         for (i, client) in self.by_seq.iter_mut().filter_map(|(seq, client)| Some((*index.get(seq)?, client))) {
             let BatchItem { logits, proposal, .. } = &items[i];
-            client.look_ahead(proposal, &mut self.masks);
+            client.look_ahead(proposal);
             requests.extend(
                 client.sample_requests(logits.end - 1 - proposal.len() as u32, vocab).map(|request| (i, request)),
             );
@@ -343,24 +335,24 @@ impl Clients {
         is_last: bool,
     ) -> ControlFlow<Verdict, u32> {
         let Some(client) = self.by_seq.get_mut(&seq) else { return ControlFlow::Break(Verdict::Over) };
-        let step = match client.mask.take().map(Mask::wait).transpose() {
-            Ok(Some(step)) if step.is_terminated => return ControlFlow::Break(self.finish(seq, FinishReason::Stop)),
-            Ok(step) => step,
-            Err(message) => {
-                self.fail(seq, RequestError::Internal(message.to_string()));
+        let allowed = match client.masks.as_ref().map(SequenceMasks::next) {
+            None => None,
+            Some(None) => return ControlFlow::Break(Verdict::Continues),
+            Some(Some(Ok(state))) if state.is_terminated => {
+                return ControlFlow::Break(self.finish(seq, FinishReason::Stop));
+            }
+            Some(Some(Ok(state))) => Some(state.allowed.bits()),
+            Some(Some(Err(problem))) => {
+                let error = RequestError::Grammar(format!("cannot follow the request's grammar: {problem}"));
+                self.fail(seq, error);
                 return ControlFlow::Break(Verdict::Over);
             }
         };
         let sampled = match computed {
-            Computed::Logits(logits) => {
-                client.sampler.sample_allowed(&mut logits[row], step.as_ref().map(|step| step.allowed.bits()))
-            }
+            Computed::Logits(logits) => client.sampler.sample_allowed(&mut logits[row], allowed),
             Computed::Sampled(tokens) => match tokens.next() {
                 Some(sampled) => client.sampler.accept(sampled),
-                None => {
-                    client.mask = step.map(|step| Mask::Known(Box::new(Ok(step))));
-                    return ControlFlow::Break(Verdict::Continues);
-                }
+                None => return ControlFlow::Break(Verdict::Continues),
             },
         };
         let (id, logprobs) = match sampled {
@@ -376,13 +368,9 @@ impl Clients {
             }
             return ControlFlow::Break(self.finish(seq, FinishReason::Stop));
         }
-        client.mask = match client.ahead.pop_front().filter(|ahead| ahead.token == id) {
-            Some(Ahead { grammar, .. }) => grammar.map(|step| Mask::Known(Box::new(Ok(step)))),
-            None => {
-                client.ahead.clear();
-                step.map(|step| Mask::Pending(self.masks.advance(step.matcher, id)))
-            }
-        };
+        if let Some(masks) = &mut client.masks {
+            masks.accept(id, &mut self.masks);
+        }
         client.send(Output::Token { id, logprobs });
         client.generated += 1;
         if let Some(request) = &mut client.request {
@@ -416,44 +404,26 @@ impl Clients {
 }
 
 impl Client {
-    /// The grammar's state for the next token, if there is a grammar; an error if it allows no token or has failed.
-    fn grammar(&self) -> Result<Option<&GrammarState>, ()> {
-        match &self.mask {
-            Some(Mask::Known(step)) => {
-                step.as_ref().as_ref().ok().filter(|step| !step.is_terminated).map(Some).ok_or(())
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// Waits for the next token's mask, and prepares the sampling after each token of `proposal` that the grammar allows.
-    fn look_ahead(&mut self, proposal: &[u32], masks: &mut Masks) {
-        self.mask = self.mask.take().map(|mask| Mask::Known(Box::new(mask.wait())));
+    /// Prepares the sampling after each token of `proposal`.
+    fn look_ahead(&mut self, proposal: &[u32]) {
         self.ahead.clear();
         for &token in proposal {
-            let (sampler, grammar) = match (self.ahead.back(), self.grammar()) {
-                (Some(last), _) => (&last.sampler, last.grammar.as_ref()),
-                (None, Ok(grammar)) => (&self.sampler, grammar),
-                (None, Err(())) => return,
-            };
-            let mut sampler = sampler.clone();
-            let is_sampled = sampler.accept(SampledToken { token: Some(token), logprobs: None }).is_ok();
-            match grammar.map(|step| masks.advance(step.matcher.clone(), token).wait()).transpose() {
-                Ok(grammar) if is_sampled && grammar.as_ref().is_none_or(|step| !step.is_terminated) => {
-                    self.ahead.push_back(Ahead { token, sampler, grammar });
-                }
-                _ => return,
+            let mut sampler = self.ahead.last().unwrap_or(&self.sampler).clone();
+            if sampler.accept(SampledToken { token: Some(token), logprobs: None }).is_err() {
+                return;
             }
+            self.ahead.push(sampler);
         }
     }
 
-    /// The sampling requests for the rows of logits from `first` on.
+    /// The sampling requests for the rows of logits from `first` on, as far as the grammar allows tokens.
     fn sample_requests(&self, first: u32, vocab: usize) -> impl Iterator<Item = SampleRequest<'_>> {
-        let next = self.grammar().ok().map(|grammar| (&self.sampler, grammar));
-        let states = next.into_iter().chain(self.ahead.iter().map(|ahead| (&ahead.sampler, ahead.grammar.as_ref())));
-        states.zip(first..).map(move |((sampler, grammar), row)| SampleRequest {
-            allowed: grammar.map(|step| step.allowed.bits()),
-            ..sampler.device_params(row, vocab)
+        [&self.sampler].into_iter().chain(&self.ahead).zip(0..).map_while(move |(sampler, index)| {
+            let allowed = match &self.masks {
+                Some(masks) => Some(masks.allowed(index as usize)?.bits()),
+                None => None,
+            };
+            Some(SampleRequest { allowed, ..sampler.device_params(first + index, vocab) })
         })
     }
 

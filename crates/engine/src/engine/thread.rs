@@ -30,6 +30,7 @@ use super::handle::EngineHandle;
 use super::host_loads::HostLoads;
 use super::images::{ImageParts, Images};
 use super::lost::Lost;
+use super::masks::Masks;
 use super::queue_limit::QueueLimit;
 use super::requests::{Clients, LogitTap};
 use super::routing::RoutingCache;
@@ -155,7 +156,7 @@ impl<B: Backend> Engine<B> {
             transfers: parts.transfers,
             host_loads: host_loads.transpose()?,
             shared: shared.clone(),
-            clients: Clients::new(routing),
+            clients: Clients::new(routing, Masks::new(commands.clone())),
             timing: Timing::default(),
             slots: AdapterSlots::new(parts.intake.as_ref().map_or(0, |intake| intake.slots)),
             logits: vec![0.0; config.schedule.max_logits * vocab],
@@ -165,6 +166,7 @@ impl<B: Backend> Engine<B> {
             draft_tap: parts.draft_tap,
             shares_device: config.shares_device,
             error: None,
+            has_late_mask: false,
         };
         let engine = Self {
             steps: StepLoop::new(scheduler.with_mode(Mode {

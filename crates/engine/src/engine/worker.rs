@@ -59,6 +59,8 @@ pub(super) struct Worker<B> {
     pub shares_device: bool,
     /// The error of the submitted step.
     pub error: Option<StepError>,
+    /// A sequence has been taken out of the submitted step.
+    pub has_late_mask: bool,
 }
 
 pub(super) struct Ticket {
@@ -128,6 +130,7 @@ impl<B: Backend> Executor for Worker<B> {
             iteration.scheduler.handle(Event::Loaded(self.now(), loaded));
         }
         let proposed = self.speculation.propose(&mut iteration.scheduler, self.timing.decode_model());
+        self.clients.poll_masks(&mut iteration.scheduler);
         self.timing.begin_iteration();
         proposed.map_err(|error| Ended(format!("the draft model failed: {error}")))
     }
@@ -178,22 +181,25 @@ impl<B: Backend> Executor for Worker<B> {
         self.error = self.error.take().or_else(|| self.forward(iteration).err());
     }
 
-    fn poll_layers(&mut self, _: &mut Iteration) -> Option<Result<(), StepError>> {
+    fn poll_layers(&mut self, iteration: &mut Iteration) -> Option<Result<(), StepError>> {
         let own = self.backend.own_mut();
         own.debtor.finish(&mut own.device);
+        self.has_late_mask =
+            self.error.is_none() && self.clients.await_masks(&iteration.batch.items, &mut iteration.scheduler);
         Some(self.error.take().map_or(Ok(()), Err))
     }
 
     fn request_results(&mut self, iteration: &Iteration) -> Result<Launched<Ticket>, StepError> {
         let _sample = range(c"choose");
-        let (Self { backend, properties, clients, tap, .. }, Batch { items, logit_rows, .. }) =
+        let (Self { backend, properties, clients, tap, has_late_mask, .. }, Batch { items, logit_rows, .. }) =
             (&mut *self, &iteration.batch);
         let mut sampled = None;
         if B::Device::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
             let (indices, requests) = clients.sample_requests(items, backend.own().model.config().vocab);
             sampled = backend.sample(&requests)?.then(|| indices.iter().map(|&index| items[index].seq).collect());
         }
-        let is_sampling = sampled.is_some() && properties.stages == 1;
+        // The scheduler may free the blocks of a sequence whose mask is late, so this step must finish first.
+        let is_sampling = sampled.is_some() && properties.stages == 1 && !*has_late_mask;
         let with_hidden = items.iter().any(|item| clients.embeds(item.seq));
         if sampled.is_none() {
             backend.request_logits(with_hidden)?;

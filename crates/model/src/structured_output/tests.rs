@@ -16,6 +16,10 @@ fn compiler() -> GrammarCompiler {
     GrammarCompiler::new(Tokenizer::open(dir.path()).unwrap().unwrap(), VOCAB, vec![EOS])
 }
 
+fn compile(compiler: &GrammarCompiler, grammar: &str) -> Result<Constraint, Problem> {
+    compiler.compile(GrammarSource::Text(grammar), Salt::NONE)
+}
+
 /// Generates a random JSON schema of the kind that clients send, nested up to `depth`.
 fn schema(random: &mut ChaCha8Rng, depth: u32) -> Value {
     let kinds = if depth == 0 { 6 } else { 9 };
@@ -89,12 +93,11 @@ fn is_valid(schema: &Value, value: &Value) -> bool {
 
 /// Generates a completion by sampling uniformly from each mask.
 fn generate(compiler: &GrammarCompiler, constraint: &Constraint, random: &mut ChaCha8Rng) -> Vec<u32> {
-    let mut matcher = constraint.matcher(&[]).unwrap();
+    let mut matcher = constraint.matcher().unwrap();
     let mut generated = Vec::new();
     while !matcher.is_terminated() {
         let allowed = matcher.next_token_mask().unwrap();
-        let is_allowed = |id: &u32| allowed.bits()[*id as usize / 32] >> (id % 32) & 1 == 1;
-        let all: Vec<u32> = (0..VOCAB as u32).filter(is_allowed).collect();
+        let all: Vec<u32> = (0..VOCAB as u32).filter(|id| allowed.allows(*id)).collect();
         let id = *all.choose(random).expect("the mask is never empty");
         if id == EOS {
             break;
@@ -114,7 +117,7 @@ fn completions_match_200_random_schemas() {
     for _ in 0..200 {
         let schema = schema(&mut random, 3);
         let constraint =
-            compiler.compile(&format!("start: %json {schema}")).unwrap_or_else(|e| panic!("{schema}: {e}"));
+            compile(&compiler, &format!("start: %json {schema}")).unwrap_or_else(|e| panic!("{schema}: {e}"));
         let generated = generate(&compiler, &constraint, &mut random);
         let text = compiler.tokenizer.decode(&generated, false).unwrap();
         let value: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("{schema}: {e}: {text}"));
@@ -127,14 +130,15 @@ fn matcher_resumes_from_generated_tokens() {
     let compiler = compiler();
     let grammar =
         "start: %json {\"type\": \"array\", \"items\": {\"enum\": [\"ab\", 12]}, \"minItems\": 4, \"maxItems\": 4}";
-    let local = compiler.compile(grammar).unwrap();
+    let local = compile(&compiler, grammar).unwrap();
     let generated = generate(&compiler, &local, &mut ChaCha8Rng::seed_from_u64(1));
     let remote = Constraint::from_text(local.grammar());
-    assert!(remote.matcher(&[]).is_none(), "an uncompiled constraint has no matcher");
-    let remote = self::compiler().compile(remote.grammar()).unwrap();
-    let mut original = local.matcher(&[]).unwrap();
+    assert!(remote.matcher().is_none(), "an uncompiled constraint has no matcher");
+    let remote = compile(&self::compiler(), remote.grammar()).unwrap();
+    let mut original = local.matcher().unwrap();
     for (i, id) in generated.iter().enumerate() {
-        let mut resumed = remote.matcher(&generated[..i]).unwrap();
+        let mut resumed = remote.matcher().unwrap();
+        generated[..i].iter().for_each(|id| resumed.accept(*id).unwrap());
         assert_eq!(
             resumed.next_token_mask().unwrap().bits(),
             original.next_token_mask().unwrap().bits(),
@@ -150,10 +154,154 @@ fn compile_errors_give_a_one_line_reason() {
     for (grammar, expected) in [
         ("start: missing", "missing"),
         ("start: %json {\"contains\": {}}", "contains"),
-        (&"x".repeat(MAX_GRAMMAR + 1), "at most"),
+        (&format!("start: /{}(/", "a".repeat(9000)), "unclosed group"),
+        (&format!("start: {}", "a".repeat(9000)), "unknown name"),
     ] {
-        let error = compiler.compile(grammar).err().unwrap();
-        assert!(error.to_string().contains(expected), "{error}");
-        assert!(!error.to_string().contains('\n'));
+        let error = compile(&compiler, grammar).unwrap_err().0;
+        assert!(error.contains(expected) && !error.contains('\n') && error.len() < 500, "{error}");
+    }
+}
+
+/// `count` lines, or definitions of a schema.
+fn lines(count: usize, line: impl Fn(usize) -> String) -> String {
+    (0..count).map(|i| line(i) + "\n").collect()
+}
+
+fn definitions(count: usize, definition: impl FnMut(usize) -> Value, last: Value) -> String {
+    let all = (0..count).map(definition).chain([last]).enumerate().map(|(i, schema)| (format!("d{i}"), schema));
+    format!("start: %json {}", json!({"$ref": "#/$defs/d0", "$defs": Value::from_iter(all)}))
+}
+
+fn reference(index: usize) -> Value {
+    json!({"$ref": format!("#/$defs/d{index}")})
+}
+
+fn optional_properties(count: usize) -> Value {
+    let properties = Value::from_iter((0..count).map(|i| (format!("field_{i}"), json!({"type": "null"}))));
+    json!({"type": "object", "properties": properties, "additionalProperties": false})
+}
+
+/// Whether the masks allow `text` and then EOS.
+fn accepts(compiler: &GrammarCompiler, grammar: &str, text: &str) -> bool {
+    let constraint = compile(compiler, grammar).unwrap_or_else(|error| panic!("{}: {error}", excerpt(grammar)));
+    let mut matcher = constraint.matcher().unwrap();
+    let mut tokens = compiler.tokenizer.encode(text, false).unwrap().into_iter();
+    tokens.all(|id| matcher.next_token_mask().unwrap().allows(id) && matcher.accept(id).is_ok())
+        && matcher.next_token_mask().unwrap().allows(EOS)
+}
+
+#[test]
+fn wide_and_deep_grammars_are_followed_to_their_end() {
+    let (compiler, mut random) = (compiler(), ChaCha8Rng::seed_from_u64(1));
+    let mut link = || json!({"anyOf": [reference(random.random_range(0..300)), {"type": "null"}]});
+    let linked = |_| json!({"type": "object", "properties": {"a": link(), "b": link(), "c": link()}});
+    let labels = Value::from_iter((0..5000).map(|i| format!("label {i}")));
+    let inherits = |i| json!({"allOf": [reference(i + 1), {"properties": {format!("p{i}"): reference(0)}}]});
+    for (grammar, text) in [
+        (definitions(300, linked, json!({})), r#"{"a":{"b":null}}"#),
+        (definitions(6000, |i| reference(i + 1), json!({"type": "null"})), "null"),
+        (definitions(1, |_| json!({"allOf": [reference(1), {"required": ["a"]}]}), json!({})), r#"{"a":1}"#),
+        (definitions(20, |i| if i == 0 { json!({"items": reference(1)}) } else { inherits(i) }, json!({})), "[{}]"),
+        (format!("start: r0\n{}r3000: \"b\"", lines(3000, |i| format!("r{i}: \"a\" r{} | \"c\"", i + 1))), "aac"),
+        (format!("start: {}", lines(2500, |i| format!("\"label {i}\" |")).replace('\n', "") + "\"x\""), "label 2499"),
+        (format!("start: %json {}", json!({"type": "string", "enum": labels})), "\"label 4999\""),
+        (format!("start: %json {}", optional_properties(600)), r#"{"field_0":null,"field_599":null}"#),
+    ] {
+        assert!(accepts(&compiler, &grammar, text), "{}", excerpt(&grammar));
+    }
+}
+
+#[test]
+fn a_grammar_beyond_a_bound_is_refused_with_that_bound() {
+    let compiler = compiler();
+    let json = |schema: Value| format!("start: %json {schema}");
+    let optional = "a?".repeat(20_000);
+    let merged = |i| json!({"type": "object", "$ref": format!("#/$defs/d{}", i + 1)});
+    let object = optional_properties(1000);
+    let with = |keyword: &str, value: Value| {
+        let mut object = object.clone();
+        object[keyword] = value;
+        json(object)
+    };
+    let nested_types = (0..20).fold(json!({}), |items, _| json!({"type": ["array", "array"], "items": items}));
+    let doubling = lines(40, |i| format!("T{i}: T{0} T{0}", i + 1));
+    for (grammar, bound) in [
+        ("x".repeat(MAX_GRAMMAR + 1), Bound::Bytes),
+        (format!("start: {}", "(".repeat(100_000)), Bound::Parentheses),
+        ("start: %lark {".repeat(10_000), Bound::Parentheses),
+        (format!("start: {}\"a\"", "~".repeat(100_000)), Bound::Depth),
+        (lines(17_000, |i| format!("r{i}:r{}", i + 1)), Bound::Depth),
+        (format!("start: /{optional}/"), Bound::OptionalParts),
+        (format!("start: T\nT: {}", "U ".repeat(2000)) + "\nU: [\"a\"]", Bound::OptionalParts),
+        (format!("start: s\ns[lazy]: {}", "\"a\"? ".repeat(2000)), Bound::OptionalParts),
+        (json(json!({"pattern": optional})), Bound::OptionalParts),
+        (json(json!({"patternProperties": {&optional: {}}})), Bound::OptionalParts),
+        (json(json!({"x-guidance": {"whitespace_pattern": optional}})), Bound::OptionalParts),
+        (format!("start: T0\n{doubling}T40: /[ab]/"), Bound::RegexSize),
+        ("start: /(a{1000}){1000000}/".into(), Bound::RequiredCharacters),
+        (format!("start: /{}/", r"\pL".repeat(5000)), Bound::UnicodeClasses),
+        (format!("start: /{}/i", r"[\x00-\x{10ffff}]".repeat(200)), Bound::UnicodeClasses),
+        (definitions(40, |i| json!({"properties": {"a": merged(i), "b": merged(i)}}), json!({})), Bound::Subschemas),
+        (with("anyOf", vec![json!({"required": ["a"]}); 1000].into()), Bound::Subschemas),
+        (with("minProperties", 1.into()), Bound::Subschemas),
+        (json(nested_types), Bound::Subschemas),
+        (definitions(1000, merged, json!({})), Bound::SchemaNesting),
+        (json(optional_properties(2001)), Bound::OptionalProperties),
+    ] {
+        assert_eq!(compile(&compiler, &grammar).err(), Some(bound.into()), "{}", excerpt(&grammar));
+    }
+}
+
+#[test]
+fn a_grammar_is_compiled_once_for_each_salt() {
+    let (compiler, written) = (compiler(), std::cell::Cell::new(0));
+    let text = || {
+        written.set(written.get() + 1);
+        Ok("start: /a+/".to_owned())
+    };
+    let counts = [(b"x", 0), (b"x", 0), (b"x", 1), (b"y", 0), (b"x", 1)].map(|(inputs, salt)| {
+        compiler.compile(GrammarSource::Derived { inputs, text: &text }, Salt([salt; 16])).unwrap();
+        written.get()
+    });
+    assert_eq!(counts, [1, 1, 2, 3, 3]);
+}
+
+#[test]
+fn a_failed_matcher_leaves_the_cached_grammar_intact() {
+    let compiler = compiler();
+    let mut matcher = compile(&compiler, "start: /a+/").unwrap().matcher().unwrap();
+    matcher.interrupt().raise();
+    assert!(matcher.next_token_mask().is_err());
+    assert!(accepts(&compiler, "start: /a+/", "aa"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_deepest_grammars_fit_their_stack() {
+        let compiler = compiler();
+        let nested = |i| (0..4).fold(reference(i + 1), |items, _| json!({"type": "array", "items": items}));
+        let terminals = lines(1300, |i| format!("T{i}: ((((((((((T{}))))))))))", i + 1));
+        for (grammar, text) in [
+            (definitions(1800, nested, json!({})), "[]"),
+            (format!("start: r0\n{}r16000: \"a\"", lines(16_000, |i| format!("r{i}:r{}", i + 1))), "a"),
+            (format!("start: T0\n{terminals}T1300: \"a\""), "a"),
+            (format!("start: {}\"a\"", "~".repeat(16_000)), "a"),
+            (format!("start: %json {}", optional_properties(2000)), r#"{"field_0":null,"field_1999":null}"#),
+        ] {
+            assert!(accepts(&compiler, &grammar, text), "{}", excerpt(&grammar));
+        }
+    }
+
+    #[test]
+    fn the_limits_within_llguidance_are_named() {
+        let compiler = compiler();
+        for (grammar, bound) in [
+            ("start: T\nT: \"x\" | \"c\" (/[ab]*a[ab]{30}/ & /[ab]*b[ab]{30}/)", Bound::LexerFuel),
+            ("start: \"x\" start", Bound::Items),
+        ] {
+            assert_eq!(compile(&compiler, grammar).err(), Some(bound.into()), "{grammar}");
+        }
     }
 }

@@ -97,6 +97,7 @@ impl Stages {
         self.world.scheduler.written(&mut moves);
         self.world.place(&moves);
         self.world.propose();
+        self.world.finish_masks();
         self.world.scheduler.poll_batch(Duration::ZERO, &mut batch);
         if batch.is_empty() {
             return false;
@@ -109,6 +110,7 @@ impl Stages {
         self.steps.push_back(Step { batch, contexts, blocks, is_computed: false, detached: Vec::new() });
         self.lose_at_random(rate);
         let step = self.steps.back_mut().unwrap();
+        self.world.delay_masks(&step.batch);
         self.world.scheduler.complete(&mut step.batch);
         assert_eq!(step.batch.items.len(), step.contexts.len(), "later stages compute all items");
         self.world.place(&step.batch.writes);
@@ -209,6 +211,7 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
     let lenders: Vec<usize> = (0..chance.random_range(1..5)).map(|_| chance.random_range(4..40)).collect();
     let mut world = World::with_groups(seed, pool as u32, &lenders, chance.random_range(1..3), groups);
     (world.slow, world.planned) = (chance.random_bool(0.5), [0.0, 0.1, 0.5][chance.random_range(0..3)]);
+    world.late_masks = if seed % 7 == 6 { 0.2 } else { 0.0 };
     world.speculates = seed % 5 > 2;
     if local_only {
         let mode = Mode { local_only, ..world.scheduler.memory.mode };

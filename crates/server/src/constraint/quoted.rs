@@ -9,8 +9,9 @@
 use std::collections::BTreeMap;
 
 use distkv_error::Problem;
-use distkv_model::structured_output::{MAX_GRAMMAR, regex_rule};
+use distkv_model::structured_output::{Bound, MAX_GRAMMAR, RegexMeter, excerpt, regex_rule};
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind, Repetition};
+use serde::Serialize;
 use serde_json::Value;
 
 /// The terminals of Lark's `common` module that match a character which JSON escapes.
@@ -31,7 +32,7 @@ const COMMON: [(&str, &str); 10] = [
 const MAX_DEPTH: usize = 64;
 
 /// A client's grammar for a text.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct TextGrammar {
     /// The definitions for the text as it is, and for its escaped form.
     plain: String,
@@ -51,7 +52,12 @@ impl TextGrammar {
             return Err(Problem(format!("it has {} bytes; at most {MAX_GRAMMAR} are allowed", source.len())));
         }
         let tokens = tokenize(source)?;
-        let is_regular = is_regular(&tokens);
+        let (is_regular, mut meter) = (is_regular(&tokens), RegexMeter::default());
+        for token in &tokens {
+            if let Token::Regex(regex) = token {
+                meter.measure(regex)?;
+            }
+        }
         let write = |escapes: bool| {
             let token = |token: &Token<'_>| match token {
                 Token::Name(name) | Token::Definition(name) if is_regular && name.contains(char::is_lowercase) => {
@@ -60,7 +66,11 @@ impl TextGrammar {
                 Token::Name(text) | Token::Definition(text) | Token::Other(text) => Ok((*text).to_owned()),
                 Token::Regex(regex) => terminal_rule(regex, escapes),
             };
-            tokens.iter().map(token).collect::<Result<String, Problem>>()
+            // Classes are written out, so a text can grow a thousandfold.
+            tokens.iter().map(token).try_fold(String::new(), |all, token| match all + &token? {
+                all if all.len() > MAX_GRAMMAR => Err(Problem::from(Bound::Bytes)),
+                all => Ok(all),
+            })
         };
         Ok(Self { plain: write(false)?, escaped: write(true)?, is_regular })
     }
@@ -114,7 +124,7 @@ fn tokenize(source: &str) -> Result<Vec<Token<'_>>, Problem> {
                 match directive {
                     "%import" => import(&line[directive.len()..], &mut tokens)?,
                     "%ignore" => tokens.push(Token::Other(directive)),
-                    _ => return Err(Problem(format!("`{directive}` is not supported"))),
+                    _ => return Err(Problem(format!("`{}` is not supported", excerpt(directive)))),
                 }
             }
             '-' if rest.starts_with("->") => {
@@ -188,7 +198,7 @@ fn terminal(text: &str) -> Result<(String, &str), Problem> {
     }
     let string = |token: &str| match serde_json::from_str::<String>(token) {
         Ok(string) => Ok(regex_syntax::escape(&string)),
-        Err(_) => Err(format!("{token} is not a valid string")),
+        Err(_) => Err(format!("{} is not a valid string", excerpt(token))),
     };
     if let Some(end) = after.trim_start_matches(' ').strip_prefix("..") {
         let (end, rest) = delimited(end.trim_start())?;
@@ -217,7 +227,8 @@ fn delimited(text: &str) -> Result<(&str, &str), Problem> {
 fn terminal_rule(regex: &str, escapes: bool) -> Result<String, Problem> {
     let parsed = regex_syntax::parse(regex).map_err(|error| {
         let error = error.to_string();
-        format!("/{regex}/ is invalid: {}", error.lines().last().unwrap_or_default().trim_start_matches("error: "))
+        let reason = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        format!("/{}/ is invalid: {reason}", excerpt(regex))
     })?;
     Ok(regex_rule(&rewritten(&parsed, escapes)?.to_string()))
 }

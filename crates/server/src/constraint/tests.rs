@@ -1,6 +1,20 @@
+use distkv_model::structured_output::GrammarCompiler;
+use distkv_model::synth::write_tokenizer;
+use distkv_model::tokenizer::Tokenizer;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::parser::ToolCallFormat;
+use crate::text::ModelText;
+
+pub(super) const EOS: u32 = 257;
+
+pub(super) fn toy_text() -> ModelText {
+    let dir = tempfile::tempdir().unwrap();
+    write_tokenizer(dir.path(), 320).unwrap();
+    let tokenizer = Tokenizer::open(dir.path()).unwrap().unwrap();
+    ModelText::new(tokenizer.clone(), None, GrammarCompiler::new(tokenizer, 320, vec![EOS]).into())
+}
 
 fn parse(body: Value) -> Result<Option<StructuredOutput>, ApiError> {
     read(&Fields::from(body.as_object().unwrap().clone()))
@@ -9,7 +23,7 @@ fn parse(body: Value) -> Result<Option<StructuredOutput>, ApiError> {
 #[test]
 fn all_schema_fields_give_the_same_grammar() {
     let schema = json!({"type": "object", "properties": {"a": {"type": "integer"}}});
-    let rules = StructuredOutput::json("x", &schema).rules;
+    let form = Form::Json(schema.clone());
     for body in [
         json!({"response_format": {"type": "json_schema", "json_schema": {"name": "n", "strict": true, "schema": schema}}}),
         json!({"response_format": {"type": "json_object", "schema": schema}}),
@@ -17,7 +31,7 @@ fn all_schema_fields_give_the_same_grammar() {
         json!({"guided_json": schema.to_string()}),
         json!({"json_schema": schema, "grammar": ""}),
     ] {
-        assert_eq!(parse(body.clone()).unwrap().unwrap().rules, rules, "{body}");
+        assert_eq!(parse(body.clone()).unwrap().unwrap().form, form, "{body}");
     }
 }
 
@@ -59,13 +73,13 @@ fn objects_forbid_additional_properties_by_default() {
 #[test]
 fn choices_regexes_and_grammars_become_rules() {
     for (body, rules) in [
-        (json!({"guided_choice": ["yes", "\"no\""]}), "form: \"yes\" | \"\\\"no\\\"\"\n"),
-        (json!({"structured_outputs": {"choice": ["a"]}}), "form: \"a\"\n"),
+        (json!({"guided_choice": ["yes", "\"no\""]}), "form: CHOICE\nCHOICE: \"yes\"|\"\\\"no\\\"\"\n"),
+        (json!({"structured_outputs": {"choice": ["a"]}}), "form: CHOICE\nCHOICE: \"a\"\n"),
         (json!({"guided_regex": "a/\\d\n"}), "form: /a\\/[0-9]\\n/\n"),
-        (json!({"grammar": "root ::= \"a\""}), "\nform : \"a\" \n"),
+        (json!({"grammar": "root ::= \"a\""}), "form: G0\nG0: \"a\"\n"),
         (json!({"guided_grammar": "start: \"a\""}), "form: %lark {\nstart: \"a\"\n}\n"),
     ] {
-        assert_eq!(parse(body.clone()).unwrap().unwrap().rules, rules, "{body}");
+        assert_eq!(parse(body.clone()).unwrap().unwrap().rules(&ParserConfig::default()).unwrap(), rules, "{body}");
     }
     for body in [json!({}), json!({"response_format": {"type": "text"}}), json!({"structured_outputs": {}})] {
         assert_eq!(parse(body).unwrap(), None);
@@ -88,9 +102,36 @@ fn invalid_constraints_name_their_field() {
         (json!({"guided_choice": [1]}), "guided_choice"),
         (json!({"guided_json": "{"}), "guided_json"),
         (json!({"guided_json": 3}), "guided_json"),
-        (json!({"grammar": "root ::= b"}), "grammar"),
         (json!({"guided_regex": "a", "response_format": {"type": "json_object"}}), "guided_regex"),
     ] {
         assert_eq!(parse(body.clone()).unwrap_err().param.as_deref(), Some(param), "{body}");
     }
+}
+
+#[test]
+fn errors_of_a_grammar_name_its_field_and_quote_little() {
+    let (text, long) = (toy_text(), "x".repeat(9000));
+    for (field, value, expected) in [
+        ("grammar", json!(format!("root ::= {long}")), "undefined rule"),
+        ("regex", json!(format!("{long}(")), "unclosed group"),
+        ("json_schema", json!({"$ref": format!("#/{long}")}), "does not exist"),
+        ("json_schema", json!({"description": "x".repeat(MAX_SOURCE)}), "more than 4194304 bytes"),
+        ("response_format", json!({"type": long}), "use text"),
+    ] {
+        let error = compile_structured_output(Map::from_iter([(field.into(), value)]), &text).unwrap_err();
+        assert_eq!((error.status.as_u16(), error.param.as_deref()), (400, Some(field)));
+        assert!(error.message.contains(expected) && error.message.len() < 500, "{}", error.message);
+    }
+}
+
+#[test]
+fn tools_that_differ_in_the_order_of_properties_have_their_own_cached_grammars() {
+    let text = toy_text();
+    let [first, second] = [json!({"a": {}, "b": {}}), json!({"b": {}, "a": {}})].map(|properties| {
+        let tool = Tool { name: "f".into(), parameters: json!({"properties": properties}), strict: true, input: None };
+        let config =
+            ParserConfig { call_format: Some(ToolCallFormat::Hermes), tools: vec![tool], ..ParserConfig::default() };
+        compile("tools", None, &config, &text, Salt::NONE).unwrap()
+    });
+    assert_ne!(first, second);
 }

@@ -8,6 +8,7 @@ use distkv_cluster::dispatch::message::{self, Offer, OfferId, Refusal};
 use distkv_cluster::residency;
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
 use distkv_model::adapter::Adapter;
+use distkv_model::structured_output::GrammarSource;
 use tokio::sync::mpsc;
 
 use super::work::{Detail, Work, split};
@@ -155,13 +156,13 @@ impl Run<'_> {
         // A tower that gives an image other tokens is of no more use than none.
         let locate = || instance.vision.as_ref()?.locate(&work.prompt, &work.images).ok();
         let images = if work.images.is_empty() { Vec::new() } else { locate().ok_or(Refusal::NoVisionTower)? };
+        let salt = work.salts.of(state.api_keys.separation);
         let mut sampling = work.sampling.clone();
         if let Some(constraint) = sampling.constraint.as_mut().filter(|_| !self.is_local) {
             let (text, given) = (instance.description.text.clone(), constraint.clone());
-            let compiled = blocking(move || Ok(text.compile(given.grammar()).ok())).await;
+            let compiled = blocking(move || Ok(text.compile(GrammarSource::Text(given.grammar()), salt).ok())).await;
             *constraint = compiled.ok().flatten().ok_or(Refusal::OtherModel)?;
         }
-        let salt = work.salts.of(state.api_keys.separation);
         let reuses_prefixes = state.host.own(instance.model).reuses_prefixes;
         Ok(Request {
             prompt: work.prompt.clone(),

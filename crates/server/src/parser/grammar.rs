@@ -1,5 +1,6 @@
 //! The Lark grammars that enforce a reasoning and tool call format.
 
+use distkv_model::structured_output::MAX_GRAMMAR;
 use serde_json::json;
 
 use super::arguments::rules::{self, Tags};
@@ -74,6 +75,10 @@ impl ToolCallFormat {
         let gap = if self == Self::DsmlV4 { "\"\\n\\n\"? " } else { "" };
         let mut rules = format!("calls: {gap}{open} begun\nbegun: {begun}\n");
         for (index, tool) in tools.iter().enumerate() {
+            if rules.len() > MAX_GRAMMAR {
+                // The compiler refuses it.
+                break;
+            }
             let (call, more) = self.call_rules(tool, &format!("arguments-{index}"), text);
             rules += &format!("call-{index}: {call}\n{more}");
         }

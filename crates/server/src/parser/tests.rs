@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
-use distkv_model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
+use distkv_kv::name::Salt;
+use distkv_model::structured_output::{GrammarCompiler, GrammarSource, MAX_GRAMMAR};
 use distkv_model::synth::write_tokenizer;
 use distkv_model::tokenizer::Tokenizer;
 use serde_json::{Value, json};
@@ -252,12 +253,13 @@ impl Grammars {
         outputs: [&str; N],
     ) -> [bool; N] {
         let grammar = grammar(config, output_rules, &self.text);
-        let constraint = self.compiler.compile(&grammar).unwrap_or_else(|e| panic!("{grammar}: {e}"));
+        let constraint = self.compiler.compile(GrammarSource::Text(&grammar), Salt::NONE);
+        let constraint = constraint.unwrap_or_else(|e| panic!("{grammar}: {e}"));
         outputs.map(|output| {
-            let mut matcher = constraint.matcher(&[]).unwrap();
+            let mut matcher = constraint.matcher().unwrap();
             let ids = self.tokenizer.encode(output, false).unwrap();
             ids.iter().chain([&Self::EOS]).all(|id| {
-                let allowed = matcher.next_token_mask().unwrap().bits()[*id as usize / 32] >> (id % 32) & 1 == 1;
+                let allowed = matcher.next_token_mask().unwrap().allows(*id);
                 allowed && (*id == Self::EOS || matcher.accept(*id).is_ok())
             })
         })

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use distkv_model::structured_output::MAX_GRAMMAR;
 use serde_json::{Map, Number, Value};
 
 use super::MAX_DEPTH;
@@ -132,7 +133,9 @@ impl<'a> GrammarBuilder<'a> {
         let name = format!("{}-{count}", self.name);
         self.rule_names.insert(schema, name.clone());
         self.depth += 1;
-        let body = if self.depth > MAX_DEPTH { json_rule(&Value::Object(Map::new())) } else { self.body(schema) };
+        // The compiler refuses a grammar that is too long, and each further value could add a copy of the whole schema.
+        let is_cut_off = self.depth > MAX_DEPTH || self.rules.len() > MAX_GRAMMAR;
+        let body = if is_cut_off { json_rule(&Value::Object(Map::new())) } else { self.body(schema) };
         self.depth -= 1;
         self.rules += &format!("{name}: {body}\n");
         name

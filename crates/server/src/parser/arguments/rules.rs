@@ -1,5 +1,8 @@
 //! Lark rules for the arguments of the tool call formats that are not JSON.
 
+use std::collections::HashSet;
+
+use distkv_model::structured_output::MAX_GRAMMAR;
 use serde_json::{Value, json};
 
 use crate::constraint::{json_rule, literal, schema};
@@ -10,7 +13,8 @@ pub(super) fn properties(object: &Value) -> Vec<(&str, &Value, bool)> {
     let required: Vec<&str> = object["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     let listed = object["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
     let unlisted = required.iter().copied().filter(|name| object["properties"].get(name).is_none());
-    let property = |name| (name, &object["properties"][name], required.contains(&name));
+    let is_required: HashSet<&str> = required.iter().copied().collect();
+    let property = |name| (name, &object["properties"][name], is_required.contains(name));
     listed.chain(unlisted).map(property).filter(|(_, schema, _)| **schema != false).collect()
 }
 
@@ -57,6 +61,10 @@ pub(in super::super) struct Tags<'a> {
 pub(in super::super) fn tagged(name: &str, tool: &Tool, tags: &Tags<'_>) -> String {
     let (root, mut rules, mut items) = (&tool.parameters, String::new(), Vec::new());
     for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
+        if rules.len() > MAX_GRAMMAR {
+            // The compiler refuses it. Each further argument could add a copy of the whole schema.
+            break;
+        }
         let rule = format!("{name}-{index}");
         rules += &match (&tool.input, tagged_values(root, value)) {
             (Some(input), _) => format!("{rule}: {}\n", input.followed_by(&tags.end)),
@@ -72,7 +80,8 @@ pub(in super::super) fn tagged(name: &str, tool: &Tool, tags: &Tags<'_>) -> Stri
 /// A grammar fragment for each kind of value between tags; `None` if any text is a value.
 fn tagged_values(root: &Value, value: &Value) -> Option<Vec<String>> {
     let (mut values, mut as_json) = (Vec::new(), Vec::new());
-    for alternative in schema::alternatives(root, value) {
+    let mut seen = HashSet::new();
+    for alternative in schema::alternatives(root, value).into_iter().filter(|it| seen.insert(std::ptr::from_ref(*it))) {
         match schema::choices(alternative) {
             Some(choices) => {
                 let (strings, others): (Vec<_>, Vec<_>) = choices.iter().partition(|choice| choice.is_string());
@@ -93,6 +102,9 @@ fn tagged_values(root: &Value, value: &Value) -> Option<Vec<String>> {
 pub(in super::super) fn python(name: &str, tool: &Tool) -> String {
     let (root, mut rules, mut items) = (&tool.parameters, String::new(), Vec::new());
     for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
+        if rules.len() > MAX_GRAMMAR {
+            break;
+        }
         let input = tool.input.as_ref().map(|input| input.quoted());
         rules += &format!("{name}-{index}: {}\n", input.unwrap_or_else(|| json_rule(&schema::detached(root, value))));
         items.push((format!("{} {name}-{index}", literal(&format!("{key}="))), required));

@@ -1,0 +1,120 @@
+//! Follows a compiled grammar through one completion.
+
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use distkv_error::Problem;
+use llguidance::earley::Parser;
+use llguidance::{CancellationHandle, Matcher, TokenParser};
+
+use super::Vocabulary;
+use super::bounds::{Bound, MAX_LEXER_BYTES, describe};
+use super::compile::Compiled;
+use super::solidus::ends_in_escape;
+
+/// The choices of a request share the lexer of a larger grammar, and so take turns to compute their masks.
+const MAX_COPIED_BYTES: usize = 4 << 20;
+
+/// Makes the matchers of one request. They never change the cached grammar, because a lexer keeps its errors.
+pub(super) struct Origin {
+    compiled: Arc<Compiled>,
+    shared: OnceLock<Mutex<TokenParser>>,
+}
+
+impl Origin {
+    pub fn new(compiled: Arc<Compiled>) -> Self {
+        Self { compiled, shared: OnceLock::new() }
+    }
+
+    pub fn matcher(&self) -> GrammarMatcher {
+        let Compiled { parser, vocabulary, has_json, bytes, .. } = &*self.compiled;
+        let copy = || parser.lock().unwrap_or_else(PoisonError::into_inner).deep_clone();
+        let parser = match *bytes > MAX_COPIED_BYTES {
+            true => {
+                self.shared.get_or_init(|| Mutex::new(copy())).lock().unwrap_or_else(PoisonError::into_inner).clone()
+            }
+            false => copy(),
+        };
+        GrammarMatcher {
+            lexer: Arc::new(Mutex::new(parser.parser.clone())),
+            matcher: Matcher::new(Ok(parser)).into_cancellable(),
+            vocabulary: vocabulary.clone(),
+            has_json: *has_json,
+            in_escape: false,
+        }
+    }
+}
+
+/// Tracks the grammar state of one completion.
+#[derive(Clone)]
+pub struct GrammarMatcher {
+    matcher: Matcher,
+    /// Shares its lexer with `matcher`, which does not report that lexer's size.
+    lexer: Arc<Mutex<Parser>>,
+    vocabulary: Arc<Vocabulary>,
+    /// Aliases apply only to grammars with JSON strings.
+    has_json: bool,
+    /// The output ends with a backslash that starts an escape.
+    in_escape: bool,
+}
+
+/// The tokens that may come next.
+pub struct TokenMask(Vec<u32>);
+
+impl TokenMask {
+    /// One bit per token, least significant bit first.
+    pub fn bits(&self) -> &[u32] {
+        &self.0
+    }
+
+    pub fn allows(&self, token: u32) -> bool {
+        self.0.get(token as usize / 32).is_some_and(|word| word >> (token % 32) & 1 == 1)
+    }
+}
+
+/// Makes a matcher's current and later calls fail, from another thread. Its earlier clones are not affected.
+pub struct Interrupt(CancellationHandle);
+
+impl Interrupt {
+    pub fn raise(&self) {
+        self.0.cancel();
+    }
+}
+
+impl GrammarMatcher {
+    /// Computes the mask for the next token. If the grammar is complete, the mask allows only EOS.
+    pub fn next_token_mask(&mut self) -> Result<TokenMask, Problem> {
+        let mut mask = self.matcher.compute_mask_or_eos().map_err(describe)?;
+        if self.lexer.lock().unwrap_or_else(PoisonError::into_inner).lexer_stats().num_bytes > MAX_LEXER_BYTES {
+            return Err(Bound::LexerMemory.into());
+        }
+        let Vocabulary { size, aliases, .. } = &*self.vocabulary;
+        for &(token, alias) in aliases.pairs(self.in_escape).iter().filter(|_| self.has_json) {
+            if mask.is_allowed(alias) {
+                mask.allow_token(token);
+            }
+        }
+        let mut bits = mask.as_slice()[..size.div_ceil(32)].to_vec();
+        if let Some(last) = bits.get_mut(size / 32) {
+            *last &= (1 << (size % 32)) - 1;
+        }
+        Ok(TokenMask(bits))
+    }
+
+    /// Advances the matcher by `token`.
+    pub fn accept(&mut self, token: u32) -> Result<(), Problem> {
+        let Vocabulary { factory, aliases, .. } = &*self.vocabulary;
+        let alias = aliases.of(token, self.in_escape).filter(|_| self.has_json);
+        let alias = alias.filter(|_| self.matcher.validate_tokens(&[token]).is_ok_and(|valid| valid == 0));
+        self.in_escape = ends_in_escape(factory.tok_env().tok_trie().token(token), self.in_escape);
+        self.matcher.consume_token(alias.unwrap_or(token)).map_err(describe)
+    }
+
+    /// Returns true if only EOS may follow.
+    pub fn is_terminated(&self) -> bool {
+        self.matcher.is_stopped()
+    }
+
+    pub fn interrupt(&self) -> Interrupt {
+        Interrupt(self.matcher.cancellation_handle().expect("a matcher is cancellable from its start"))
+    }
+}
