@@ -58,8 +58,6 @@ pub enum Bound {
     OptionalParts,
     #[error("a regular expression has more than {MAX_REGEX_SIZE} parts, counting each use and each level of nesting")]
     RegexSize,
-    #[error("a regular expression repeats a part to more than {MAX_GRAMMAR} required characters")]
-    RequiredCharacters,
     #[error(
         "the regular expressions have more than {MAX_UNICODE_CLASSES} Unicode classes, or more than {} that ignore case",
         MAX_UNICODE_CLASSES / FOLDED_CLASS

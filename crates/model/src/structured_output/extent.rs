@@ -8,7 +8,7 @@ use regex_syntax::ast::{
     self, Ast, ClassPerlKind, ClassSet, ClassSetItem, Flag, Flags, RepetitionKind, RepetitionRange,
 };
 
-use super::bounds::{Bound, FOLDED_CLASS, MAX_GRAMMAR, MAX_OPTIONAL_PARTS, MAX_REGEX_SIZE, MAX_UNICODE_CLASSES};
+use super::bounds::{Bound, FOLDED_CLASS, MAX_OPTIONAL_PARTS, MAX_REGEX_SIZE, MAX_UNICODE_CLASSES};
 
 /// The lexer stores at least this many bytes of a literal in one node.
 const BYTES_PER_NODE: usize = 16;
@@ -22,18 +22,16 @@ pub struct Extent {
     length: usize,
     /// The parts of its outermost sequence that match the empty text.
     optional: usize,
-    /// The most characters that it may force, which the parser follows to their end at once.
-    required: usize,
     is_nullable: bool,
 }
 
 impl Extent {
-    pub const EMPTY: Self = Self { size: 0, length: 0, optional: 0, required: 0, is_nullable: true };
+    pub const EMPTY: Self = Self { size: 0, length: 0, optional: 0, is_nullable: true };
 
     /// A literal of this many bytes. A character class counts as one byte.
     pub fn literal(bytes: usize) -> Self {
         let nodes = bytes.div_ceil(BYTES_PER_NODE);
-        Self { size: nodes, length: nodes, optional: 0, required: bytes, is_nullable: bytes == 0 }
+        Self { size: nodes, length: nodes, optional: 0, is_nullable: bytes == 0 }
     }
 
     pub fn sequence(parts: impl IntoIterator<Item = Self>) -> Self {
@@ -42,7 +40,6 @@ impl Extent {
                 size: all.size.saturating_add(part.size).saturating_add(all.optional.saturating_mul(part.optional)),
                 length: all.length.saturating_add(part.length),
                 optional: all.optional.saturating_add(part.optional),
-                required: all.required.saturating_add(part.required),
                 is_nullable: all.is_nullable && part.is_nullable,
             };
             (joined, count + 1)
@@ -55,20 +52,18 @@ impl Extent {
             size: all.size.saturating_add(option.size).saturating_add(1),
             length: all.length.max(option.length),
             optional: all.optional.max(option.optional).max(usize::from(all.is_nullable || option.is_nullable)),
-            required: all.required.max(option.required),
             is_nullable: all.is_nullable || option.is_nullable,
         };
         options.into_iter().reduce(either).unwrap_or(Self::EMPTY)
     }
 
-    /// At least `min` times. The upper limit costs nothing, because the lexer counts.
+    /// At least `min` times. The counts cost nothing, because the lexer counts.
     pub fn repeated(self, min: usize) -> Self {
         let is_nullable = self.is_nullable || min == 0;
         Self {
             size: self.size.saturating_add(self.length),
             length: self.length.saturating_add(1),
             optional: self.optional.max(is_nullable.into()),
-            required: self.required.saturating_mul(min.max(1)),
             is_nullable,
         }
     }
@@ -78,8 +73,6 @@ impl Extent {
             Err(Bound::OptionalParts)
         } else if self.size > MAX_REGEX_SIZE {
             Err(Bound::RegexSize)
-        } else if self.required > MAX_GRAMMAR {
-            Err(Bound::RequiredCharacters)
         } else {
             Ok(self)
         }

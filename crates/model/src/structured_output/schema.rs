@@ -23,6 +23,8 @@ const ASSERTIONS: [&str; 23] = [
 ];
 /// A text counts as one more part for this many bytes.
 const BYTES_PER_PART: usize = 64;
+/// Checking that two patterns are disjoint costs as much as this many parts.
+const PARTS_PER_COMPARISON: usize = 10;
 /// llguidance's fuel for a pattern of `patternProperties`.
 const PATTERN_FUEL: u64 = 10_000;
 
@@ -198,7 +200,7 @@ impl<'r> Walk<'r, '_> {
         let mut patterns = BTreeMap::new();
         for (pattern, _) in parts.iter().flat_map(|part| part.map("patternProperties")) {
             // Each pattern is compared with all others, and with all names.
-            self.count((1 + pattern.len() / BYTES_PER_PART) * (1 + patterns.len()) + names.len(), copies)?;
+            self.count((PARTS_PER_COMPARISON + pattern.len() / BYTES_PER_PART) * patterns.len() + names.len(), copies)?;
             patterns.insert(pattern.as_str(), self.search_regex(pattern)?);
         }
         for name in names {

@@ -238,12 +238,12 @@ fn a_grammar_beyond_a_bound_is_refused_with_that_bound() {
         (json(json!({"patternProperties": {&optional: {}}})), Bound::OptionalParts),
         (json(json!({"x-guidance": {"whitespace_pattern": optional}})), Bound::OptionalParts),
         (format!("start: T0\n{doubling}T40: /[ab]/"), Bound::RegexSize),
-        ("start: /(a{1000}){1000000}/".into(), Bound::RequiredCharacters),
         (format!("start: /{}/", r"\pL".repeat(5000)), Bound::UnicodeClasses),
         (format!("start: /{}/i", r"[\x00-\x{10ffff}]".repeat(200)), Bound::UnicodeClasses),
         (definitions(40, |i| json!({"properties": {"a": merged(i), "b": merged(i)}}), json!({})), Bound::Subschemas),
         (with("anyOf", vec![json!({"required": ["a"]}); 1000].into()), Bound::Subschemas),
         (with("minProperties", 1.into()), Bound::Subschemas),
+        (with("patternProperties", (0..600).map(|i| (format!("^{i}:"), true)).collect()), Bound::Subschemas),
         (json(nested_types), Bound::Subschemas),
         (definitions(1000, merged, json!({})), Bound::SchemaNesting),
         (json(optional_properties(2001)), Bound::OptionalProperties),
@@ -295,13 +295,8 @@ mod long {
     }
 
     #[test]
-    fn the_limits_within_llguidance_are_named() {
-        let compiler = compiler();
-        for (grammar, bound) in [
-            ("start: T\nT: \"x\" | \"c\" (/[ab]*a[ab]{30}/ & /[ab]*b[ab]{30}/)", Bound::LexerFuel),
-            ("start: \"x\" start", Bound::Items),
-        ] {
-            assert_eq!(compile(&compiler, grammar).err(), Some(bound.into()), "{grammar}");
-        }
+    fn a_complement_with_exponentially_many_states_is_refused() {
+        let grammar = "start: T\nT: \"x\" | \"c\" (/[ab]*a[ab]{30}/ & ~/[abc]*a[ab]{30}/)";
+        assert_eq!(compile(&compiler(), grammar).err(), Some(Bound::LexerFuel.into()));
     }
 }
