@@ -101,7 +101,9 @@ impl SequenceMasks {
         if self.proposal.pop_front() != Some(token) || self.states.is_empty() {
             self.states.clear();
             self.proposal.clear();
-            self.job = Some(pool.start(Task::Follow { matcher, tokens: vec![token] }, self.cost.is_slow(false)));
+            self.job = Some(
+                pool.start(Task::Follow { matcher: matcher.into(), tokens: vec![token] }, self.cost.is_slow(false)),
+            );
         }
     }
 
@@ -111,7 +113,7 @@ impl SequenceMasks {
         self.states.truncate(1);
         self.proposal = proposal.iter().copied().collect();
         if let (Some(true), Some(Ok(state))) = (self.allowed(0).map(|mask| mask.allows(*first)), self.states.front()) {
-            let task = Task::Follow { matcher: state.matcher.clone(), tokens: proposal.to_vec() };
+            let task = Task::Follow { matcher: state.matcher.clone().into(), tokens: proposal.to_vec() };
             self.job = Some(pool.start(task, self.cost.is_slow(false)));
         }
     }

@@ -33,7 +33,7 @@ pub(super) enum Task {
     /// The state after all of `generated`.
     Begin { constraint: Constraint, generated: Vec<u32> },
     /// The state after each of `tokens`, up to one that is not allowed. The first one is.
-    Follow { matcher: GrammarMatcher, tokens: Vec<u32> },
+    Follow { matcher: Box<GrammarMatcher>, tokens: Vec<u32> },
 }
 
 pub(super) struct Outcome {
@@ -148,7 +148,7 @@ impl Task {
                 states.push(Ok(state_of(matcher)?));
             }
             Self::Follow { matcher, tokens } => {
-                let mut next = Some(matcher);
+                let mut next = Some(*matcher);
                 for (index, &token) in tokens.iter().enumerate() {
                     let Some(mut matcher) = next.take() else { break };
                     progress.begin_token(&matcher)?;
