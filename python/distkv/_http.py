@@ -7,15 +7,18 @@ client, and this package has no dependencies, so it speaks the little of HTTP/1.
 from __future__ import annotations
 
 import asyncio
+import http.client
 import json
+import os
 import re
 import resource
+import socket
 import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -36,6 +39,22 @@ class Server:
     api_key: str | None = field(default=None, repr=False)
     # A request is then repeated if its connection fails.
     may_restart: bool = False
+    _idle: _IdleConnections = field(default_factory=lambda: _IdleConnections(), init=False, repr=False, compare=False)
+
+    def look_up(self, path: str, body: object = None) -> Any:
+        """Like `call`, for a quick request that changes nothing. It runs on the caller's thread, and its connection
+        stays open for the next one."""
+        # With a copy of the server, no cycle of references keeps the connection open.
+        connection = self._idle.take() or _BlockingConnection(replace(self))
+        try:
+            # This coroutine never suspends, so it needs no event loop.
+            connection.call(path, body).send(None)
+        except StopIteration as done:
+            self._idle.put(connection)
+            return done.value
+        except BaseException:
+            connection.close()
+            raise
 
     def call(self, path: str, body: object = None, timeout_s: float | None = None) -> Any:
         replies = []
@@ -199,6 +218,76 @@ class Connection:
         if is_last:
             self.close()
         return int(first[9:12]), headers, reply
+
+
+class _BlockingConnection(Connection):
+    _client: http.client.HTTPConnection | None = None
+
+    def close(self) -> None:
+        if self._client:
+            self._client.close()
+            self._client = None
+
+    async def _wait(self, reason: str, seconds: int) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    async def _exchange(self, path: str, content: bytes | None) -> tuple[int, dict[str, str], bytes]:
+        if self._client:
+            # The node closes a connection that has been idle for long.
+            with suppress(OSError):
+                return self._request(path, content)
+            self.close()
+        return self._request(path, content)
+
+    def _request(self, path: str, content: bytes | None) -> tuple[int, dict[str, str], bytes]:
+        address, is_unix = self._address, self._address.scheme == "unix"
+        if self._client is None:
+            kind = http.client.HTTPSConnection if address.scheme == "https" else http.client.HTTPConnection
+            self._client = kind(address.hostname or "localhost", address.port or kind.default_port, timeout=None)
+            if is_unix:
+                self._client.sock = socket.socket(socket.AF_UNIX)
+                self._client.sock.connect(self._server.url[len("unix:") :])
+        headers = {} if content is None else {"content-type": "application/json"}
+        if self._server.api_key:
+            headers["authorization"] = f"Bearer {self._server.api_key}"
+        try:
+            # The node may refuse a body before it has read all of it.
+            with suppress(BrokenPipeError, ConnectionResetError):
+                method = "GET" if content is None else "POST"
+                self._client.request(method, ("" if is_unix else address.path) + path, content, headers)
+            response = self._client.getresponse()
+            reply = response.read()
+        except http.client.HTTPException as error:
+            raise OSError(repr(error)) from None
+        if response.will_close:
+            self.close()
+        return response.status, {name.lower(): value for name, value in response.getheaders()}, reply
+
+
+class _IdleConnections:
+    """Threads share the connections. A forked process or a pickled copy opens its own."""
+
+    def __init__(self) -> None:
+        self._connections: list[tuple[int, Connection]] = []
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return _IdleConnections, ()
+
+    def __del__(self) -> None:
+        for _, connection in self._connections:
+            connection.close()
+
+    def put(self, connection: Connection) -> None:
+        self._connections.append((os.getpid(), connection))
+
+    def take(self) -> Connection | None:
+        with suppress(IndexError):
+            while True:
+                owner, connection = self._connections.pop()
+                if owner == os.getpid():
+                    return connection
+                connection.close()
+        return None
 
 
 async def _read_chunks(reader: asyncio.StreamReader) -> bytes:

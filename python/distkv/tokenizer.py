@@ -30,7 +30,7 @@ class Tokenizer:
 
     @cached_property
     def _info(self) -> dict[str, Any]:
-        return dict(self._server.call(f"/tokenizer_info?model={quote(self._model)}"))
+        return dict(self._server.look_up(f"/tokenizer_info?model={quote(self._model)}"))
 
     @property
     def bos_token(self) -> str | None:
@@ -57,7 +57,7 @@ class Tokenizer:
     def decode(self, token_ids: int | Sequence[int], skip_special_tokens: bool = False) -> str:
         tokens = token_ids if hasattr(token_ids, "__len__") else [token_ids]
         body = {"model": self._model, "tokens": tokens, "skip_special_tokens": skip_special_tokens}
-        return str(self._server.call("/detokenize", body)["prompt"])
+        return str(self._server.look_up("/detokenize", body)["prompt"])
 
     def apply_chat_template(
         self,
@@ -90,4 +90,4 @@ class Tokenizer:
         return render(conversation) if is_one else [render(messages) for messages in conversation]
 
     def _tokenize(self, **fields: Any) -> list[int]:
-        return list(self._server.call("/tokenize", _requests.given(model=self._model, **fields))["tokens"])
+        return list(self._server.look_up("/tokenize", _requests.given(model=self._model, **fields))["tokens"])

@@ -51,7 +51,7 @@ impl ChatBackend for LocalModel {
             adapter: None,
             inputs: Vec::new(),
             images: Vec::new(),
-            prompt,
+            prompt: prompt.into(),
             sampling: self.sampling.clone(),
             max_tokens: self.max_tokens.map_or(remaining, |tokens| tokens as usize),
             stop_tokens: self.eos.clone(),

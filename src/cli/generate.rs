@@ -114,7 +114,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let request = Request {
         adapter: None,
         inputs: Vec::new(),
-        prompt,
+        prompt: prompt.into(),
         images,
         sampling,
         max_tokens: args.max_tokens as usize,

@@ -371,7 +371,7 @@ pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),
-        prompt,
+        prompt: prompt.into(),
         sampling: SamplingParams { temperature: 0.0, ..SamplingParams::default() },
         max_tokens,
         stop_tokens: Vec::new(),

@@ -33,7 +33,7 @@ impl Crowd {
             adapter: None,
             inputs: Vec::new(),
             images: Vec::new(),
-            prompt,
+            prompt: prompt.into(),
             sampling,
             max_tokens,
             stop_tokens: Vec::new(),

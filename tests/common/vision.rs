@@ -130,7 +130,7 @@ impl VisionModel {
         let setup = Setup { tokens: vec![1024], move_blocks: 0, ..trial.setup.clone() };
         let setup = tier.add_to(setup, dir.path());
         let cluster = if tier == Tier::Creditor { self.start_small(setup) } else { setup.start(&self.files) };
-        let prompt = request.prompt[..request.images[1].span.tokens.end].to_vec();
+        let prompt = request.prompt[..request.images[1].span.tokens.end].to_vec().into();
         tokens(submit(&cluster.node, Request { prompt, max_tokens: 1, ..request.clone() }));
         cluster.assert_all_returned();
         tier.demote(&cluster);

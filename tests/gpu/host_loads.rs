@@ -73,7 +73,7 @@ pub fn host_loads(settings: &Settings) -> Result<String, String> {
     let (mut loaded, mut time) = (0, Duration::ZERO);
     for id in 1..=TURNS {
         let prompt = vec![id as u32 % 2; BLOCKS * SHAPE.block_tokens as usize + 1];
-        scheduler.add(NewSequence { id, limit: prompt.len() + 1, prompt, ..NewSequence::default() });
+        scheduler.add(NewSequence { id, limit: prompt.len() + 1, prompt: prompt.into(), ..NewSequence::default() });
         while scheduler.get(id).is_none_or(|s| s.remaining() > 0) {
             // Steps take no time here, and would otherwise evict blocks before they are written back.
             until("write-back to make room", || {

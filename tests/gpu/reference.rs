@@ -57,7 +57,7 @@ pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),
-        prompt,
+        prompt: prompt.into(),
         sampling,
         max_tokens,
         stop_tokens: Vec::new(),

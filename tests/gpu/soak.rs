@@ -110,7 +110,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
             adapter: None,
             inputs: Vec::new(),
             images: Vec::new(),
-            prompt: prompt(random.random(), len),
+            prompt: prompt(random.random(), len).into(),
             sampling,
             max_tokens,
             stop_tokens: Vec::new(),

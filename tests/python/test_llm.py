@@ -6,9 +6,11 @@ import base64
 import gc
 import json
 import os
+import pickle
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -277,6 +279,24 @@ class Requests(unittest.TestCase):
         tokens = tokenizer("Hi<|im_end|>").input_ids
         self.assertEqual(tokenizer(["Hi<|im_end|>"])["input_ids"], [tokens])
         self.assertEqual(tokenizer.decode(tokens, skip_special_tokens=True), "Hi")
+
+    def test_a_tokenizer_keeps_its_connection_and_shares_it_with_no_other_process(self):
+        tokenizer = LLM(url=served(self, MODEL).url).get_tokenizer()
+        sockets, connect = [], socket.socket.connect
+
+        def recording(opened, address):
+            sockets.append(opened)
+            connect(opened, address)
+
+        with patch.object(socket.socket, "connect", recording):
+            tokens = tokenizer(["a", "bc"]).input_ids
+            self.assertEqual(([tokenizer.decode(one) for one in tokens], len(sockets)), (["a", "bc"], 1))
+            # As after the node has closed an idle connection.
+            sockets[0].shutdown(socket.SHUT_RDWR)
+            self.assertEqual((tokenizer.encode("bc"), len(sockets)), (tokens[1], 2))
+            self.assertEqual((pickle.loads(pickle.dumps(tokenizer)).encode("a"), len(sockets)), (tokens[0], 3))
+            with patch("os.getpid", return_value=0):
+                self.assertEqual((tokenizer.encode("a"), len(sockets)), (tokens[0], 4))
 
     def test_a_call_works_within_an_event_loop(self):
         async def in_notebook():

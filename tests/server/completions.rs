@@ -91,7 +91,7 @@ fn several_prompts_times_n_are_numbered_and_prompts_count_once() {
 fn arrays_of_token_arrays_are_prompts() {
     let (server, requests) = recording("ok");
     assert_eq!(server.post("/v1/completions", &json!({"prompt": [[1, 2], [3]]})).status, 200);
-    let prompts: Vec<Vec<u32>> = requests.lock().unwrap().iter().map(|request| request.prompt.clone()).collect();
+    let prompts: Vec<Vec<u32>> = requests.lock().unwrap().iter().map(|request| request.prompt.to_vec()).collect();
     assert_eq!(prompts, [vec![1, 2], vec![3]]);
 }
 

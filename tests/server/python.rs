@@ -60,7 +60,7 @@ impl FakeEngine {
 fn generate(request: &Request, cached_tokens: usize, generated: &AtomicU64, emit: impl Fn(Output) -> bool) {
     let mut sampler = Sampler::new(&request.sampling, &request.prompt, rand::random());
     emit(Output::Started { cached_tokens });
-    let mut context = request.prompt.clone();
+    let mut context = request.prompt.to_vec();
     if request.prompt_logprobs {
         let rows = (1..context.len()).map(|n| sampler.prompt_logprobs(&logits(&context[..n]), context[n]));
         let logprobs = rows.collect::<Result<_, _>>().unwrap();

@@ -36,6 +36,8 @@ struct Slot {
     epoch: u32,
     older: BlockIndex,
     newer: BlockIndex,
+    /// The block that was last [pinned after](PrefixCache::pin_after) this one. It may have any name by now.
+    successor: BlockIndex,
 }
 
 #[derive(Clone, Copy)]
@@ -63,7 +65,7 @@ pub struct PrefixCache {
 
 impl PrefixCache {
     pub(super) fn new(table: Arc<RBlockTable>) -> Self {
-        let slot = Slot { name: None, generation: 0, queue: None, epoch: 0, older: NIL, newer: NIL };
+        let slot = Slot { name: None, generation: 0, queue: None, epoch: 0, older: NIL, newer: NIL, successor: NIL };
         Self {
             by_hash: HashMap::new(),
             slots: vec![slot; table.len() as usize],
@@ -104,6 +106,18 @@ impl PrefixCache {
     /// Finds a block and takes a reference to it.
     pub fn pin(&mut self, hash: &BlockHash) -> Option<BlockRef> {
         let block = self.get(hash)?;
+        self.retain(block).then_some(block)
+    }
+
+    /// Like [`pin`](Self::pin), for the block that follows `previous` in a context. If it did so last time too, it is found
+    /// without the index.
+    pub fn pin_after(&mut self, previous: Option<BlockRef>, hash: &BlockHash) -> Option<BlockRef> {
+        let Some(previous) = previous.map(|block| block.index as usize) else { return self.pin(hash) };
+        let last = self.slots[previous].successor;
+        if self.slots.get(last as usize).is_none_or(|slot| slot.name.is_none_or(|name| name.hash != *hash)) {
+            self.slots[previous].successor = *self.by_hash.get(hash)?;
+        }
+        let block = self.block(self.slots[previous].successor);
         self.retain(block).then_some(block)
     }
 
@@ -446,6 +460,26 @@ impl PrefixCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_successor_is_pinned_only_while_it_has_the_name() {
+        let mut cache = PrefixCache::new(Arc::new(RBlockTable::new(3)));
+        let name = |byte| BlockName { hash: BlockHash([byte; 16]), segment: Segment(0) };
+        let [first, second, third] = [0, 1, 2].map(|byte| {
+            let block = cache.allocate().unwrap();
+            assert!(cache.insert(name(byte), block));
+            block
+        });
+        for (byte, block) in [(1, second), (1, second), (2, third), (1, second)] {
+            assert_eq!(cache.pin_after(Some(first), &name(byte).hash), Some(block));
+            cache.release(block);
+        }
+        cache.release(second);
+        let reused = cache.allocate().unwrap();
+        assert_eq!((reused.index, cache.pin_after(Some(first), &name(1).hash)), (second.index, None));
+        assert!(cache.insert(name(3), reused));
+        assert_eq!([1, 3].map(|byte| cache.pin_after(Some(first), &name(byte).hash)), [None, Some(reused)]);
+    }
 
     #[test]
     fn the_check_finds_every_kind_of_damage_to_the_index() {

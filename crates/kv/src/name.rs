@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 /// Separates tenants: requests with different salts share no cached blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -160,7 +161,7 @@ impl BlockName {
     }
 }
 
-/// The names of a sequence's full blocks, in token order.
+/// The names of a sequence's full blocks, in token order. Clones share them until they name a further block.
 #[derive(Clone, Debug)]
 pub struct Chain {
     root: BlockHash,
@@ -168,13 +169,13 @@ pub struct Chain {
     images: Vec<ImageSpan>,
     /// The tokens after a block that its name covers too.
     lookahead: usize,
-    names: Vec<BlockName>,
+    names: Arc<Vec<BlockName>>,
 }
 
 impl Chain {
     pub fn new(root: BlockHash, block_tokens: usize) -> Self {
         assert!(block_tokens > 0);
-        Self { root, block_tokens, images: Vec::new(), lookahead: 0, names: Vec::new() }
+        Self { root, block_tokens, images: Vec::new(), lookahead: 0, names: Arc::default() }
     }
 
     /// For a sequence with these images, in the order of their tokens. Call it before any block is named.
@@ -193,11 +194,38 @@ impl Chain {
         self.lookahead
     }
 
+    /// True if both chains give the same tokens the same names.
+    pub fn names_like(&self, other: &Self) -> bool {
+        let Self { root, block_tokens, images, lookahead, names: _ } = other;
+        (&self.root, &self.block_tokens, &self.images, &self.lookahead) == (root, block_tokens, images, lookahead)
+    }
+
+    /// The position of the first token of the first block without a name.
+    pub fn end(&self) -> usize {
+        self.names.len() * self.block_tokens
+    }
+
     /// Names the blocks that `tokens` determine. They must begin with the tokens of all earlier calls.
     pub fn extend(&mut self, tokens: &[u32]) {
+        self.append(tokens.get(self.end()..).unwrap_or_default());
+    }
+
+    /// Like [`extend`](Self::extend), given only the `tokens` from the [end](Self::end) on.
+    pub fn append(&mut self, tokens: &[u32]) {
         let blocks = tokens.windows(self.block_tokens + self.lookahead).step_by(self.block_tokens);
-        for block in blocks.skip(self.names.len()) {
-            let (index, last) = (self.names.len(), self.names.last());
+        if blocks.len() == 0 {
+            return;
+        }
+        if Arc::strong_count(&self.names) > 1 {
+            // With spare capacity, or the first new name would copy all of them again.
+            let mut own = Vec::with_capacity(self.names.len() * 9 / 8 + blocks.len());
+            own.extend_from_slice(&self.names);
+            self.names = own.into();
+        }
+        let names = Arc::make_mut(&mut self.names);
+        names.reserve(blocks.len());
+        for block in blocks {
+            let (index, last) = (names.len(), names.last());
             let before = |index: usize| self.images.partition_point(|it| it.tokens.start < index * self.block_tokens);
             let images = self.images[before(index)..before(index + 1)].iter();
             let hash = images.fold(last.map_or(self.root, |last| last.hash), BlockHash::with_image).then(block);
@@ -205,7 +233,7 @@ impl Chain {
                 Some(last) if Segment::range_of(index).start != index => last.segment,
                 _ => Segment::starting_at(index, hash),
             };
-            self.names.push(BlockName { hash, segment });
+            names.push(BlockName { hash, segment });
         }
     }
 

@@ -211,9 +211,11 @@ impl Admission {
             false => usize::MAX,
         };
         let mut tiers = vec![None; s.reusable()];
-        let mut cache = memory.pool.cache();
+        let (mut cache, mut previous) = (memory.pool.cache(), None);
         for (index, tier) in tiers.iter_mut().enumerate() {
-            match (s.blocks.full.local() < limit).then(|| cache.pin(&s.chain.names()[index].hash)).flatten() {
+            let hash = &s.chain.names()[index].hash;
+            previous = (s.blocks.full.local() < limit).then(|| cache.pin_after(previous, hash)).flatten();
+            match previous {
                 Some(block) => {
                     s.blocks.full.add_local(index, block);
                     *tier = Some(CacheTier::Main);

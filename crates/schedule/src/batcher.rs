@@ -280,13 +280,13 @@ impl Batcher {
         let ends = !fills_gap && end == s.tokens.len();
         let (known, end) = (start..end, end + proposal.len());
         let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
-        batch.tokens.extend(s.tokens[known].iter().chain(&proposal));
+        batch.tokens.extend(s.tokens.range(known).iter().chain(&proposal));
         for position in start..end {
             let block = s.blocks.full.attended_locally(position / size).expect("an incomplete block is local").index;
             batch.slots.push(RowSlot { position: position as u32, block, offset: (position % size) as u32 });
         }
         let run = batch.runs.len() as u32;
-        batch.runs.extend(s.blocks.full.local_runs(end));
+        s.blocks.full.add_local_runs(end, &mut batch.runs);
         let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
         let seq = AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs };
         batch.seqs.push(seq);

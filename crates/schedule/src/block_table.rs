@@ -196,13 +196,21 @@ impl BlockTable {
         first_without.map_or(tokens.end, |index| (index * self.block_tokens).max(tokens.start))
     }
 
-    /// The part of the first `tokens` tokens that the local device attends to, in token order.
-    pub fn local_runs(&self, tokens: usize) -> impl Iterator<Item = KvRun> + '_ {
+    /// Appends the part of the first `tokens` tokens that the local device attends to, in token order.
+    pub fn add_local_runs(&self, tokens: usize, runs: &mut Vec<KvRun>) {
         let size = self.block_tokens;
-        self.slots.iter().take(tokens.div_ceil(size)).enumerate().filter_map(move |(index, slot)| {
-            let (block, position) = (slot.local.filter(|_| !slot.remote)?.index, index * size);
-            Some(KvRun { block, position: position as u32, tokens: (tokens - position).min(size) as u32 })
-        })
+        let slots = self.slots[..self.slots.len().min(tokens.div_ceil(size))].iter().enumerate();
+        let run = |index: usize, block| KvRun { block, position: (index * size) as u32, tokens: size as u32 };
+        let first = runs.len();
+        if self.loans.is_empty() && self.local == self.slots.len() {
+            // This runs for every block in every step, and is several times as fast without a filter.
+            runs.extend(slots.map(|(index, slot)| run(index, slot.local.map_or(0, |block| block.index))));
+        } else {
+            runs.extend(slots.filter_map(|(index, slot)| Some(run(index, slot.local.filter(|_| !slot.remote)?.index))));
+        }
+        if let Some(last) = runs[first..].last_mut() {
+            last.tokens = last.tokens.min(tokens as u32 - last.position);
+        }
     }
 
     /// The positions whose KV `creditor` attends to, as ascending ranges.

@@ -98,7 +98,7 @@ fn different_salts_share_nothing() {
     let mut world = World::new(128, 0);
     for (id, salt) in [(1, "north"), (2, "north"), (3, "south")] {
         let salt = Salt::NONE.with(salt.as_bytes());
-        world.scheduler.add(NewSequence { id, prompt: prompt(101), limit: 103, salt, ..NewSequence::default() });
+        world.scheduler.add(NewSequence { id, prompt: prompt(101).into(), limit: 103, salt, ..NewSequence::default() });
     }
     assert_eq!(prefill_rows(&mut world), 101 + 5 + 101);
 }
@@ -109,7 +109,7 @@ fn generated_tokens_are_cached_too() {
     world.add_tokens(1, prompt(40), 60);
     (0..55).for_each(|_| drop(world.step()));
     let next_turn = world.scheduler.remove(1).unwrap().tokens;
-    world.add_tokens(2, next_turn.clone(), 2);
+    world.add_tokens(2, next_turn.to_vec(), 2);
     assert_eq!((next_turn.len(), prefill_rows(&mut world)), (95, 95 - 80));
 }
 

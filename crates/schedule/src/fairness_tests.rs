@@ -202,7 +202,13 @@ fn single_requests_are_scheduled_exactly_as_one_fifo_flow() {
                     let start = if rng.random_bool(0.3) { 0 } else { id as u32 };
                     let prompt: Vec<u32> = (0..rng.random_range(1..200)).map(|i| i * 31 + start * 7).collect();
                     let limit = prompt.len() + rng.random_range(2..60);
-                    world.scheduler.add(NewSequence { id, prompt, limit, flow: flow(id), ..NewSequence::default() });
+                    world.scheduler.add(NewSequence {
+                        id,
+                        prompt: prompt.into(),
+                        limit,
+                        flow: flow(id),
+                        ..NewSequence::default()
+                    });
                 }
                 world.step();
                 steps.push(world.batch.items.iter().map(|item| (item.seq, item.rows.clone())).collect::<Vec<_>>());

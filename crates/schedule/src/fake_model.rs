@@ -196,7 +196,14 @@ impl World {
         let limit = prompt.len() + generate;
         let prompt_logprobs = (self.slow && id.is_multiple_of(4) && self.images != Some(true)).then_some(0);
         let images = self.images_in(prompt.len());
-        self.scheduler.add(NewSequence { id, prompt, images, limit, prompt_logprobs, ..NewSequence::default() });
+        self.scheduler.add(NewSequence {
+            id,
+            prompt: prompt.into(),
+            images,
+            limit,
+            prompt_logprobs,
+            ..NewSequence::default()
+        });
     }
 
     pub fn prompt(id: u64, len: usize) -> Vec<u32> {
@@ -426,7 +433,11 @@ impl World {
             let seq = self.scheduler.get(item.seq).unwrap();
             let loans =
                 seq.blocks.full.loans().iter().filter(|loan| loan.attends()).map(|loan| (loan.key(), loan.placed));
-            Context { names: names(&[&seq.tokens[..], &item.proposal].concat()), loans: loans.collect(), lost: false }
+            Context {
+                names: names(&[&*seq.tokens.range(0..seq.tokens.len()), &item.proposal].concat()),
+                loans: loans.collect(),
+                lost: false,
+            }
         };
         batch.items.iter().map(context).collect()
     }
@@ -555,11 +566,11 @@ impl World {
                 continue;
             }
             assert!(seq.progress.gaps.is_empty() && !item.logits.is_empty());
-            let (token, limit) = (answer(&seq.tokens), seq.params.limit);
+            let (token, limit) = (answer(&seq.tokens.to_vec()), seq.params.limit);
             if seq.tokens.len() + 1 >= limit {
                 let seq = self.scheduler.remove(item.seq).unwrap();
                 for i in seq.params.prompt_len..seq.tokens.len() {
-                    assert_eq!(seq.tokens[i], answer(&seq.tokens[..i]), "token {i} of {}", seq.id);
+                    assert_eq!(seq.tokens[i], answer(&seq.tokens.range(0..i)), "token {i} of {}", seq.id);
                 }
                 assert!(self.done.insert(item.seq));
             } else if self.ahead {
@@ -674,7 +685,7 @@ pub fn competing_flows(seed: u64, groups: impl Into<LocalGroups>) -> u64 {
         let flow = Flow { tenant, priority: -chance.random_range(0..=id as i64 / 16), request, arrived_us: 0 };
         let prompt = World::prompt(if chance.random_bool(0.3) { 0 } else { id }, chance.random_range(1..100));
         let limit = prompt.len() + chance.random_range(10..40);
-        world.scheduler.add(NewSequence { id, prompt, limit, flow, ..NewSequence::default() });
+        world.scheduler.add(NewSequence { id, prompt: prompt.into(), limit, flow, ..NewSequence::default() });
         world.step(rate);
     }
     world.finish(24, rate);

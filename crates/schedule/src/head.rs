@@ -51,7 +51,8 @@ pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence, kind: HeadKind) {
     let (item, first_saved) = (batch.items.last().expect("there is an item"), s.progress.first_saved);
     let (start, first_saved) = (item.position as usize, first_saved.expect("an admitted sequence has saved rows"));
     if kind == HeadKind::OwnKv {
-        let known = s.tokens[start + 1..].iter().chain(&item.proposal).copied();
+        let next = s.tokens.range(start + 1..s.tokens.len().min(start + 1 + item.rows.len()));
+        let known = next.iter().chain(&item.proposal).copied();
         batch.head.next_tokens.extend(known.chain([0]).take(item.rows.len()));
     }
     // The newest token or any proposed one may end up at the open position, so all their rows are saved.
@@ -95,7 +96,7 @@ fn add_row(step: &mut Batch, s: &Sequence, position: usize, keys: usize, next_to
     step.slots.push(RowSlot { position: position as u32, block, offset: (position % size) as u32 });
     let first_logit = step.logit_rows.len() as u32;
     if step.head.kind == StepKind::Draft {
-        step.runs.extend(s.blocks.full.local_runs(keys));
+        s.blocks.full.add_local_runs(keys, &mut step.runs);
         step.logit_rows.push(row);
     }
     let seq = AttnSeq { row, rows: 1, position: position as u32, run, runs: step.runs.len() as u32 - run };

@@ -5,7 +5,8 @@
 //!
 //! | module | state |
 //! |---|---|
-//! | [`sequence`] | one sequence: its tokens, its state, and the next three parts |
+//! | [`sequence`] | one sequence: its state, and the next four parts |
+//! | [`tokens`], [`naming`], [`ngrams`] | its tokens, and the block names and n-grams that the choices of a request share |
 //! | [`block_map`] | its blocks: in any pool ([`block_table`]), or never lent ([`local`], [`windows`], `state`, `index`) |
 //! | [`progress`], [`gaps`], `flight` | its computed tokens, its missing KV, and its steps that are not committed yet |
 //! | [`lookup`] | what it has found in the prefix cache |
@@ -66,6 +67,8 @@ pub mod lookup;
 pub mod market;
 mod memory;
 pub mod migration;
+pub mod naming;
+pub mod ngrams;
 mod oversized;
 mod pace;
 pub mod planted;
@@ -81,6 +84,7 @@ pub mod speculation;
 #[cfg(test)]
 mod speculation_tests;
 mod state;
+pub mod tokens;
 pub mod tuning;
 pub mod turn_blocks;
 mod variants;

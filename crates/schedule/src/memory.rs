@@ -228,10 +228,15 @@ impl Memory {
 
     /// Offers the complete local blocks among `indices` to the prefix cache. The device must have finished them.
     pub fn name_blocks(&self, s: &mut Sequence, indices: Range<usize>) {
+        // Most decode steps complete no block, and so need not lock the cache.
+        if indices.is_empty() {
+            return;
+        }
+        let mut cache = self.pool.cache();
         for index in indices {
-            if let Some(block) = s.blocks.full.local_block(index).filter(|_| s.is_complete(index)) {
-                let name = s.name(index);
-                self.pool.cache().insert(name, block);
+            let unnamed = s.blocks.full.local_block(index).filter(|block| cache.name_of(*block).is_none());
+            if let Some(block) = unnamed.filter(|_| s.is_complete(index)) {
+                cache.insert(s.name(index), block);
             }
         }
     }

@@ -220,8 +220,12 @@ fn one_seed(seed: u64) -> (usize, u64) {
         let own = (0..own as u32).map(|i| i * 31 + id * 1000);
         let prompt: Vec<u32> = shared[..common].iter().copied().chain(own).collect();
         let most = world.rng.random_range(1..60usize).min(most_tokens * 2 - prompt.len() - 1);
-        let new =
-            NewSequence { id: id.into(), prompt: prompt.clone(), limit: prompt.len() + most, ..NewSequence::default() };
+        let new = NewSequence {
+            id: id.into(),
+            prompt: prompt.clone().into(),
+            limit: prompt.len() + most,
+            ..NewSequence::default()
+        };
         world.scheduler.add(new);
         world.clients.insert(u64::from(id), Client { prompt, most, answer: Vec::new() });
         for _ in 0..world.rng.random_range(0..20) {
@@ -266,8 +270,9 @@ fn a_head_does_not_draft_while_another_sequence_awaits_its_token() {
     for (event, draft_steps) in [(Event::Token(1, 7), 2), (Event::Sampling(1, 1), 0)] {
         let mut scheduler =
             World::new(0).scheduler.with_mode(Mode { head: Some(distkv_kv::step::HeadKind::OwnKv), ..Mode::default() });
-        (0..2)
-            .for_each(|id| scheduler.add(NewSequence { id, prompt: vec![3; 5], limit: 30, ..NewSequence::default() }));
+        (0..2).for_each(|id| {
+            scheduler.add(NewSequence { id, prompt: vec![3; 5].into(), limit: 30, ..NewSequence::default() })
+        });
         let mut batch = Batch::default();
         scheduler.poll_batch(Duration::ZERO, &mut batch);
         scheduler.complete(&mut batch);

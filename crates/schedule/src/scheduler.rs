@@ -18,7 +18,6 @@
 use std::time::Duration;
 
 use distkv_error::Problem;
-use distkv_kv::name::{BlockHash, Chain, Salt};
 use distkv_kv::rblock::{BlockIndex, InstanceId};
 use distkv_kv::step::CHOSEN;
 use distkv_kv::step::HeadKind;
@@ -40,16 +39,16 @@ use super::loads::Loads;
 use super::locate::{AnnounceOnly, Locator};
 use super::memory::Memory;
 use super::migration::{self, Fetch, Migrations};
+use super::naming::BlockNaming;
 use super::queue::Queue;
 use super::relay::Relay;
 use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, State};
 use super::{borrowing, exclusions, halves, head, pricing, recovery, speculation};
 use crate::failure::RequestError;
 use crate::market::Demand;
-use crate::planted::{Bug, planted};
 
 pub struct Scheduler {
-    fingerprint: Vec<u8>,
+    naming: BlockNaming,
     /// In order of admission.
     pub(super) admitted: Vec<Sequence>,
     /// With stages: the detached sequences whose memory is about to be released.
@@ -86,7 +85,7 @@ impl Scheduler {
         assert!(config.max_sequences <= config.max_logits && config.chunk_rows <= config.max_rows);
         let block_tokens = tiers.main.shape().block_tokens as usize;
         Self {
-            fingerprint: fingerprint.to_vec(),
+            naming: BlockNaming::new(fingerprint, block_tokens),
             admitted: Vec::new(),
             detached: Vec::new(),
             queue: Queue::default(),
@@ -108,6 +107,7 @@ impl Scheduler {
     pub fn with_mode(mut self, mode: Mode) -> Self {
         assert!(mode.stages > 0, "an instance has at least one stage");
         (self.memory.mode, self.batcher.chunk.stages) = (mode, mode.stages);
+        self.naming.has_head = mode.head == Some(HeadKind::OwnKv);
         if mode.local_only {
             self.memory.cluster = Lendable::default();
             self.admission.tiers = Tiers::single(self.memory.pool.clone());
@@ -118,12 +118,14 @@ impl Scheduler {
 
     // ---- sequences ------------------------------------------------------------------
 
+    /// For [naming](super::tokens::PromptTokens::name) a prompt's blocks before it is added.
+    pub fn naming(&self) -> &BlockNaming {
+        &self.naming
+    }
+
     pub fn add(&mut self, new: NewSequence) {
-        let size = self.memory.pool.shape().block_tokens as usize;
-        let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
-        let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(new.variant)), size);
-        let chain = chain.with_head(self.memory.mode.head == Some(HeadKind::OwnKv));
-        let mut s = Sequence::new(new, chain, size, self.memory.mode.local_groups);
+        let chain = self.naming.chain(new.salt, new.variant, new.images.spans().to_vec());
+        let mut s = Sequence::new(new, chain, self.naming.block_tokens, self.memory.mode.local_groups);
         if s.params.prompt_logprobs.is_some() {
             self.memory.exclusions.note(exclusions::CACHE_PROMPT_LOGITS);
         }

@@ -15,6 +15,7 @@ use super::fairness::Flow;
 use super::images::Images;
 use super::lookup::Lookup;
 use super::progress::Progress;
+use super::tokens::{PromptTokens, SequenceTokens};
 use crate::lendable::Seniority;
 
 /// Identifies a sequence within its engine.
@@ -24,7 +25,7 @@ pub type SeqId = u64;
 #[derive(Clone, Debug, Default)]
 pub struct NewSequence {
     pub id: SeqId,
-    pub prompt: Vec<u32>,
+    pub prompt: PromptTokens,
     pub images: Images,
     /// Tokens that were generated before the request was resumed here.
     pub generated: Vec<u32>,
@@ -133,7 +134,7 @@ pub struct Sequence {
     pub id: SeqId,
     pub params: Params,
     /// Prompt and generated tokens. The last may be a [`CHOSEN`] placeholder.
-    pub tokens: Vec<u32>,
+    pub tokens: SequenceTokens,
     pub images: Images,
     pub(super) chain: Chain,
     pub blocks: BlockMap,
@@ -148,15 +149,14 @@ pub struct Sequence {
 }
 
 impl Sequence {
+    /// `chain` is empty, and has the images of `new`.
     pub(super) fn new(new: NewSequence, chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
-        let NewSequence {
-            id, prompt: mut tokens, images, generated, limit, prompt_logprobs, flow, salt, variant, ..
-        } = new;
-        let prompt_len = tokens.len();
+        let NewSequence { id, mut prompt, images, generated, limit, prompt_logprobs, flow, salt, variant, .. } = new;
+        let prompt_len = prompt.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
-        tokens.extend(generated);
-        let mut chain = chain.with_images(images.spans().to_vec());
-        chain.extend(&tokens);
+        let mut chain = prompt.name(chain).clone();
+        let tokens = SequenceTokens { prompt, generated };
+        tokens.name(&mut chain, tokens.len());
         let mut progress = Progress::default();
         progress.unrecorded = new.recorded_from;
         progress.unscored.add(0..prompt_logprobs.map_or(0, |_| prompt_len - 1));
@@ -396,9 +396,9 @@ impl Sequence {
     /// Appends a generated token, in place of the placeholder if there is one.
     pub(super) fn push_token(&mut self, token: u32) {
         if self.awaits_token() {
-            self.tokens.pop();
+            self.tokens.generated.pop();
         }
-        self.tokens.push(token);
+        self.tokens.generated.push(token);
         self.progress.proposal.clear();
     }
 
@@ -471,15 +471,15 @@ impl Sequence {
     /// Names the blocks that were generated since the last call, before the sequence is looked up again.
     pub(super) fn name_all(&mut self) {
         assert!(!self.awaits_token(), "a queued sequence knows all its tokens");
-        self.chain.extend(&self.tokens);
+        self.tokens.name(&mut self.chain, self.tokens.len());
     }
 
     /// The name of a full block.
     pub(super) fn name(&mut self, index: usize) -> BlockName {
         if index >= self.chain.names().len() {
-            let tokens = &self.tokens[..self.tokens_of(index).end + self.chain.lookahead()];
-            assert!(tokens.last().is_some_and(|token| token & CHOSEN == 0), "block {index} has an unsampled token");
-            self.chain.extend(tokens);
+            let end = self.tokens_of(index).end + self.chain.lookahead();
+            assert!(self.tokens[end - 1] & CHOSEN == 0, "block {index} has an unsampled token");
+            self.tokens.name(&mut self.chain, end);
         }
         self.chain.names()[index]
     }

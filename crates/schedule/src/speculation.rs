@@ -47,7 +47,7 @@ pub(super) fn take(s: &mut Sequence, position: usize, budget: &mut Budget, memor
 /// If the sequence `is_over`, `sampled` lacks that last one.
 pub(super) fn accept(s: &mut Sequence, rows: Range<usize>, sampled: &[u32], is_over: bool) {
     assert!(s.tokens.len() == rows.start + 1 && sampled.len() <= rows.len(), "the tokens are not from this step");
-    s.tokens.extend_from_slice(sampled);
+    s.tokens.generated.extend_from_slice(sampled);
     let (scheduled, replay_end) = match s.blocks.local.state() {
         // The prefix cache gets the same blocks as after plain steps. The state is not used again.
         _ if is_over => (s.tokens.len(), None),

@@ -97,7 +97,7 @@ impl World {
 
     pub(super) fn add_tokens(&mut self, id: SeqId, tokens: Vec<u32>, generate: usize) {
         let limit = tokens.len() + generate;
-        self.scheduler.add(NewSequence { id, prompt: tokens, limit, ..NewSequence::default() });
+        self.scheduler.add(NewSequence { id, prompt: tokens.into(), limit, ..NewSequence::default() });
     }
 
     /// Changes what the scheduler knows of the cluster.

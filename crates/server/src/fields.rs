@@ -233,7 +233,6 @@ fn unknown_token(field: &str, id: usize, vocab: usize) -> ApiError {
     ApiError::field(field, format!("`{field}`: token {id} is outside the vocabulary of {vocab}"))
 }
 
-#[cfg(test)]
 impl From<Map<String, Value>> for Fields {
     fn from(map: Map<String, Value>) -> Self {
         Self::new(map, super::budget::Budget::new(super::budget::MIN_BYTES).open())

@@ -169,7 +169,8 @@ pub(super) async fn tokenize(
     let fields = Fields::from_body(body).await?;
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
-    let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
+    let salt = cache::salts(&fields, caller)?.of(model.separation);
+    let (text, purpose, max_model_len) = (model.text.clone(), model.counting(salt), model.max_len);
     unsupported::reject(&fields, unsupported::TOKENIZE)?;
     let special = fields.bool("add_special_tokens")?.or(fields.bool("add_special")?).unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
@@ -178,7 +179,6 @@ pub(super) async fn tokenize(
         .map(|_| fields.aside(|| Conversation::read(&fields, &*text, model.policy)))
         .transpose()?;
     if let Some(conversation) = &mut conversation {
-        let salt = cache::salts(&fields, caller)?.of(model.separation);
         conversation.load_images(&state, caller, model, salt).await?;
     }
     let reservation = fields.reservation();

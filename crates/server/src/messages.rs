@@ -73,7 +73,7 @@ pub(super) async fn count_tokens(
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
     let salt = super::cache::salts(&fields, caller)?.of(model.separation);
     conversation.load_images(&state, caller, model, salt).await?;
-    let (text, purpose) = (model.text.clone(), model.counting());
+    let (text, purpose) = (model.text.clone(), model.counting(salt));
     let prompt = for_client(move |_| conversation.prompt(&*text, purpose)).await?;
     Ok(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())
 }

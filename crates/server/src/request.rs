@@ -217,10 +217,11 @@ impl Options {
             let problem = format!("token {token} of the prompt has no logprob, because the model cannot generate it");
             return Err(ApiError::field(if scores_echo { "echo" } else { "prompt_logprobs" }, problem));
         }
+        let prompt = distkv_engine::engine::PromptTokens::from(prompt.to_vec());
         Ok((0..self.n)
             .map(|index| ChoiceSpec {
                 work: Work {
-                    prompt: prompt.to_vec(),
+                    prompt: prompt.clone(),
                     images: images.to_vec(),
                     sampling: SamplingParams {
                         seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
@@ -251,7 +252,7 @@ pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Res
         adapter: model.target.adapter.as_ref().map(|adapter| adapter.name.clone()),
         updates: model.updates,
         is_timed_by_runner: model.metrics.strong_count() == 0,
-        prompt: Vec::new(),
+        prompt: Default::default(),
         inputs: Vec::new(),
         images: Vec::new(),
         sampling: SamplingParams::default(),

@@ -19,8 +19,8 @@ fn mask(group: usize) -> u64 {
 pub struct Rows<'a> {
     /// Index of the sequence in the step.
     pub index: usize,
-    /// All tokens of the sequence.
-    pub tokens: &'a [u32],
+    /// The sequence's token at a position.
+    pub token: &'a dyn Fn(usize) -> u32,
     /// The sum of the KV before the first row, according to full attention.
     pub before: u64,
 }
@@ -56,7 +56,7 @@ impl Rows<'_> {
     /// Checks the token of each full index block, and its sum where the rows continue from there.
     fn index(&self, memory: &mut Memory, input: &GroupInput, span: usize) -> bool {
         let (seq, tokens) = (input.seqs[self.index], (span * memory.block_tokens()) as u32);
-        let key = |position: u32| distkv_workload::mix(self.tokens[position as usize].into(), position.into());
+        let key = |position: u32| distkv_workload::mix((self.token)(position as usize).into(), position.into());
         let mut total = self.before;
         for slot in &input.slots[seq.row as usize..][..seq.rows as usize] {
             total = self.advance(total, slot.position);
@@ -96,6 +96,6 @@ impl Rows<'_> {
     }
 
     fn advance(&self, total: u64, position: u32) -> u64 {
-        toy::advance(total, position, &self.tokens[position as usize..][..1])
+        toy::advance(total, position, &[(self.token)(position as usize)])
     }
 }

@@ -29,7 +29,7 @@ use crate::cli::vllm::ModelWords;
 const REQUEST_DRAIN_FRACTION: f64 = 0.8;
 /// The bodies and images of requests may take the free memory divided by this. So may the descriptions of models.
 const REQUEST_MEMORY_DIVISOR: usize = 16;
-/// The same for the one image that is being decoded.
+/// The same for decoding one image.
 const DECODING_MEMORY_DIVISOR: usize = 4;
 /// An instance needs a KV pool to start, even if it will run no request.
 const FEWEST_KV_TOKENS: usize = 1024;

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use distkv_cluster::control::controller::Report;
 use distkv_cluster::updates::Serving;
@@ -21,6 +21,8 @@ use crate::updates::{self, PauseMode};
 
 pub use distkv_cluster::lane::iteration::Failure;
 
+pub const STEP_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The node's control plane, as the engine sees it. Calls return at once; replies arrive as [`Command`]s.
 pub trait ControlPlane: Send {
     /// Executes an action that concerns loans. The engine handles the others itself.
@@ -28,6 +30,8 @@ pub trait ControlPlane: Send {
     /// Results in [`Event::Plan`] if anything should move.
     fn report(&mut self, report: Report);
     fn creditor_failed(&mut self, failure: Failure);
+    /// A step may have cached blocks. While steps follow each other, this is called only every [`STEP_NOTICE_INTERVAL`].
+    fn stepped(&mut self) {}
 }
 
 /// A loan with the addresses of its creditor's lanes.
@@ -170,7 +174,7 @@ mod tests {
     #[test]
     fn a_request_that_was_accepted_as_the_device_was_lost_gets_the_cause() {
         let request = Request {
-            prompt: vec![1],
+            prompt: vec![1].into(),
             inputs: Vec::new(),
             images: Vec::new(),
             sampling: Default::default(),

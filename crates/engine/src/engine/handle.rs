@@ -14,6 +14,7 @@ use distkv_model::vision::PromptImage;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::fairness::Flow;
 use distkv_schedule::interface::Counters;
+use distkv_schedule::tokens::PromptTokens;
 use distkv_schedule::waits::Waiter;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -22,7 +23,7 @@ use tokio::sync::mpsc;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Request {
     /// Prompt, at least one token.
-    pub prompt: Vec<u32>,
+    pub prompt: PromptTokens,
     /// For an encoder: divides the prompt into inputs. Without any, the prompt is one text.
     pub inputs: Vec<InputSpan>,
     /// The prompt's images, as [located](distkv_model::vision::ImageLayout::locate) with this node's tower.
@@ -69,7 +70,7 @@ impl Request {
     /// `None` unless the inputs cover the prompt exactly.
     pub(super) fn encoder_inputs(&self) -> Option<Vec<Input>> {
         if self.inputs.is_empty() {
-            return Some(vec![Input { tokens: self.prompt.clone(), ..Input::default() }]);
+            return Some(vec![Input { tokens: self.prompt.to_vec(), ..Input::default() }]);
         }
         let mut rest = &self.prompt[..];
         let input = |span: &InputSpan| {
@@ -78,6 +79,11 @@ impl Request {
             Some(Input { tokens: tokens.into(), second_segment, prompt_tokens: span.prompt_tokens as usize })
         };
         self.inputs.iter().map(input).collect::<Option<_>>().filter(|_| rest.is_empty())
+    }
+
+    /// The tokens of the prompt that the sampler penalizes.
+    pub(super) fn penalized(&self) -> &[u32] {
+        if self.sampling.repetition_penalty == 1.0 { &[] } else { self.prompt.distinct() }
     }
 
     /// What computes the request on an engine with these [weights](Variant::weights).

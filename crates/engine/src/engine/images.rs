@@ -1,24 +1,25 @@
 //! Provides the embeddings of the images that sequences are about to reach.
 //!
-//! One thread decodes one image at a time, which bounds the memory that decoding takes. Meanwhile the engine's thread
-//! runs the tower on the previous image, in slices between steps.
+//! Several threads decode the images that sequences lack, and then those that they will reach next. Meanwhile the engine's
+//! thread runs the tower on one image at a time, in slices between steps.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::{DeviceError, StepImages, StepKind};
 use distkv_kv::name::Salt;
 use distkv_model::error::{ModelError, Result as ModelResult};
-use distkv_model::vision::{Encoder, ImageFile, Pixels, PromptImage, Vision};
+use distkv_model::vision::{DECODING_BYTES, Encoder, ImageFile, Pixels, PromptImage, Vision, decoding_threads};
 use distkv_schedule::batch::Batch;
 use distkv_schedule::interface::Event;
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::SeqId;
 
 use super::command::Command;
+use super::decode_queue::DecodeQueue;
 
 /// Bytes of recent embeddings that are kept, for an image that follows different text, or whose KV was lost.
 const RECENT_BYTES: usize = 256 << 20;
@@ -32,6 +33,7 @@ pub struct ImageParts {
 /// Requests share embeddings only if they could share cached blocks.
 type Key = (Salt, [u8; 32]);
 type Embeddings = Arc<Vec<f32>>;
+type Decoded = ModelResult<Pixels>;
 
 struct Prompt {
     images: Vec<PromptImage>,
@@ -46,6 +48,13 @@ impl Prompt {
     }
 }
 
+struct WantedImage {
+    key: Key,
+    seq: SeqId,
+    /// Among the sequence's images.
+    index: usize,
+}
+
 /// Why the images of these sequences have no embeddings.
 pub(super) enum Failure {
     File(Vec<SeqId>, String),
@@ -55,13 +64,15 @@ pub(super) enum Failure {
 pub(super) struct Images {
     pub vision: Arc<Vision>,
     tower: Box<dyn Encoder>,
-    decoder: (Sender<ImageFile>, Receiver<ModelResult<Pixels>>),
+    /// To the decoding threads, and from them.
+    files: Sender<(Key, ImageFile)>,
+    results: Receiver<(Key, Decoded)>,
     prompts: BTreeMap<SeqId, Prompt>,
     /// The least recently used first.
     recent: VecDeque<(Key, Embeddings)>,
     /// The sequences that lack their next image, with its index.
     missing: BTreeMap<SeqId, usize>,
-    decoding: Option<Key>,
+    decoding: DecodeQueue<Key, Decoded>,
     encoding: Option<Key>,
     /// The sequence whose image was decoded last. Sequences take turns.
     last: SeqId,
@@ -70,26 +81,33 @@ pub(super) struct Images {
 }
 
 impl Images {
-    /// The decoding thread wakes the engine through its `inbox`.
+    /// The decoding threads wake the engine through its `inbox`.
     pub fn start(ImageParts { vision, tower }: ImageParts, inbox: SyncSender<Command>) -> std::io::Result<Self> {
-        let ((files, undecoded), (results, decoded), own) = (channel(), channel(), vision.clone());
-        std::thread::Builder::new().name("images".into()).spawn(move || {
-            for file in undecoded {
-                // Requests would wait forever if an image made the resizer panic and ended this thread.
-                let pixels = catch_unwind(AssertUnwindSafe(|| own.pixels(&file)))
-                    .unwrap_or_else(|_| Err(ModelError::Image("it cannot be resized".into())));
-                // A full inbox wakes the engine too, and a stopped engine needs nothing.
-                _ = (results.send(pixels), inbox.try_send(Command::Wake));
-            }
-        })?;
+        let ((files, undecoded), (decoded, results)) = (channel::<(Key, ImageFile)>(), channel());
+        let undecoded = Arc::new(Mutex::new(undecoded));
+        for _ in 0..decoding_threads() {
+            let (undecoded, decoded, vision, inbox) =
+                (undecoded.clone(), decoded.clone(), vision.clone(), inbox.clone());
+            let next = move || undecoded.lock().unwrap_or_else(PoisonError::into_inner).recv().ok();
+            std::thread::Builder::new().name("images".into()).spawn(move || {
+                for (key, file) in std::iter::from_fn(next) {
+                    // Requests would wait forever if an image made the resizer panic and ended this thread.
+                    let pixels = catch_unwind(AssertUnwindSafe(|| vision.pixels(&file)))
+                        .unwrap_or_else(|_| Err(ModelError::Image("it cannot be resized".into())));
+                    // A full inbox wakes the engine too, and a stopped engine needs nothing.
+                    _ = (decoded.send((key, pixels)), inbox.try_send(Command::Wake));
+                }
+            })?;
+        }
         Ok(Self {
             vision,
             tower,
-            decoder: (files, decoded),
+            files,
+            results,
             prompts: BTreeMap::new(),
             recent: VecDeque::new(),
             missing: BTreeMap::new(),
-            decoding: None,
+            decoding: DecodeQueue::new(DECODING_BYTES),
             encoding: None,
             last: 0,
             encoded: 0,
@@ -130,24 +148,49 @@ impl Images {
         self.missing.iter().filter(|(seq, index)| self.prompts[seq].key(**index) == key).map(|(seq, _)| *seq).collect()
     }
 
-    /// Passes a decoded image to the tower, and a missing one to the decoder. Returns true if the tower has work.
+    /// Passes a decoded image to the tower, and further ones to the decoding threads. Returns true if the tower has work.
     pub fn poll(&mut self) -> Result<bool, Failure> {
-        self.encoding = self.encoding.filter(|key| !self.waiting_for(*key).is_empty());
-        if let Some(key) = self.decoding.filter(|_| self.encoding.is_none())
-            && let Ok(decoded) = self.decoder.1.try_recv()
+        self.results.try_iter().for_each(|(key, decoded)| self.decoding.finish(key, decoded));
+        let (missing, upcoming) = (self.missing_images(), self.upcoming_images());
+        let is_in = |images: &[WantedImage], key| images.iter().any(|image| image.key == key);
+        self.encoding = self.encoding.filter(|key| is_in(&missing, *key));
+        while self.decoding.take(|key| !is_in(&missing, key) && !is_in(&upcoming, key)).is_some() {}
+        if self.encoding.is_none()
+            && let Some((key, decoded)) = self.decoding.take(|key| is_in(&missing, key))
         {
-            self.decoding = None;
             self.tower.start(decoded.map_err(|error| Failure::File(self.waiting_for(key), error.to_string()))?);
             self.encoding = Some(key);
         }
-        let mut in_turn = self.missing.range(self.last + 1..).chain(self.missing.range(..=self.last));
-        let next = in_turn.find(|(seq, index)| Some(self.prompts[seq].key(**index)) != self.encoding);
-        if let Some((&seq, &index)) = next.filter(|_| self.decoding.is_none()) {
-            let prompt = &self.prompts[&seq];
-            self.decoder.0.send(prompt.images[index].file.clone()).expect("the decoding thread does not panic");
-            (self.decoding, self.last) = (Some(prompt.key(index)), seq);
+        for (at, &WantedImage { key, seq, index }) in missing.iter().chain(&upcoming).enumerate() {
+            let (file, is_missing) = (&self.prompts[&seq].images[index].file, at < missing.len());
+            let is_encoded = || self.recent.iter().any(|(known, _)| *known == key);
+            if self.encoding == Some(key) || self.decoding.has(key) || is_encoded() {
+                continue;
+            }
+            // Smaller images must not pass one that waits for memory, or it might never start.
+            if !self.decoding.start(key, file.decoding_share(), |other| is_missing && !is_in(&missing, other)) {
+                break;
+            }
+            self.files.send((key, file.clone())).expect("the decoding threads do not panic");
+            self.last = if is_missing { seq } else { self.last };
         }
         Ok(self.encoding.is_some())
+    }
+
+    /// The images that sequences wait for, in the order of their turns.
+    fn missing_images(&self) -> Vec<WantedImage> {
+        let in_turn = self.missing.range(self.last + 1..).chain(self.missing.range(..=self.last));
+        in_turn.map(|(&seq, &index)| WantedImage { key: self.prompts[&seq].key(index), seq, index }).collect()
+    }
+
+    /// The images after those that sequences have reached: as many as there are threads, the oldest sequence's first.
+    fn upcoming_images(&self) -> Vec<WantedImage> {
+        let upcoming = self.prompts.iter().flat_map(|(&seq, prompt)| {
+            let reached = prompt.held.as_ref().map(|(index, _)| index).or(self.missing.get(&seq));
+            let indices = reached.map_or(0..0, |index| index + 1..prompt.images.len());
+            indices.map(move |index| WantedImage { key: prompt.key(index), seq, index })
+        });
+        upcoming.take(decoding_threads()).collect()
     }
 
     /// Runs the tower for at least one piece, and for as long as the next is likely to end within `slice`.

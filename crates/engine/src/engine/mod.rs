@@ -3,6 +3,7 @@
 pub(crate) mod backend;
 pub mod by_hand;
 mod command;
+mod decode_queue;
 pub mod encoder;
 pub mod handle;
 mod head_steps;
@@ -10,6 +11,7 @@ mod host_loads;
 mod images;
 mod lost;
 mod masks;
+mod preparer;
 mod queue_limit;
 mod requests;
 mod routing;
@@ -22,10 +24,11 @@ mod timing;
 mod turn;
 mod worker;
 
-pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, Update};
+pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, STEP_NOTICE_INTERVAL, Update};
 pub use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 pub use distkv_schedule::fairness::Flow;
 pub use distkv_schedule::interface::Counters;
+pub use distkv_schedule::tokens::PromptTokens;
 pub use handle::{BlockStats, EngineHandle, EngineStats, InputSpan, Output, Request, Stream, Submission, Submit};
 pub use head_steps::DraftTap;
 pub use images::ImageParts;

@@ -1,11 +1,10 @@
 //! The limit on waiting requests, applied so that a tenant that fills the queue does not lock the others out.
 
 use std::collections::VecDeque;
-use std::sync::mpsc::SyncSender;
 
 use distkv_schedule::fairness::has_share;
 
-use super::{Command, Rejected, Submission};
+use super::Rejected;
 
 /// Counts the waiting requests by tenant.
 #[derive(Default)]
@@ -31,16 +30,11 @@ impl QueueLimit {
         self.submitted.len()
     }
 
-    /// Sends a request to the engine's `inbox`, unless the queue is full. One that `is_resumed` is exempt from the limit.
-    pub fn send(
-        &mut self,
-        inbox: &SyncSender<Command>,
-        submission: Submission,
-        is_resumed: bool,
-    ) -> Result<(), Rejected> {
-        let tenant = submission.request.flow.tenant;
+    /// Calls `send` for a request of `tenant`, unless the queue is full. One that `is_resumed` is exempt from the limit.
+    /// `send` returns false if it fails.
+    pub fn send(&mut self, tenant: u64, is_resumed: bool, send: impl FnOnce() -> bool) -> Result<(), Rejected> {
         let is_admitted = is_resumed || self.admits(tenant);
-        if !is_admitted || inbox.try_send(Command::Submit(submission)).is_err() {
+        if !is_admitted || !send() {
             return Err(Rejected::Overloaded { waiting: self.waiting() });
         }
         self.add(tenant);

@@ -14,6 +14,7 @@ use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::failure::{FinishReason, RequestError};
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::{SeqId, Sequence};
+use distkv_schedule::tokens::SequenceTokens;
 use tokio::sync::mpsc;
 
 use super::handle::{Output, Request};
@@ -104,7 +105,7 @@ impl Clients {
     }
 
     /// Takes the experts of the first `count` rows of `item`, from the `rows` of all. `tokens` are given if a token follows.
-    fn add_routing(&mut self, item: &BatchItem, rows: &[u16], count: usize, tokens: Option<&[u32]>) {
+    fn add_routing(&mut self, item: &BatchItem, rows: &[u16], count: usize, tokens: Option<&SequenceTokens>) {
         let Some((client, cache)) = self.by_seq.get_mut(&item.seq).zip(self.routing.as_mut()) else { return };
         let Some(recording) = &mut client.routing else { return };
         recording.add(item.position as usize, &rows[..rows.len() / item.rows.len() * count], cache);
@@ -120,7 +121,7 @@ impl Clients {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) {
-        let Request { sampling, prompt, resume, stop_tokens, .. } = request;
+        let (Request { sampling, resume, stop_tokens, .. }, prompt) = (request, request.penalized());
         let constraint = sampling.constraint.clone();
         let client = Client {
             outputs,

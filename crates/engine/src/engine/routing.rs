@@ -6,6 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use distkv_kv::name::{BlockHash, Chain};
+use distkv_schedule::tokens::SequenceTokens;
 
 use super::handle::{Output, Request};
 
@@ -79,14 +80,14 @@ impl Recording {
     }
 
     /// Returns the rows that the client lacks, and caches those of the whole blocks of `tokens`.
-    pub fn report(&mut self, tokens: &[u32], cache: &mut RoutingCache) -> Output {
+    pub fn report(&mut self, tokens: &SequenceTokens, cache: &mut RoutingCache) -> Output {
         let (end, width, size, first) = (self.end(cache), cache.width, cache.block_tokens, self.first);
         let at = |position: usize| (position - first) * width;
         let output = Output::Routing {
             offset: (self.reported - self.from) * width,
             experts: self.rows[at(self.reported)..].to_vec(),
         };
-        self.chain.extend(&tokens[..end.min(tokens.len())]);
+        tokens.name(&mut self.chain, end.min(tokens.len()));
         for (block, name) in self.chain.names().iter().enumerate().skip(self.named) {
             cache.insert(name.hash, &self.rows[at(block * size)..at((block + 1) * size)]);
         }

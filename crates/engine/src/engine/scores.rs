@@ -15,7 +15,7 @@ pub(super) fn of_step(
     vocab: usize,
 ) -> Result<(usize, Vec<TokenLogprobs>), SampleError> {
     let (first, alternatives) = (item.end() - item.logits.len(), sequence.params.prompt_logprobs.unwrap_or(0));
-    let next = sequence.tokens[..sequence.params.prompt_len].iter().skip(first + 1);
+    let next = sequence.tokens.prompt.iter().skip(first + 1);
     let rows = logits.chunks_exact(vocab).zip(next);
     Ok((first, rows.map(|(row, &next)| sampler::prompt_logprobs(row, next, alternatives)).collect::<Result<_, _>>()?))
 }

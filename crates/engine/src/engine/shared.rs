@@ -14,11 +14,14 @@ use distkv_schedule::interface::Lendable;
 use super::command::Command;
 use super::handle::{EngineStats, Submission, Submit};
 use super::lost::Lost;
+use super::preparer::Preparer;
 use super::queue_limit::QueueLimit;
 use crate::attention::stats::ExchangeStats;
 
 pub(super) struct Shared {
     pub inbox: SyncSender<Command>,
+    /// Used under the lock of `queue`.
+    pub preparer: Preparer,
     pub stats: Mutex<EngineStats>,
     pub draining: Arc<AtomicBool>,
     pub max_model_len: usize,
@@ -97,7 +100,8 @@ impl Shared {
             }
             checked => checked?,
         }
-        self.lock_queue().send(&self.inbox, submission, is_resumed)
+        let (tenant, weights) = (request.flow.tenant, self.lock_stats().weights);
+        self.lock_queue().send(tenant, is_resumed, || self.preparer.send(submission, weights))
     }
 }
 

@@ -25,12 +25,13 @@ use distkv_schedule::sequence::SeqId;
 use distkv_schedule::waits::Watchdog;
 
 use super::backend::{Backend, Own, Properties};
-use super::command::{Command, ControlPlane, serve_lost_inbox};
+use super::command::{Command, ControlPlane, STEP_NOTICE_INTERVAL, serve_lost_inbox};
 use super::handle::EngineHandle;
 use super::host_loads::HostLoads;
 use super::images::{ImageParts, Images};
 use super::lost::Lost;
 use super::masks::Masks;
+use super::preparer::Preparer;
 use super::queue_limit::QueueLimit;
 use super::requests::{Clients, LogitTap};
 use super::routing::RoutingCache;
@@ -114,8 +115,21 @@ impl<B: Backend> Engine<B> {
         let (draining, lost) = (Arc::new(AtomicBool::new(false)), Lost::default());
         let (Own { device, model, pool, .. }, properties) = (backend.own(), backend.properties());
         let Properties { local_groups, stages, is_pooled, .. } = properties;
+        let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
+        if let Some(reason) = properties.why_no_overlapped_loads.filter(|_| host_loads.is_some()) {
+            unused::report("loading cached KV during a step", reason);
+        }
+        let head = model.share().model().head_kind();
+        let no_thread = |error| DeviceError::System(format!("cannot start a thread of the engine: {error}"));
+        let (main, batch_invariant) = (parts.tiers.main.clone(), config.batch_invariant);
+        let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
+        let scheduler =
+            scheduler.with_mode(Mode { local_groups, batch_invariant, stages, local_only: !is_pooled, head });
+        let preparer =
+            Preparer::start(commands.clone(), INBOX, scheduler.naming().clone(), config.speculation.tokens > 0);
         let shared = Arc::new(Shared {
             inbox: commands.clone(),
+            preparer: preparer.map_err(no_thread)?,
             stats: Mutex::default(),
             draining: draining.clone(),
             max_model_len: config.max_model_len,
@@ -124,27 +138,20 @@ impl<B: Backend> Engine<B> {
             lendable: Mutex::default(),
             peak_lendable: Default::default(),
             queue: Mutex::new(QueueLimit::new(config.max_waiting)),
-            pool: parts.tiers.main.clone(),
+            pool: main,
             local_groups,
             exchange: parts.exchange,
             lost: lost.clone(),
         });
-        let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
-        if let Some(reason) = properties.why_no_overlapped_loads.filter(|_| host_loads.is_some()) {
-            unused::report("loading cached KV during a step", reason);
-        }
         // A message that finds the queue full is lost, which cooperative prefill tolerates.
         let queue = commands.clone();
         parts.transfers.listen(Box::new(move |message| drop(queue.try_send(Command::Ring(message)))));
-        let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
         let decode_rows = |layer: LayerAttention| device.max_decode_rows(&layer.heads);
         let most = model.config().attention_layers().map(decode_rows).min().unwrap_or(1) - 1;
         let speculation = SpeculationConfig { tokens: most.min(config.speculation.tokens), ..config.speculation };
-        let no_thread = |error| DeviceError::System(format!("cannot start a thread of the engine: {error}"));
-        let (vocab, batch_invariant) = (model.config().vocab, config.batch_invariant);
+        let vocab = model.config().vocab;
         let routing = RoutingShape::of(model.config()).filter(|_| model.records_routing());
         let routing = routing.map(|shape| RoutingCache::new(shape.width(), pool.shape().block_tokens as usize));
-        let head = model.share().model().head_kind();
         let source = if head.is_some() { Some(Source::Head) } else { parts.drafter.map(Source::Model) };
         let worker = Worker {
             images: parts.images.map(|parts| Images::start(parts, commands.clone())).transpose().map_err(no_thread)?,
@@ -169,13 +176,7 @@ impl<B: Backend> Engine<B> {
             has_late_mask: false,
         };
         let engine = Self {
-            steps: StepLoop::new(scheduler.with_mode(Mode {
-                local_groups,
-                batch_invariant,
-                stages,
-                local_only: !is_pooled,
-                head,
-            })),
+            steps: StepLoop::new(scheduler),
             worker,
             config,
             inbox,
@@ -201,6 +202,7 @@ impl<B: Backend> Engine<B> {
     fn step_until_stopped(mut self) -> Option<(Receiver<Command>, Box<dyn ControlPlane>)> {
         let _guard = self.worker.shared.lost.on_panic();
         let _watched = crate::watchdog::watching("a step");
+        let mut next_notice = Duration::ZERO;
         while !self.stopped {
             distkv_compute::progress::note();
             while let Ok(command) = self.inbox.try_recv() {
@@ -213,6 +215,10 @@ impl<B: Backend> Engine<B> {
             self.worker.clients.take_cancelled().into_iter().for_each(|seq| self.steps.detach(seq));
             let advanced = self.drive(StepLoop::advance);
             self.worker.timing.is_continuous &= advanced;
+            if advanced && self.worker.now() >= next_notice {
+                self.worker.control.stepped();
+                next_notice = self.worker.now() + STEP_NOTICE_INTERVAL;
+            }
             self.publish();
             if !self.advance_images(advanced) && !advanced && !self.stopped {
                 self.idle();

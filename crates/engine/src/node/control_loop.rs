@@ -20,11 +20,9 @@ use distkv_schedule::interface::{Action, Event};
 
 use super::ClusterView;
 use super::datagrams::Datagrams;
+use super::polling::Polling;
 use crate::engine::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};
 use crate::event::OwnedEvent;
-
-/// Interval between checks for newly cached blocks. A conversation's next turn may arrive at another node at once.
-const ADVERTISE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Commands to the control loop from the node's other threads.
 pub(super) enum NodeCommand {
@@ -86,6 +84,10 @@ impl ControlPlane for NodeLink {
         if let Some(input) = failure.input() {
             self.send(NodeCommand::Input(input));
         }
+    }
+
+    fn stepped(&mut self) {
+        self.send(NodeCommand::Input(Input::Advertise));
     }
 }
 
@@ -152,7 +154,7 @@ impl ControlLoop {
     /// Runs until a `Leave` or `Vanish` command.
     fn run(mut self, mut state: State) {
         let start = state.start;
-        let (mut published, mut advertise_at) = (Duration::ZERO, Duration::ZERO);
+        let mut published = Duration::ZERO;
         let mut reached = (0, 0, false);
         while !state.left {
             self.take_commands(&mut state);
@@ -166,21 +168,22 @@ impl ControlLoop {
                 self.feed(now, &mut state, Input::LocalRow(local_stats));
                 self.feed(now, &mut state, Input::Tick);
             }
-            if now >= advertise_at {
+            if state.polling.is_due(now) {
                 self.feed(now, &mut state, Input::Advertise);
-                advertise_at = now + ADVERTISE_INTERVAL;
             }
-            self.report_memory(now, &mut state);
             // A start and an unload wait for these changes.
             let milestones =
                 (self.controller.ledger().len(), self.controller.instances_met(), self.controller.is_drained());
-            if std::mem::replace(&mut reached, milestones) != milestones || now >= published {
+            let publishes = std::mem::replace(&mut reached, milestones) != milestones || now >= published;
+            if publishes || !state.polling.rests(now) {
+                self.report_memory(now, &mut state);
+            }
+            if publishes {
                 self.view.publish(now, &self.controller);
                 published = now + Duration::from_millis(50);
             }
             let until = self.controller.deadline().unwrap_or(now).max(now) - now;
-            let longest = if self.controller.members() > 0 { advertise_at - now } else { Duration::from_millis(100) };
-            if let Err(error) = self.transport.wait(until.min(longest)) {
+            if let Err(error) = self.transport.wait(until.min(state.polling.pause(now, self.controller.members()))) {
                 tracing::error!(%error, "the control transport failed; this node is disconnected from the cluster");
                 break;
             }
@@ -192,6 +195,7 @@ impl ControlLoop {
         // An instance's last commands, such as its repayments, precede the node's command that ends it.
         while let Some(command) = self.next_command(state) {
             let now = state.start.elapsed();
+            state.polling.note_activity(now);
             match command {
                 NodeCommand::Engine(action) => with_control_input(action, |input| self.feed(now, state, input)),
                 NodeCommand::Input(input) => self.feed(now, state, input),
@@ -239,6 +243,7 @@ impl ControlLoop {
         }
         for event in events.drain(..) {
             let now = state.start.elapsed();
+            state.polling.note_activity(now);
             match event {
                 OwnedEvent::Connected(peer) => {
                     if let Some(address) = state.dialing.remove(&peer.0) {
@@ -387,6 +392,7 @@ struct State {
     events: Vec<OwnedEvent>,
     /// A node command that waits for the instance's commands.
     next_of_node: Option<NodeCommand>,
+    polling: Polling,
     slack: LatestSlack,
     lent: u32,
     left: bool,
@@ -400,6 +406,7 @@ impl State {
             dialing: BTreeMap::new(),
             events: Vec::new(),
             next_of_node: None,
+            polling: Polling::default(),
             slack: LatestSlack::default(),
             lent: 0,
             left: false,

@@ -28,6 +28,7 @@ mod model_parts;
 mod neighbors;
 pub mod numa;
 pub mod parallel;
+mod polling;
 pub mod rank;
 mod running;
 mod sockets;

@@ -75,7 +75,7 @@ pub fn generate(
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),
-        prompt: prompt.to_vec(),
+        prompt: prompt.to_vec().into(),
         sampling: SamplingParams { temperature: 0.0, logit_bias, logprobs, ..SamplingParams::default() },
         max_tokens,
         stop_tokens: Vec::new(),

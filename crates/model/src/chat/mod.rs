@@ -207,13 +207,16 @@ impl ChatTemplate {
             Some(_) => environment.get_template(TOOL_USE).or_else(|_| environment.get_template(DEFAULT)),
             None => environment.get_template(DEFAULT),
         };
-        let mut context = self.shared.special.clone();
-        context.insert("documents".into(), Value::Null);
-        context.extend(variables.iter().map(|(name, value)| (name.clone(), value.clone())));
-        context.insert("messages".into(), Value::Array(messages.to_vec()));
-        context.insert("tools".into(), tools.map_or(Value::Null, |tools| Value::Array(tools.to_vec())));
-        context.insert("add_generation_prompt".into(), Value::Bool(add_generation_prompt));
-        template.map_err(error)?.render(Jinja::from_serialize(&context)).map_err(error)
+        let named =
+            self.shared.special.iter().chain(variables).map(|(name, value)| (&**name, Jinja::from_serialize(value)));
+        let given = [
+            ("messages", Jinja::from_serialize(messages)),
+            ("tools", Jinja::from_serialize(tools)),
+            ("add_generation_prompt", add_generation_prompt.into()),
+        ];
+        // A later variable replaces an earlier one of the same name.
+        let context = Jinja::from_iter([("documents", Jinja::from(()))].into_iter().chain(named).chain(given));
+        template.map_err(error)?.render(context).map_err(error)
     }
 }
 

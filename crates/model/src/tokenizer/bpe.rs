@@ -1,42 +1,46 @@
-//! Parts of the BPE tokenizers that are not read from a `tokenizer.json`.
+//! Parts of the [definitions](super::definition) of BPE tokenizers that are not read from a `tokenizer.json`.
 
-use tokenizers::decoders::byte_level::ByteLevel;
-use tokenizers::models::bpe::{BPE, Vocab};
-use tokenizers::pre_tokenizers::PreTokenizerWrapper;
-use tokenizers::pre_tokenizers::sequence::Sequence;
-use tokenizers::pre_tokenizers::split::{Split, SplitPattern};
-use tokenizers::{SplitDelimiterBehavior, Tokenizer as Inner};
+use std::collections::HashMap;
 
-use crate::error::{ModelError, Result};
+use serde_json::{Map, Value, json};
 
 /// Sanity limit on the tokens of [`merges_by_score`], whose time is quadratic in their length.
 pub(super) const MAX_TOKEN_BYTES: usize = 1024;
 
-pub(super) fn vocab(tokens: &[&str]) -> Vocab {
-    tokens.iter().enumerate().map(|(id, text)| ((*text).to_owned(), id as u32)).collect()
+pub(super) type Vocab<'a> = HashMap<&'a str, u32>;
+/// Highest priority first.
+pub(super) type Merges<'a> = Vec<[&'a str; 2]>;
+
+/// A token that is listed twice gets its last id.
+pub(super) fn vocab<'a>(tokens: &[&'a str]) -> Vocab<'a> {
+    tokens.iter().copied().zip(0..).collect()
 }
 
-/// A byte-level tokenizer. Each of `patterns` splits the pieces that the previous one produced.
-pub(super) fn byte_level(model: BPE, patterns: &[&str]) -> Result<Inner> {
-    let mut steps: Vec<PreTokenizerWrapper> = Vec::new();
-    for pattern in patterns {
-        let split = Split::new(SplitPattern::Regex((*pattern).to_owned()), SplitDelimiterBehavior::Isolated, false);
-        steps.push(split.map_err(|e| ModelError::Tokenizer(format!("cannot build the pre-tokenizer: {e}")))?.into());
-    }
-    steps.push(ByteLevel::new(false, false, false).into());
-    let mut inner = Inner::new(model);
-    inner.with_pre_tokenizer(Some(Sequence::new(steps)));
-    inner.with_decoder(Some(ByteLevel::new(false, false, false)));
-    Ok(inner)
+/// Adds the vocabulary and the merges to the `model` of `fields`.
+pub(super) fn define(mut fields: Value, tokens: &[&str], merges: &Merges<'_>) -> Value {
+    let vocab: Map<_, _> = tokens.iter().enumerate().map(|(id, token)| ((*token).into(), id.into())).collect();
+    (fields["version"], fields["model"]["type"]) = ("2.0".into(), "BPE".into());
+    (fields["model"]["vocab"], fields["model"]["merges"]) = (vocab.into(), json!(merges));
+    fields
+}
+
+/// The `fields` of a byte-level tokenizer. Each of `patterns` splits the pieces that the previous one produced.
+pub(super) fn byte_level(patterns: &[&str], ignore_merges: bool) -> Value {
+    let split = |pattern| json!({"type": "Split", "pattern": {"Regex": {"pattern": pattern, "syntax": "fancy_regex"}}});
+    json!({
+        "pre_tokenizer": {"type": "Sequence", "pretokenizers": Vec::from_iter(patterns.iter().map(split))},
+        "decoder": {"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false},
+        "model": {"byte_level": true, "ignore_merges": ignore_merges}
+    })
 }
 
 /// SentencePiece and tiktoken merge the adjacent pair whose result has the best score, so this lists every pair that
 /// forms a token, ordered by that token's score. No merge produces a token without a score.
-pub(super) fn merges_by_score(
-    tokens: &[&str],
-    vocab: &Vocab,
+pub(super) fn merges_by_score<'a>(
+    tokens: &[&'a str],
+    vocab: &Vocab<'_>,
     score: impl Fn(usize) -> Option<f64>,
-) -> Vec<(String, String)> {
+) -> Merges<'a> {
     let mut joins: Vec<(f64, (usize, u32, u32))> = Vec::new();
     for (id, token) in tokens.iter().enumerate() {
         let Some(score) = score(id) else { continue };
@@ -48,6 +52,5 @@ pub(super) fn merges_by_score(
         }
     }
     joins.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-    let text = |id: u32| tokens[id as usize].to_owned();
-    joins.into_iter().map(|(_, (_, left, right))| (text(left), text(right))).collect()
+    joins.into_iter().map(|(_, (_, left, right))| [left, right].map(|id| tokens[id as usize])).collect()
 }

@@ -1,12 +1,14 @@
-//! Encodes a text piece by piece. The `tokenizers` crate needs about 100 bytes of memory per byte of its input, so it
-//! gets only [pieces](super::pieces), and only a few at a time.
+//! Encodes a text in [pieces](super::pieces). They are the unit of caching and of parallel work, and they bound the memory
+//! that the `tokenizers` crate takes.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use distkv_kv::name::Salt;
-use tokenizers::Tokenizer as Inner;
+use tokenizers::{EncodeOptions, Tokenizer as Inner};
 
 use super::cache::PieceCache;
+use super::definition::Definition;
 use super::gate::Gate;
 use super::pieces::{Lengths, Piece, Splitter};
 use crate::error::{ModelError, Result};
@@ -19,19 +21,59 @@ const MAX_PIECE: usize = 1 << 20;
 const MAX_PIECE_PER_TOKEN: usize = 8;
 /// Most other pieces that are encoded at once.
 const MAX_THREADS: usize = 16;
+/// The least text for which a further thread is started; it takes about a millisecond.
+const BYTES_PER_THREAD: usize = 64 << 10;
+/// The most text whose pieces are encoded together.
+const ROUND_BYTES: usize = 4 << 20;
 /// Holds 7 to 14 million tokens.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Why a text is tokenized, which sets its limits. `context` is the model's context length in tokens.
+/// Why a text is tokenized, which sets its limits. `context` is the model's context length in tokens. Pieces are cached
+/// under `salt`, so that, as with the prefix cache, timing tells nothing to clients with another salt.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
     /// The text is not from a client, so it has no limits.
     Local,
     /// A client wants the tokens or their number, however many there are.
-    Count { context: usize },
-    /// A prompt. Tokenizing stops at twice the context length, so that an error usually has the exact length. Pieces
-    /// are cached under `salt`, so that, as with the prefix cache, timing tells nothing to clients with another salt.
+    Count { context: usize, salt: Salt },
+    /// A prompt. Tokenizing stops at twice the context length, so that an error usually has the exact length.
     Prompt { context: usize, salt: Salt },
+}
+
+/// A tokenizer of the `tokenizers` crate, and the splitter for its texts.
+pub(super) struct Pipeline {
+    pub inner: Inner,
+    pub splitter: Splitter,
+    options: EncodeOptions,
+    /// The length of every piece that has been encoded.
+    #[cfg(test)]
+    pub encoded: Mutex<Vec<usize>>,
+}
+
+impl Pipeline {
+    /// If it `escapes`, the strings of special tokens are plain text.
+    pub fn new(definition: &Definition, escapes: bool) -> tokenizers::Result<Self> {
+        let inner = definition.build()?;
+        Ok(Self {
+            splitter: Splitter::new(&inner, &definition.fields, escapes)?,
+            inner,
+            options: EncodeOptions::no_specials().with_encode_special_tokens(escapes),
+            #[cfg(test)]
+            encoded: Mutex::default(),
+        })
+    }
+
+    pub fn encode<T: FromIterator<u32>>(&self, piece: Piece<'_>) -> Result<T> {
+        #[cfg(test)]
+        self.encoded.lock().unwrap().push(piece.text.len());
+        let encode = |text: &str| {
+            let mut tokens = Vec::with_capacity(text.len() / 2);
+            let encoded = self.inner.encode_into(text, &self.options, &mut tokens);
+            encoded.map(|()| tokens).map_err(|error| ModelError::Tokenizer(error.to_string()))
+        };
+        let skipped = if piece.context == 0 { 0 } else { encode(&piece.text[..piece.context])?.len() };
+        Ok(encode(piece.text)?.get(skipped..).unwrap_or_default().iter().map(|token| token.id()).collect())
+    }
 }
 
 /// The state that all threads share.
@@ -42,78 +84,107 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub fn new() -> Self {
-        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
-        Self { cache: Mutex::new(PieceCache::new(CACHE_BYTES)), small: Gate::new(threads), large: Gate::new(1) }
+    pub fn new(cores: usize) -> Self {
+        let cache = Mutex::new(PieceCache::new(CACHE_BYTES));
+        Self { cache, small: Gate::new(cores.min(MAX_THREADS)), large: Gate::new(1) }
     }
 
     pub fn cache_bytes(&self) -> usize {
         self.cache().bytes()
     }
 
-    /// Encodes `text` without BOS and EOS. `splitter` must belong to `inner`.
-    pub fn encode(&self, inner: &Inner, splitter: &Splitter, text: &str, purpose: Purpose) -> Result<Vec<u32>> {
+    /// Encodes `text` without BOS and EOS.
+    pub fn encode(&self, pipeline: &Pipeline, text: &str, purpose: Purpose) -> Result<Vec<u32>> {
         if text.len() < LENGTHS.before_token {
-            return encode_piece(inner, Piece { text, context: 0, end: text.len() });
+            return pipeline.encode(Piece { text, context: 0, end: text.len() });
         }
-        let mut ids = Vec::new();
-        for piece in splitter.pieces(text, LENGTHS) {
+        let (context, salt, most_tokens) = match purpose {
+            Purpose::Local => (usize::MAX, None, usize::MAX),
+            Purpose::Count { context, salt } => (context, Some(salt), usize::MAX),
+            Purpose::Prompt { context, salt } => (context, Some(salt), context.saturating_mul(2)),
+        };
+        let limit = MAX_PIECE.max(context.saturating_mul(MAX_PIECE_PER_TOKEN));
+        let (mut ids, mut pieces) = (Vec::new(), pipeline.splitter.pieces(text, LENGTHS).peekable());
+        while let Some(first) = pieces.next() {
             // Extrapolates from the text before the piece, followed by `tokens` tokens for `bytes` bytes.
-            let start = piece.end + piece.context - piece.text.len();
+            let start = first.end + first.context - first.text.len();
             let estimate = |tokens: usize, bytes: usize| (ids.len() + tokens) * text.len() / (start + bytes);
-            match purpose {
-                Purpose::Prompt { context, .. } if ids.len() > context.saturating_mul(2) => {
-                    return Err(ModelError::TooManyTokens { estimate: estimate(0, 0), context });
-                }
-                Purpose::Prompt { context, .. } | Purpose::Count { context }
-                    if piece.text.len() > max_piece(context) =>
-                {
-                    let sample = piece.text.char_indices().nth(LENGTHS.within_text).map_or(0, |(at, _)| at);
-                    let tokens = self.uncached(inner, Piece { text: &piece.text[..sample], ..piece })?.len();
-                    let estimate = estimate(tokens * piece.text.len() / sample, piece.text.len());
-                    return Err(match purpose {
-                        Purpose::Prompt { .. } if estimate >= context => {
-                            ModelError::TooManyTokens { estimate, context }
-                        }
-                        _ => ModelError::UnbrokenText { bytes: piece.text.len(), limit: max_piece(context) },
-                    });
-                }
-                Purpose::Prompt { salt, .. } => ids.extend_from_slice(&self.cached(inner, piece, salt)?),
-                Purpose::Count { .. } | Purpose::Local => ids.extend(self.uncached(inner, piece)?),
+            if ids.len() > most_tokens {
+                return Err(ModelError::TooManyTokens { estimate: estimate(0, 0), context });
+            }
+            if first.text.len() > limit {
+                let sample = first.text.char_indices().nth(LENGTHS.within_text).map_or(0, |(at, _)| at);
+                let tokens = self.in_turn(pipeline, Piece { text: &first.text[..sample], ..first })?.len();
+                let estimate = estimate(tokens * first.text.len() / sample, first.text.len());
+                return Err(match purpose {
+                    Purpose::Prompt { .. } if estimate >= context => ModelError::TooManyTokens { estimate, context },
+                    _ => ModelError::UnbrokenText { bytes: first.text.len(), limit },
+                });
+            }
+            // A token has at least one byte, so only a round's first piece can cross the limit on tokens.
+            let end = start + ROUND_BYTES.min(most_tokens - ids.len());
+            let rest = std::iter::from_fn(|| pieces.next_if(|piece| piece.end <= end && piece.text.len() <= limit));
+            let round = Vec::from_iter(std::iter::once(first).chain(rest));
+            self.append(pipeline, &round, salt, &mut ids)?;
+        }
+        Ok(ids)
+    }
+
+    /// Appends the tokens of `pieces` to `ids`. The cache is used only with a `salt`.
+    fn append(&self, pipeline: &Pipeline, pieces: &[Piece<'_>], salt: Option<Salt>, ids: &mut Vec<u32>) -> Result<()> {
+        let key = |piece: &Piece<'_>, salt: Salt| {
+            let variant = [u8::from(pipeline.options.encode_special_tokens), piece.context as u8];
+            // The text comes first, so that BLAKE3 hashes its chunks of 1 KiB side by side.
+            blake3::Hasher::new().update(piece.text.as_bytes()).update(&salt.0).update(&variant).finalize()
+        };
+        let keys = Vec::from_iter(pieces.iter().map(|piece| salt.map(|salt| key(piece, salt))));
+        let cached = Vec::from_iter(keys.iter().map(|key| key.and_then(|key| self.cache().get(key))));
+        let missing = pieces.iter().zip(&cached).filter(|(_, tokens)| tokens.is_none()).map(|(piece, _)| *piece);
+        let mut encoded = self.in_parallel(pipeline, &Vec::from_iter(missing));
+        for (key, cached) in keys.into_iter().zip(cached) {
+            if let Some(tokens) = cached {
+                ids.extend_from_slice(&tokens);
+                continue;
+            }
+            let tokens = encoded.next().expect("each missing piece is encoded")?;
+            ids.extend_from_slice(&tokens);
+            if let Some(key) = key {
+                self.cache().insert(key, tokens);
             }
         }
-        Ok(ids)
+        Ok(())
     }
 
-    fn cached(&self, inner: &Inner, piece: Piece<'_>, salt: Salt) -> Result<Arc<[u32]>> {
-        let variant = [u8::from(inner.get_encode_special_tokens()), piece.context as u8];
-        let key = blake3::Hasher::new().update(&salt.0).update(&variant).update(piece.text.as_bytes()).finalize();
-        if let Some(ids) = self.cache().get(key) {
-            return Ok(ids);
-        }
-        let ids: Arc<[u32]> = self.uncached(inner, piece)?.into();
-        self.cache().insert(key, ids.clone());
-        Ok(ids)
+    /// Encodes `pieces` on this thread, and on further ones for the cores that no other text is using.
+    fn in_parallel(
+        &self,
+        pipeline: &Pipeline,
+        pieces: &[Piece<'_>],
+    ) -> impl Iterator<Item = Result<Arc<[u32]>>> + use<> {
+        let (results, next) = (Vec::from_iter(pieces.iter().map(|_| OnceLock::new())), AtomicUsize::new(0));
+        let work = || {
+            let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+            for index in taken.take_while(|index| *index < pieces.len()) {
+                results[index].get_or_init(|| self.in_turn(pipeline, pieces[index]));
+            }
+        };
+        let bytes: usize = pieces.iter().map(|piece| piece.text.len()).sum();
+        std::thread::scope(|scope| {
+            for _ in 1..(bytes / BYTES_PER_THREAD).min(pieces.len()).min(self.small.free()) {
+                // The other threads take the pieces of one that cannot start.
+                _ = std::thread::Builder::new().name("tokenizer".into()).spawn_scoped(scope, work);
+            }
+            work();
+        });
+        results.into_iter().filter_map(OnceLock::into_inner)
     }
 
-    fn uncached(&self, inner: &Inner, piece: Piece<'_>) -> Result<Vec<u32>> {
+    fn in_turn(&self, pipeline: &Pipeline, piece: Piece<'_>) -> Result<Arc<[u32]>> {
         let _permit = if piece.text.len() > LARGE_PIECE { self.large.enter() } else { self.small.enter() };
-        encode_piece(inner, piece)
+        pipeline.encode(piece)
     }
 
     fn cache(&self) -> MutexGuard<'_, PieceCache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn max_piece(context: usize) -> usize {
-    MAX_PIECE.max(context.saturating_mul(MAX_PIECE_PER_TOKEN))
-}
-
-pub(super) fn encode_piece(inner: &Inner, piece: Piece<'_>) -> Result<Vec<u32>> {
-    #[cfg(test)]
-    super::piece_tests::ENCODED.with_borrow_mut(|lengths| lengths.push(piece.text.len()));
-    let encode = |text| inner.encode_fast(text, false).map_err(|e| ModelError::Tokenizer(e.to_string()));
-    let skipped = if piece.context == 0 { 0 } else { encode(&piece.text[..piece.context])?.len() };
-    Ok(encode(piece.text)?.get_ids().iter().skip(skipped).copied().collect())
 }

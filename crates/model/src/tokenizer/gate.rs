@@ -16,6 +16,12 @@ impl Gate {
         Self { permits: permits as u64, counts: Mutex::default(), left: Condvar::new() }
     }
 
+    /// The number of threads that could enter without waiting.
+    pub fn free(&self) -> usize {
+        let (requested, released) = *self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        (released + self.permits).saturating_sub(requested) as usize
+    }
+
     pub fn enter(&self) -> Permit<'_> {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let ticket = counts.0;
@@ -27,8 +33,12 @@ impl Gate {
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner).1 += 1;
-        self.0.left.notify_all();
+        let mut counts = self.0.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.1 += 1;
+        // Notifying takes a system call even if nobody waits.
+        if counts.0 >= counts.1 + self.0.permits {
+            self.0.left.notify_all();
+        }
     }
 }
 

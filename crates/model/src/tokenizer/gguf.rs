@@ -1,16 +1,10 @@
 //! Builds a tokenizer from GGUF metadata: byte-level BPE ("gpt2") with the pre-tokenizer named by `tokenizer.ggml.pre`,
 //! or SentencePiece BPE ("llama", "gemma4").
 
-use tokenizers::decoders::DecoderWrapper;
-use tokenizers::decoders::byte_fallback::ByteFallback;
-use tokenizers::decoders::fuse::Fuse;
-use tokenizers::decoders::sequence::Sequence as Decoders;
-use tokenizers::decoders::strip::Strip;
-use tokenizers::models::bpe::{BPE, BpeBuilder};
-use tokenizers::normalizers::{NormalizerWrapper, Prepend, Replace, Sequence as Normalizers};
-use tokenizers::{AddedToken, Tokenizer as Inner};
+use serde_json::{Value, json};
 
-use super::bpe;
+use super::bpe::{self, Merges};
+use super::definition::{Definition, added_token};
 use super::patterns::{
     DEEPSEEK_V2, DEEPSEEK_V3, DIGIT, DIGITS, FALCON_PUNCTUATION, GPT2, GPT4O, KIMI, LLAMA3, PUNCTUATION, QWEN2, QWEN35,
     TEKKEN, THREE_DIGITS,
@@ -75,7 +69,7 @@ pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
         return Err(field("tokenizer.ggml.token_type", problem));
     }
 
-    let (mut inner, add_bos) = match model.as_str() {
+    let (mut fields, add_bos) = match model.as_str() {
         Some("gpt2") => byte_level(gguf, &tokens)?,
         Some("llama" | GEMMA4) => sentence_piece(gguf, &tokens, &kinds)?,
         _ => {
@@ -85,22 +79,23 @@ pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
         }
     };
     let is_gemma4 = model.as_str() == Some(GEMMA4);
-    for (text, kind) in tokens.iter().zip(&kinds).filter(|(text, _)| !text.is_empty()) {
-        let token = |special| AddedToken::from((*text).to_owned(), special).normalized(false);
+    let added = |(text, kind): (&&str, &u64)| {
         // Gemma 4's reasoning and tool call markers are typed as user-defined, but are special tokens.
         let is_marker = is_gemma4 && (text.starts_with("<|") || text.ends_with("|>"));
         match *kind {
-            token_type::USER_DEFINED if is_marker => inner.add_special_tokens(&[token(true)]),
-            token_type::CONTROL | token_type::UNKNOWN => inner.add_special_tokens(&[token(true)]),
-            token_type::USER_DEFINED => inner.add_tokens(&[token(false)]),
-            _ => 0,
-        };
-    }
+            token_type::CONTROL | token_type::UNKNOWN => Some(added_token(text, true)),
+            token_type::USER_DEFINED => Some(added_token(text, is_marker)),
+            _ => None,
+        }
+    };
+    fields["added_tokens"] = tokens.iter().zip(&kinds).filter_map(added).collect();
     let id = |name: &str| crate::gguf::token_id(gguf, name, tokens.len());
     let (bos, eos) = (id("bos")?, id("eos")?);
     let prefix = bos.filter(|_| flag(gguf, "tokenizer.ggml.add_bos_token").unwrap_or(add_bos));
     let suffix = eos.filter(|_| flag(gguf, "tokenizer.ggml.add_eos_token").unwrap_or(false));
-    Tokenizer::new(gguf.file, inner, prefix, suffix, bos, eos).map(Some)
+    let (tokenizer, affixes) =
+        (Tokenizer::new(gguf.file, Definition::new(fields))?, [prefix, suffix].map(Vec::from_iter));
+    Ok(Some(tokenizer.with(|shared| (shared.affixes, shared.bos, shared.eos) = (affixes, bos, eos))))
 }
 
 fn array<'a>(gguf: &Gguf<'a>, name: &str) -> Result<Option<Array<'a>>> {
@@ -112,37 +107,32 @@ fn flag(gguf: &Gguf<'_>, name: &str) -> Option<bool> {
     gguf.get(name)?.as_bool()
 }
 
-fn model(gguf: &Gguf<'_>, builder: BpeBuilder) -> Result<BPE> {
-    builder.build().map_err(|e| ModelError::field(gguf.file, "tokenizer.ggml.merges", e.to_string()))
-}
-
-/// Reads the BPE merges, highest priority first.
-fn merges(gguf: &Gguf<'_>) -> Result<Vec<(String, String)>> {
+fn merges<'a>(gguf: &Gguf<'a>, tokens: &[&str]) -> Result<Merges<'a>> {
     let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.merges", problem);
     let list = array(gguf, "tokenizer.ggml.merges")?.and_then(|a| a.strings());
-    let mut merges = Vec::new();
+    let (vocab, mut merges) = (bpe::vocab(tokens), Vec::new());
     for merge in list.ok_or_else(|| error("the key is missing or not an array of strings".into()))? {
         // Tokens encode spaces as Ġ or ▁, so the first space after the first character is the separator.
         let pair = merge.char_indices().nth(1).and_then(|(from, _)| {
             let at = from + merge[from..].find(' ')?;
-            Some((merge[..at].to_owned(), merge[at + 1..].to_owned()))
+            Some([&merge[..at], &merge[at + 1..]])
         });
+        let pair = pair.filter(|pair| pair.iter().all(|token| vocab.contains_key(token)));
         merges.push(pair.ok_or_else(|| error(format!("merge {merge:?} is not a pair of tokens")))?);
     }
     Ok(merges)
 }
 
-fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Inner, bool)> {
+fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Value, bool)> {
     // A guess would split text differently than the model was trained.
     let missing = || ModelError::field(gguf.file, "tokenizer.ggml.pre", "it is missing; convert the model again");
     let name = gguf.get("tokenizer.ggml.pre").and_then(|v| v.as_str()).ok_or_else(missing)?;
     let pre = pre_tokenizer(name)
         .ok_or_else(|| ModelError::field(gguf.file, "tokenizer.ggml.pre", format!("\"{name}\" is not supported")))?;
-    let builder = BPE::builder().vocab_and_merges(bpe::vocab(tokens), merges(gguf)?).ignore_merges(pre.ignore_merges);
-    Ok((bpe::byte_level(model(gguf, builder)?, pre.splits)?, pre.add_bos))
+    Ok((bpe::define(bpe::byte_level(pre.splits, pre.ignore_merges), tokens, &merges(gguf, tokens)?), pre.add_bos))
 }
 
-fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(Inner, bool)> {
+fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(Value, bool)> {
     let unknown = crate::gguf::token_id(gguf, "unknown", tokens.len())?;
     let unknown = unknown.map(|id| tokens[id as usize]).or_else(|| {
         let at = kinds.iter().position(|kind| *kind == token_type::UNKNOWN)?;
@@ -151,36 +141,28 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(In
     if let Some(token) = tokens.iter().find(|token| token.len() > bpe::MAX_TOKEN_BYTES) {
         return Err(ModelError::field(gguf.file, TOKENS, format!("a token is too long ({} bytes)", token.len())));
     }
-    let vocab = bpe::vocab(tokens);
     let merges = match gguf.get("tokenizer.ggml.model").and_then(|model| model.as_str()) {
-        Some(GEMMA4) => merges(gguf)?,
+        Some(GEMMA4) => merges(gguf, tokens)?,
         _ => {
             let scores = scores(gguf, tokens.len())?;
             let score =
                 |id: usize| (!matches!(kinds[id], token_type::CONTROL | token_type::UNKNOWN)).then(|| scores[id]);
-            bpe::merges_by_score(tokens, &vocab, score)
+            bpe::merges_by_score(tokens, &bpe::vocab(tokens), score)
         }
     };
-    let mut builder = BPE::builder().vocab_and_merges(vocab, merges).byte_fallback(true).fuse_unk(true);
-    if let Some(unknown) = unknown {
-        builder = builder.unk_token(unknown.to_owned());
+    let replace = |old: &str, new: &str| json!({"type": "Replace", "pattern": {"String": old}, "content": new});
+    let mut normalizers = vec![replace(" ", "▁")];
+    let mut decoders = vec![replace("▁", " "), json!({"type": "ByteFallback"}), json!({"type": "Fuse"})];
+    if flag(gguf, "tokenizer.ggml.add_space_prefix").unwrap_or(true) {
+        normalizers.insert(0, json!({"type": "Prepend", "prepend": "▁"}));
+        decoders.push(json!({"type": "Strip", "content": " ", "start": 1, "stop": 0}));
     }
-    let mut inner = Inner::new(model(gguf, builder)?);
-    let prepend = flag(gguf, "tokenizer.ggml.add_space_prefix").unwrap_or(true);
-    let error = |e: tokenizers::Error| ModelError::Tokenizer(e.to_string());
-    let mut normal: Vec<NormalizerWrapper> = Vec::new();
-    if prepend {
-        normal.push(Prepend::new("▁".into()).into());
-    }
-    normal.push(Replace::new(" ", "▁").map_err(error)?.into());
-    inner.with_normalizer(Some(Normalizers::new(normal)));
-    let mut decoders: Vec<DecoderWrapper> =
-        vec![Replace::new("▁", " ").map_err(error)?.into(), ByteFallback::new().into(), Fuse::new().into()];
-    if prepend {
-        decoders.push(Strip::new(' ', 1, 0).into());
-    }
-    inner.with_decoder(Some(Decoders::new(decoders)));
-    Ok((inner, true))
+    let fields = json!({
+        "normalizer": {"type": "Sequence", "normalizers": normalizers},
+        "decoder": {"type": "Sequence", "decoders": decoders},
+        "model": {"byte_level": false, "byte_fallback": true, "fuse_unk": true, "unk_token": unknown}
+    });
+    Ok((bpe::define(fields, tokens, &merges), true))
 }
 
 fn scores(gguf: &Gguf<'_>, tokens: usize) -> Result<Vec<f64>> {

@@ -1,9 +1,10 @@
 //! The input of an encoder: one text or a pair, with the special tokens around and between them.
 
-use tokenizers::normalizers::{Lowercase, NormalizerWrapper, Sequence};
-use tokenizers::{Encoding, Token};
+use serde_json::json;
+use tokenizers::Token;
 
 use super::Tokenizer;
+use super::definition::Definition;
 use crate::error::{ModelError, Result};
 
 /// The ids that stand for the two texts while the template is read.
@@ -59,11 +60,12 @@ impl Tokenizer {
 
     /// The same tokenizer, but it first converts a text to lower case.
     pub(crate) fn lowercasing(&self) -> Result<Self> {
-        let mut inner = self.shared.inner.clone();
-        let steps = [NormalizerWrapper::from(Lowercase)].into_iter().chain(inner.get_normalizer().cloned());
-        let normalizer = Sequence::new(steps.collect());
-        inner.with_normalizer(Some(normalizer));
-        Self::new("tokenizer.json", inner, None, None, self.bos(), self.eos())
+        let definition = Definition::parse(self.shared.json.as_bytes(), |fields| {
+            let steps = [json!({"type": "Lowercase"}), fields["normalizer"].take()];
+            let steps = Vec::from_iter(steps.into_iter().filter(|step| !step.is_null()));
+            fields["normalizer"] = json!({"type": "Sequence", "normalizers": steps});
+        });
+        Ok(Self::new("tokenizer.json", definition)?.with(|shared| (shared.bos, shared.eos) = (self.bos(), self.eos())))
     }
 
     /// The ids and token types of an input, with each text as one of [`TEXTS`].
@@ -72,16 +74,14 @@ impl Tokenizer {
         if !is_pair {
             return Ok(before.iter().chain(&TEXTS[..1]).chain(after).map(|&id| (id, 0)).collect());
         }
-        let text =
-            |index: usize| Encoding::from_tokens(vec![Token::new(TEXTS[index], "a".into(), (0, 1))], index as u32);
-        let pair = self.shared.inner.post_process(text(0), Some(text(1)), true);
-        let pair = pair.map_err(|error| ModelError::Tokenizer(error.to_string()))?;
-        let (ids, types) = (pair.get_ids(), pair.get_type_ids());
-        let has_texts = TEXTS.iter().all(|text| ids.iter().filter(|id| *id == text).count() == 1);
-        if !has_texts || !types.is_sorted() || types.last() > Some(&1) {
-            let problem = "the template for pairs must have each text once, and the token types 0 and 1 in order";
-            return Err(ModelError::Tokenizer(problem.into()));
+        let pair = self.shared.plain.inner.get_post_processor().pair();
+        let texts = [(Token::from(TEXTS[0]), pair.a_type_id), (Token::from(TEXTS[1]), pair.b_type_id.unwrap_or(0))];
+        let template = [&pair.prefix, &texts[..1], &pair.infix, &texts[1..], &pair.suffix].concat();
+        if !template.is_sorted_by_key(|(_, kind)| kind) || template.iter().any(|(_, kind)| *kind > 1) {
+            return Err(ModelError::Tokenizer(
+                "the template for pairs must have the token types 0 and 1 in order".into(),
+            ));
         }
-        Ok(ids.iter().copied().zip(types.iter().copied()).collect())
+        Ok(template.into_iter().map(|(token, kind)| (token.id(), kind.into())).collect())
     }
 }

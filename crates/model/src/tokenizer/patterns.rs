@@ -34,11 +34,15 @@ pub const DEEPSEEK_V2: [&str; 6] = [
     r"[\x{800}-\x{9FA5}\x{AC00}-\x{D7FF}]+",
     DIGITS,
 ];
-/// In this order, these also split a text at every [word end](is_word_end).
+/// In this order, these also split a text at every [word end](is_word_end). The `tokenizers` crate has a fast path for
+/// this spelling, with literal line breaks.
 pub const DEEPSEEK_V3: [&str; 3] = [
     r"\p{N}{1,3}",
     "[\u{4e00}-\u{9fa5}\u{3040}-\u{309f}\u{30a0}-\u{30ff}]+",
-    r##"[!"#$%&'()*+,\-./:;<=>?@\[\\\]^_`{|}~][A-Za-z]+|[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+| ?[\p{P}\p{S}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"##,
+    concat!(
+        r##"[!"#$%&'()*+,\-./:;<=>?@\[\\\]^_`{|}~][A-Za-z]+|"##,
+        "[^\r\n\\p{L}\\p{P}\\p{S}]?[\\p{L}\\p{M}]+| ?[\\p{P}\\p{S}]+[\r\n]*|\\s*[\r\n]+|\\s+(?!\\S)|\\s+"
+    ),
 ];
 pub const PUNCTUATION: &str = r"[\p{P}\$\+<=>\^~\|]+";
 pub const FALCON_PUNCTUATION: &str = r"[\p{P}\$\+<=>\^~\|`]+";

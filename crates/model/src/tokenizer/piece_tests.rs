@@ -1,21 +1,13 @@
 //! Encoding in pieces must give the tokens of the whole text, and must bound the work.
 
-use std::cell::RefCell;
-
 use distkv_kv::name::Salt;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
-use super::encoder::encode_piece;
-use super::pieces::Lengths;
+use super::pieces::{Lengths, Piece};
 use super::*;
-
-thread_local! {
-    /// The length of every piece that this thread has given to the `tokenizers` crate.
-    pub(super) static ENCODED: RefCell<Vec<usize>> = RefCell::default();
-}
 
 /// What texts are made of: the characters that patterns, normalizers and added tokens treat specially.
 const FRAGMENTS: [&str; 52] = [
@@ -125,11 +117,12 @@ fn build(normalizer: Value, pre_tokenizer: Value, normalized: bool, mut joins: i
         vocab.entry(token).or_insert(id.into());
     }
     let special = |id: &str| json!({"SpecialToken": {"id": id, "type_id": 0}});
+    let text = |id: &str| json!({"Sequence": {"id": id, "type_id": 0}});
     let json = json!({
         "added_tokens": added_tokens(normalized), "normalizer": normalizer, "pre_tokenizer": pre_tokenizer,
         "post_processor": {
-            "type": "TemplateProcessing", "pair": [],
-            "single": [special("first"), {"Sequence": {"id": "A", "type_id": 0}}, special("last")],
+            "type": "TemplateProcessing", "pair": [text("A"), text("B")],
+            "single": [special("first"), text("A"), special("last")],
             "special_tokens": {
                 "first": {"id": "first", "ids": [7, 8], "tokens": ["a", "b"]},
                 "last": {"id": "last", "ids": [9], "tokens": ["c"]}
@@ -155,24 +148,28 @@ fn split_by(patterns: &[&str]) -> Value {
     sequence(patterns.iter().map(split).chain([byte_level_step(false, false)]).collect())
 }
 
+fn whole(pipeline: &Pipeline, text: &str) -> Vec<u32> {
+    pipeline.encode(Piece { text, context: 0, end: text.len() }).unwrap()
+}
+
 /// Checks that cutting random texts wherever possible leaves their tokens unchanged. Returns the numbers of
 /// cuts before added tokens and within text.
 fn compare(name: &str, tokenizer: &Tokenizer, texts: usize) -> (usize, usize) {
-    let Shared { inner, splitter, specials, .. } = &*tokenizer.shared;
-    let escaping = EscapingTokenizer::new(inner).unwrap();
+    let Shared { json, plain, specials, .. } = &*tokenizer.shared;
+    let escaping = EscapingTokenizer::new(json, &plain.inner).unwrap();
     let (mut rng, mut cuts) = (ChaCha8Rng::seed_from_u64(1), (0, 0));
     for round in 0..texts {
         let mut text = random_text(&mut rng, 60);
-        let (inner, splitter) = if round % 4 > 0 {
-            (inner, splitter)
+        let pipeline = if round % 4 > 0 {
+            plain
         } else {
             text = specials.replace_with_aliases(&(specials.escaper(&[]).mark(&text) + &text));
-            (&escaping.inner, &escaping.splitter)
+            &escaping.pipeline
         };
         let lengths = Lengths { before_token: rng.random_range(1..4), within_text: rng.random_range(0..3) };
-        let pieces: Vec<_> = splitter.pieces(&text, lengths).collect();
-        let ids: Vec<u32> = pieces.iter().flat_map(|piece| encode_piece(inner, *piece).unwrap()).collect();
-        assert_eq!(ids, inner.encode_fast(&*text, false).unwrap().get_ids(), "{name}: {pieces:?}");
+        let pieces: Vec<_> = pipeline.splitter.pieces(&text, lengths).collect();
+        let ids: Vec<u32> = pieces.iter().flat_map(|piece| pipeline.encode::<Vec<_>>(*piece).unwrap()).collect();
+        assert_eq!(ids, whole(pipeline, &text), "{name}: {pieces:?}");
         let within = pieces.iter().filter(|piece| piece.context > 0).count();
         cuts = (cuts.0 + pieces.len() - 1 - within, cuts.1 + within);
     }
@@ -236,9 +233,10 @@ fn plain() -> Tokenizer {
 }
 
 /// Returns the result, and the total and the largest length of the pieces that were encoded.
-fn measure<T>(work: impl FnOnce() -> T) -> (T, usize, usize) {
-    ENCODED.take();
-    let (result, lengths) = (work(), ENCODED.take());
+fn measure(tokenizer: &Tokenizer, purpose: Purpose, text: &str) -> (Result<Vec<u32>>, usize, usize) {
+    let take = || std::mem::take(&mut *tokenizer.shared.plain.encoded.lock().unwrap());
+    take();
+    let (result, lengths) = (tokenizer.encode_for(purpose, text, false), take());
     (result, lengths.iter().sum(), lengths.into_iter().max().unwrap_or(0))
 }
 
@@ -249,14 +247,33 @@ fn a_turn_encodes_only_what_is_new_and_only_with_the_same_salt() {
     let mut text = random_text(&mut rng, 10_000) + &"the ".repeat(10_000);
     for turn in 0..4 {
         text += &format!("<s>{}</s>", random_text(&mut rng, 100));
-        let (ids, encoded, _) = measure(|| tokenizer.encode_for(prompt(Salt::NONE), &text, true).unwrap());
-        assert_eq!(ids, tokenizer.shared.inner.encode_fast(&*text, true).unwrap().get_ids());
+        let (ids, encoded, _) = measure(&tokenizer, prompt(Salt::NONE), &text);
+        assert_eq!(ids.unwrap(), whole(&tokenizer.shared.plain, &text));
         assert!(if turn == 0 { encoded > text.len() / 2 } else { encoded < 5000 }, "turn {turn}: {encoded} bytes");
     }
-    let encoded = |tokenizer: &Tokenizer, purpose| measure(|| tokenizer.encode_for(purpose, &text, true).unwrap()).1;
-    assert_eq!(encoded(&tokenizer, prompt(Salt::NONE)), 0);
-    assert_eq!(encoded(&tokenizer, prompt(Salt::NONE.with(b"other"))), encoded(&plain(), prompt(Salt::NONE)));
-    assert!(encoded(&tokenizer, Purpose::Count { context: 10 }) >= text.len());
+    let (count, other) = (|salt| Purpose::Count { context: 10, salt }, Salt::NONE.with(b"other"));
+    let encoded = |purpose| measure(&tokenizer, purpose, &text).1;
+    let all = measure(&plain(), prompt(Salt::NONE), &text).1;
+    assert_eq!([prompt(Salt::NONE), count(Salt::NONE), count(other), prompt(other)].map(encoded), [0, 0, all, 0]);
+    assert_eq!(encoded(prompt(other.with(b"third"))), all);
+}
+
+#[test]
+fn threads_encode_the_missing_pieces_of_a_long_text_in_order() {
+    let tokenizer = plain().with(|shared| shared.encoder = Encoder::new(4));
+    let (mut rng, purpose) = (ChaCha8Rng::seed_from_u64(3), Purpose::Count { context: 10, salt: Salt::NONE });
+    let parts = Vec::from_iter((0..6).map(|_| "<s>".to_owned() + &random_text(&mut rng, 40_000)));
+    for text in [[1, 3].map(|at| &*parts[at]).concat(), parts.concat()] {
+        assert_eq!(tokenizer.encode_for(purpose, &text, false).unwrap(), whole(&tokenizer.shared.plain, &text));
+    }
+}
+
+#[test]
+fn a_pattern_keeps_its_limit_on_digits() {
+    for (count, expected) in [("{1,2}", "23|42|34"), ("{1,3}", "234|234"), ("+", "234234")] {
+        let pattern = patterns::LLAMA3.replace("{1,3}", count);
+        assert_eq!(tests::words(&build(Value::Null, split_by(&[&pattern]), false, || false), "234234"), expected);
+    }
 }
 
 #[test]
@@ -274,10 +291,11 @@ fn a_long_text_is_refused_early_or_counted_in_small_pieces() {
     for unit in ["the 中 ", "中文。", "{\"a\":1},", "QUJD0+/"] {
         let text = unit.repeat(100_000 / unit.len());
         let (ids, _, largest) =
-            measure(|| tokenizer.encode_for(Purpose::Count { context: 100 }, &text, false).unwrap());
+            measure(&tokenizer, Purpose::Count { context: 100, salt: Salt::NONE.with(b"count") }, &text);
+        let ids = ids.unwrap();
         assert!(largest < 4200, "{unit}: a piece of {largest} bytes");
         let prompt = Purpose::Prompt { context: 100, salt: Salt::NONE };
-        let (refused, encoded, _) = measure(|| tokenizer.encode_for(prompt, &text, false));
+        let (refused, encoded, _) = measure(&tokenizer, prompt, &text);
         let Err(ModelError::TooManyTokens { estimate, .. }) = refused else { panic!("{unit} was not refused") };
         assert!(encoded < 4200 && estimate.abs_diff(ids.len()) < ids.len() / 100, "{unit}: {encoded}, {estimate}");
     }

@@ -12,11 +12,12 @@ use std::collections::HashSet;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value;
-use tokenizers::{AddedToken, ModelWrapper, NormalizedString, Normalizer, Tokenizer as Inner};
+use tokenizers::Tokenizer as Inner;
+use tokenizers::pipeline::Normalize;
+use tokenizers::vocab::AddedToken;
 
 use super::special::ALIAS_DELIMITER;
-use super::{char_of, patterns};
-use crate::error::{ModelError, Result};
+use super::{char_of, definition, patterns};
 
 /// The lengths in bytes from which a piece ends at the next cut of each kind.
 #[derive(Clone, Copy, Debug)]
@@ -68,34 +69,30 @@ pub(super) struct Splitter {
 }
 
 impl Splitter {
-    pub fn new(inner: &Inner) -> Result<Self> {
-        let error = |e: &dyn std::fmt::Display| ModelError::Tokenizer(format!("cannot inspect the tokenizer: {e}"));
-        let (normalized, plain): (Vec<AddedToken>, Vec<AddedToken>) =
-            inner.get_added_tokens_decoder().into_values().partition(|token| token.normalized);
+    /// `fields` define `inner`. If it `escapes`, special tokens are plain text.
+    pub fn new(inner: &Inner, fields: &Value, escapes: bool) -> tokenizers::Result<Self> {
+        let added = inner.get_added_vocabulary().get_added_tokens_decoder().map(|(_, token)| token);
+        let (normalized, plain): (Vec<AddedToken>, Vec<AddedToken>) = added.partition(|token| token.normalized);
         // A token that starts with whitespace or a word character would affect how the token before it matches.
         let cuts_before = |token: &AddedToken| {
-            let is_escaped = token.special && inner.get_encode_special_tokens();
+            let is_escaped = token.special && escapes;
             token.content.starts_with(['<', '[', ALIAS_DELIMITER]) && !(token.lstrip || token.single_word || is_escaped)
         };
         let mut in_normalized_tokens = HashSet::new();
-        for token in normalized {
-            let mut content = NormalizedString::from(token.content);
-            inner.get_normalizer().map_or(Ok(()), |n| n.normalize(&mut content)).map_err(|e| error(&e))?;
-            in_normalized_tokens.extend(content.get().chars());
+        for AddedToken { mut content, .. } in normalized {
+            for normalizer in inner.get_normalizers() {
+                content = normalizer.normalize(&content)?.into_owned();
+            }
+            in_normalized_tokens.extend(content.chars());
         }
-        let normalizer = serde_json::to_value(inner.get_normalizer()).map_err(|e| error(&e))?;
-        let pre_tokenizer = serde_json::to_value(inner.get_pre_tokenizer()).map_err(|e| error(&e))?;
-        let (normalizers, pre_tokenizers) = (steps(&normalizer, "normalizers"), steps(&pre_tokenizer, "pretokenizers"));
+        let normalizers = steps(&fields["normalizer"], "normalizers");
         let contents = plain.iter().map(|token| &token.content);
         Ok(Self {
-            added: AhoCorasick::builder()
-                .match_kind(MatchKind::LeftmostLongest)
-                .build(contents)
-                .map_err(|e| error(&e))?,
+            added: AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(contents)?,
             cuts_before: plain.iter().map(cuts_before).collect(),
             only_after_ascii: !in_normalized_tokens.is_empty() && normalizers.iter().any(|step| step["type"] == "NFC"),
             in_normalized_tokens,
-            rule: Rule::new(inner, &normalizers, &pre_tokenizers),
+            rule: Rule::new(fields, &normalizers),
         })
     }
 
@@ -139,42 +136,48 @@ impl Splitter {
 }
 
 impl Rule {
-    fn new(inner: &Inner, normalizers: &[&Value], pre_tokenizers: &[&Value]) -> Self {
-        let symbols = match pre_tokenizers {
-            [splits @ .., last] if last["type"] == "ByteLevel" => {
-                let is_words = |step: &&Value| splits_by(step, &patterns::WORDS);
-                let is_known =
-                    |step: &&Value| is_words(step) || splits_by(step, &patterns::RUNS) || step["type"] == "Digits";
-                let is_deepseek = splits.len() == patterns::DEEPSEEK_V3.len()
-                    && splits.iter().zip(patterns::DEEPSEEK_V3).all(|(step, pattern)| splits_by(step, &[pattern]));
-                if is_deepseek || splits.iter().any(is_words) || last["use_regex"] == true {
-                    let known = (is_deepseek || splits.iter().all(is_known))
-                        && normalizers.iter().all(|step| step["type"] == "NFC");
-                    return if known { Self::Words } else { Self::Never };
-                }
-                (splits.is_empty() && normalizers.is_empty()).then_some(Symbols::Bytes)
+    fn new(fields: &Value, normalizers: &[&Value]) -> Self {
+        let (model, splits) = (&fields["model"], steps(&fields["pre_tokenizer"], "pretokenizers"));
+        let piece_normalizer = Some(&fields["piece_normalizer"]).filter(|step| !step.is_null());
+        let symbols = if model["byte_level"] == true {
+            let is_words = |step: &&Value| splits_by(step, &patterns::WORDS);
+            let is_known =
+                |step: &&Value| is_words(step) || splits_by(step, &patterns::RUNS) || step["type"] == "Digits";
+            let is_deepseek = splits.len() == patterns::DEEPSEEK_V3.len()
+                && splits.iter().zip(patterns::DEEPSEEK_V3).all(|(step, pattern)| splits_by(step, &[pattern]));
+            if piece_normalizer.is_some_and(|step| step["type"] != "PrefixSpace") {
+                return Self::Never;
             }
-            _ => {
-                let replaces_spaces = |step: &&Value| {
-                    step["type"] == "Replace" && step["pattern"]["String"] == " " && step["content"] == "▁"
-                        || step["type"] == "Metaspace" && step["replacement"] == "▁"
-                };
-                let is_known = |step: &&Value| {
-                    replaces_spaces(step)
-                        || step["type"] == "Prepend"
-                        || step["type"] == "Split" && step["pattern"]["String"] == " " && step["invert"] == false
-                };
-                let all = || normalizers.iter().chain(pre_tokenizers);
-                (all().any(replaces_spaces) && all().all(is_known)).then_some(Symbols::Characters)
+            if is_deepseek || splits.iter().any(is_words) {
+                let known = (is_deepseek || splits.iter().all(is_known))
+                    && normalizers.iter().all(|step| step["type"] == "NFC");
+                return if known { Self::Words } else { Self::Never };
             }
+            (splits.is_empty() && normalizers.is_empty()).then_some(Symbols::Bytes)
+        } else {
+            let replaces_spaces = |step: &&Value| {
+                step["type"] == "Replace" && step["pattern"]["String"] == " " && step["content"] == "▁"
+                    || step["type"] == "Metaspace"
+                        && step["replacement"] == "▁"
+                        && step["whitespace_match"] == "only_space"
+            };
+            let is_known = |step: &&Value| {
+                let delimiter = &step["pattern"]["String"];
+                let splits_words = delimiter == " " || delimiter == "▁" && step["behavior"] == "MergedWithNext";
+                replaces_spaces(step)
+                    || step["type"] == "Prepend"
+                    || step["type"] == "Split" && splits_words && step["invert"] != true
+            };
+            let all = || normalizers.iter().chain(&piece_normalizer).chain(&splits);
+            (all().any(replaces_spaces) && all().all(is_known)).then_some(Symbols::Characters)
         };
-        let (Some(symbols), ModelWrapper::BPE(bpe)) = (symbols, inner.get_model()) else { return Self::Never };
-        let affixes = [&bpe.continuing_subword_prefix, &bpe.end_of_word_suffix];
-        if bpe.ignore_merges || affixes.into_iter().flatten().any(|affix| !affix.is_empty()) {
-            return Self::Never;
-        }
+        let has_affix = |name: &&str| model[name].as_str().is_some_and(|affix| !affix.is_empty());
+        let only_merges = model["type"] == "BPE"
+            && model["ignore_merges"] != true
+            && !["continuing_subword_prefix", "end_of_word_suffix"].iter().any(has_affix);
+        let Some(symbols) = symbols.filter(|_| only_merges) else { return Self::Never };
         let (mut alphabet, mut joined) = (HashSet::new(), HashSet::new());
-        for token in bpe.get_vocab().keys() {
+        for (token, _) in definition::vocabulary(fields) {
             alphabet.extend(token.parse::<char>());
             joined.extend(token.chars().zip(token.chars().skip(1)));
         }
@@ -206,7 +209,7 @@ fn utf8(c: char) -> [u8; 4] {
     bytes
 }
 
-/// Flattens a serialized normalizer or pre-tokenizer, whose sequences keep their steps in `list`.
+/// Flattens a normalizer or pre-tokenizer, whose sequences keep their steps in `list`.
 fn steps<'a>(value: &'a Value, list: &str) -> Vec<&'a Value> {
     match value[list].as_array() {
         Some(sequence) => sequence.iter().flat_map(|step| steps(step, list)).collect(),
@@ -217,7 +220,9 @@ fn steps<'a>(value: &'a Value, list: &str) -> Vec<&'a Value> {
 
 /// True if `step` makes each match of one of `patterns` a word of its own.
 fn splits_by(step: &Value, patterns: &[&str]) -> bool {
-    let pattern = step["pattern"]["Regex"].as_str().unwrap_or_default().replace('\r', r"\r").replace('\n', r"\n");
-    let isolates = step["behavior"] == "Isolated" || step["behavior"] == "Removed" && step["invert"] == true;
-    step["type"] == "Split" && isolates && patterns.contains(&pattern.as_str())
+    let spelled = |pattern: &str| pattern.replace('\r', r"\r").replace('\n', r"\n");
+    let pattern = spelled(step["pattern"]["Regex"]["pattern"].as_str().unwrap_or_default());
+    let behavior = step["behavior"].as_str().unwrap_or("Isolated");
+    let isolates = behavior == "Isolated" || behavior == "Removed" && step["invert"] == true;
+    step["type"] == "Split" && isolates && patterns.iter().any(|known| spelled(known) == pattern)
 }

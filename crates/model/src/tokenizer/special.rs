@@ -7,14 +7,16 @@
 //! Some tokenizers do not flag their role tokens as special, such as DeepSeek's `<｜User｜>`. Those are found in the text
 //! that the template writes between messages, and are escaped too.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
 
 use aho_corasick::{AhoCorasick, Match, MatchKind, PatternID};
-use tokenizers::{AddedToken, Tokenizer as Inner};
+use serde_json::Value;
+use tokenizers::Tokenizer as Inner;
+use tokenizers::vocab::AddedToken;
 
-use super::encoder::{Encoder, Purpose};
-use super::pieces::Splitter;
+use super::definition::{self, Definition};
+use super::encoder::{Encoder, Pipeline, Purpose};
 use crate::error::{ModelError, Result};
 
 /// Escapes the special token string that follows it. A Unicode noncharacter, reserved for internal use.
@@ -148,7 +150,7 @@ impl SpecialTokens {
 
 fn escapable_tokens(inner: &Inner) -> BTreeMap<u32, AddedToken> {
     let is_tag = |text: &str| text.starts_with(['<', '[']) && text.ends_with(['>', ']']);
-    let tokens = inner.get_added_tokens_decoder().into_iter();
+    let tokens = inner.get_added_vocabulary().get_added_tokens_decoder();
     tokens.filter(|(_, token)| token.special && !token.content.is_empty() || is_tag(&token.content)).collect()
 }
 
@@ -156,35 +158,43 @@ fn alias(id: u32) -> String {
     format!("{ALIAS_DELIMITER}{id}{ALIAS_DELIMITER}")
 }
 
+/// Flags the `specials` of a definition as special, and adds their aliases.
+fn add_aliases(fields: &mut Value, specials: &BTreeMap<u32, AddedToken>) {
+    // New tokens are numbered from the size of the vocabulary on, so that must have no holes.
+    let ids: HashSet<u64> = definition::vocabulary(fields).map(|(_, id)| id).collect();
+    for hole in (0..ids.iter().copied().max().unwrap_or(0)).filter(|id| !ids.contains(id)) {
+        fields["model"]["vocab"][format!("{MARK}{hole}")] = hole.into();
+    }
+    let Value::Array(added) = &mut fields["added_tokens"] else { return };
+    let contents: HashSet<&str> = specials.values().map(|token| token.content.as_str()).collect();
+    for token in added.iter_mut().filter(|token| token["content"].as_str().is_some_and(|it| contents.contains(it))) {
+        token["special"] = true.into();
+    }
+    added.extend(specials.iter().map(|(id, token)| {
+        let mut entry = definition::added_token(&alias(*id), false);
+        (entry["lstrip"], entry["rstrip"]) = (token.lstrip.into(), token.rstrip.into());
+        entry
+    }));
+}
+
 /// A tokenizer that encodes special token strings as plain text. Real special tokens are added under aliases, so the
 /// `tokenizers` crate still splits the text around them as usual.
 pub(super) struct EscapingTokenizer {
-    pub(super) inner: Inner,
-    pub(super) splitter: Splitter,
+    pub(super) pipeline: Pipeline,
     /// Maps each alias's id to the model's token id.
     alias_ids: HashMap<u32, u32>,
 }
 
 impl EscapingTokenizer {
-    pub(super) fn new(inner: &Inner) -> Result<Self> {
-        let mut escaping = inner.clone();
-        escaping.set_encode_special_tokens(true);
+    /// `json` is the definition of `inner`.
+    pub(super) fn new(json: &str, inner: &Inner) -> Result<Self> {
         let specials = escapable_tokens(inner);
-        let unflagged = specials.values().filter(|token| !token.special);
-        escaping.add_special_tokens(&Vec::from_iter(unflagged.map(|token| token.clone().special(true))));
-        let aliases: Vec<AddedToken> = specials
-            .iter()
-            .map(|(id, token)| AddedToken {
-                content: alias(*id),
-                special: false,
-                normalized: false,
-                single_word: false,
-                ..token.clone()
-            })
-            .collect();
-        escaping.add_tokens(&aliases);
-        let alias_ids = specials.keys().filter_map(|id| Some((escaping.token_to_id(&alias(*id))?, *id))).collect();
-        Ok(Self { splitter: Splitter::new(&escaping)?, inner: escaping, alias_ids })
+        let pipeline = Definition::parse(json.as_bytes(), |fields| add_aliases(fields, &specials))
+            .and_then(|definition| Pipeline::new(&definition, true))
+            .map_err(|error| ModelError::Tokenizer(error.to_string()))?;
+        let alias_ids =
+            specials.keys().filter_map(|id| Some((pipeline.inner.token_to_id(&alias(*id))?, *id))).collect();
+        Ok(Self { pipeline, alias_ids })
     }
 
     /// Encodes `text`, treating special token strings that are preceded by [`MARK`] as plain text.
@@ -195,7 +205,7 @@ impl EscapingTokenizer {
         text: &str,
         purpose: Purpose,
     ) -> Result<Vec<u32>> {
-        let mut ids = encoder.encode(&self.inner, &self.splitter, &specials.replace_with_aliases(text), purpose)?;
+        let mut ids = encoder.encode(&self.pipeline, &specials.replace_with_aliases(text), purpose)?;
         let first_alias = self.alias_ids.keys().min().copied().unwrap_or(u32::MAX);
         for id in ids.iter_mut().filter(|id| **id >= first_alias) {
             *id = self.alias_ids.get(id).copied().unwrap_or(*id);

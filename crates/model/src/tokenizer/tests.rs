@@ -1,5 +1,6 @@
 use serde_json::{Value, json};
 
+use super::vocabulary::byte_of;
 use super::*;
 use crate::gguf;
 use crate::gguf::testing::{Field, write};
@@ -34,12 +35,12 @@ fn texts(tokenizer: &Tokenizer, ids: &[u32]) -> Vec<String> {
 }
 
 fn assert_survives_export(tokenizer: &Tokenizer, text: &str) {
-    let copy = Tokenizer::import(tokenizer.export().unwrap()).unwrap();
+    let copy = Tokenizer::import(tokenizer.export()).unwrap();
     let behavior = |it: &Tokenizer| {
         let ids = [true, false].map(|adds_special| it.encode(text, adds_special).unwrap());
         let decoded = [true, false].map(|skips_special| it.decode(&ids[0], skips_special).unwrap());
         let special = Vec::from_iter((0..it.vocab_size() as u32).filter(|id| it.is_special(*id)));
-        let data = serde_json::to_string(&it.export().unwrap()).unwrap();
+        let data = serde_json::to_string(&it.export()).unwrap();
         (ids, decoded, special, it.bos(), it.eos(), it.hash_vocabulary(it.vocab_size()), data)
     };
     assert_eq!(behavior(&copy), behavior(tokenizer));
@@ -157,9 +158,35 @@ fn unsupported_decoders_are_rejected() {
     assert!(error.starts_with("tokenizer.json: cannot parse the tokenizer"), "{error}");
 }
 
+/// `text` with a `|` wherever the pre-tokenizer splits it.
+pub(super) fn words(tokenizer: &Tokenizer, text: &str) -> String {
+    use tokenizers::pipeline::PreTokenize;
+    let mut spans = Vec::new();
+    tokenizer.shared.plain.inner.get_pre_tokenizer().pre_tokenize(text, &mut Default::default(), &mut spans).unwrap();
+    Vec::from_iter(spans.iter().map(|span| &text[span.range()])).join("|")
+}
+
+#[test]
+fn added_tokens_keep_their_ids_in_a_vocabulary_with_duplicates() {
+    let bytes = Vec::from_iter((0..=255).map(|byte| char_of(byte).to_string()));
+    let tokens = bytes.iter().map(String::as_str).chain(["pad", "pad", "pad", "ĠĠ", "  ", "<｜s｜>", "ab"]);
+    let fields = [
+        ("tokenizer.ggml.model", Field::Str("gpt2")),
+        ("tokenizer.ggml.pre", Field::Str("gpt2")),
+        ("tokenizer.ggml.tokens", Field::Strs(tokens.collect())),
+        ("tokenizer.ggml.token_type", Field::I32s([&[1; 260][..], &[4, 3, 1]].concat())),
+        ("tokenizer.ggml.merges", Field::Strs(vec!["Ġ Ġ", "a b"])),
+    ];
+    let tokenizer = Tokenizer::from_gguf(&gguf::parse("test.gguf", &write(&fields, &[])).unwrap()).unwrap().unwrap();
+    let (text, ids) = ("ab  <｜s｜>", [262, 260, 261]);
+    assert_eq!(tokenizer.encode(text, false).unwrap(), ids);
+    assert_eq!(tokenizer.encode_marked(Purpose::Local, text, false).unwrap(), ids);
+    assert_eq!(texts(&tokenizer, &[259, 260, 261]), ["  ", "  ", "<｜s｜>"]);
+    assert_survives_export(&tokenizer, text);
+}
+
 #[test]
 fn deepseek_and_kimi_split_text_their_own_way() {
-    use tokenizers::{OffsetReferential, OffsetType, PreTokenizedString, PreTokenizer};
     let text = "It's 12345 camelCase中文かな.py\n";
     for (name, expected) in [
         ("deepseek-llm", "It|'|s| |12345| camelCase|中文かな|.|py|\n"),
@@ -174,11 +201,7 @@ fn deepseek_and_kimi_split_text_their_own_way() {
         ];
         let bytes = write(&fields, &[]);
         let tokenizer = Tokenizer::from_gguf(&gguf::parse("test.gguf", &bytes).unwrap()).unwrap().unwrap();
-        let mut split = PreTokenizedString::from(text);
-        tokenizer.shared.inner.get_pre_tokenizer().unwrap().pre_tokenize(&mut split).unwrap();
-        let words = split.get_splits(OffsetReferential::Original, OffsetType::Byte);
-        let words: Vec<&str> = words.iter().map(|(_, (start, end), _)| &text[*start..*end]).collect();
-        assert_eq!(words.join("|"), expected, "{name}");
+        assert_eq!(words(&tokenizer, text), expected, "{name}");
     }
 }
 

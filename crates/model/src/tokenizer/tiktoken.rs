@@ -5,9 +5,8 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use tokenizers::models::bpe::BPE;
-use tokenizers::{AddedToken, Tokenizer as Inner};
 
+use super::definition::added_token;
 use super::{bpe, char_of, patterns};
 use crate::error::{ModelError, Result};
 
@@ -17,7 +16,7 @@ const CLASSES: [&str; 2] = ["tokenization_kimi.TikTokenTokenizer", "tokenization
 const RESERVED: usize = 256;
 
 /// `config` is `tokenizer_config.json`.
-pub(super) fn build(path: &Path, config: &Value) -> Result<Inner> {
+pub(super) fn define(path: &Path, config: &Value) -> Result<Value> {
     let error = |problem: String| ModelError::path(path, problem);
     let class = config["auto_map"]["AutoTokenizer"][0].as_str().unwrap_or_default();
     if !CLASSES.iter().any(|known| class.ends_with(known)) {
@@ -42,13 +41,12 @@ pub(super) fn build(path: &Path, config: &Value) -> Result<Inner> {
     tokens.extend((ranked..ranked + RESERVED).map(name));
     let tokens: Vec<&str> = tokens.iter().map(String::as_str).collect();
     let vocab = bpe::vocab(&tokens);
-    if vocab.len() != tokens.len() || !(0..=255).all(|byte| vocab.contains_key(&char_of(byte).to_string())) {
+    if vocab.len() != tokens.len() || !(0..=255).all(|byte| vocab.contains_key(&*char_of(byte).to_string())) {
         return Err(error("a token is listed twice, or a byte has no token".into()));
     }
     let merges = bpe::merges_by_score(&tokens, &vocab, |id| (id < ranked).then_some(-(id as f64)));
-    let model = BPE::builder().vocab_and_merges(vocab, merges).ignore_merges(true).build();
-    let mut inner = bpe::byte_level(model.map_err(|e| error(e.to_string()))?, &[patterns::KIMI])?;
-    let token = |id: usize| AddedToken::from(tokens[id], added(id)["special"] != false).normalized(false);
-    inner.add_tokens(&(ranked..tokens.len()).map(token).collect::<Vec<_>>());
-    Ok(inner)
+    let mut fields = bpe::define(bpe::byte_level(&[patterns::KIMI], true), &tokens, &merges);
+    let token = |id: usize| added_token(tokens[id], added(id)["special"] != false);
+    fields["added_tokens"] = (ranked..tokens.len()).map(token).collect();
+    Ok(fields)
 }

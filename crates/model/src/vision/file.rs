@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::Cursor;
 use std::panic::{UnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageDecoder, ImageError, ImageFormat, ImageReader, ImageResult, Limits, RgbaImage};
@@ -22,6 +22,16 @@ const MAX_SIDE: usize = 65_535;
 const MAX_HEADER_BYTES: u64 = 16 << 20;
 const MAX_DECODED_BYTES: u64 = 4 * MAX_PIXELS as u64 + MAX_HEADER_BYTES;
 const PNG_END: &[u8] = b"\0\0\0\0IEND\xae\x42\x60\x82";
+
+/// The memory of the images that are decoded side by side. An image that needs more is decoded alone.
+pub const DECODING_BYTES: usize = 512 << 20;
+const MAX_DECODING_THREADS: usize = 8;
+
+/// The most images that are decoded side by side.
+pub fn decoding_threads() -> usize {
+    static THREADS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    MAX_DECODING_THREADS.min(*THREADS)
+}
 
 /// An image file whose header is within the limits, with its request's options. Clones share the bytes.
 #[derive(Clone)]
@@ -88,6 +98,11 @@ impl ImageFile {
     /// The most memory that decoding and resizing take.
     pub fn decoding_bytes_per_pixel(&self) -> usize {
         if matches!(format(&self.bytes), Ok(ImageFormat::Tiff)) { 16 } else { 12 }
+    }
+
+    /// The part of [`DECODING_BYTES`] that the image counts for: at least the share of a thread, and at most all.
+    pub fn decoding_share(&self) -> usize {
+        (self.size.area() * self.decoding_bytes_per_pixel()).clamp(DECODING_BYTES / decoding_threads(), DECODING_BYTES)
     }
 
     /// Decodes the whole file.

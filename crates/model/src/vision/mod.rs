@@ -30,7 +30,7 @@ use serde_json::{Map, Value};
 use crate::error::Result;
 
 pub use config::TowerConfig;
-pub use file::{ImageFile, MAX_FILE_BYTES, MAX_PIXELS};
+pub use file::{DECODING_BYTES, ImageFile, MAX_FILE_BYTES, MAX_PIXELS, decoding_threads};
 pub use layout::ImageLayout;
 pub use load::{PROCESSOR_FILES, built_in, is_mmproj, open, preferred_mmproj, read_config, read_layout};
 pub(crate) use load::{describe, has_tower};

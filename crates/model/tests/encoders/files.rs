@@ -105,7 +105,7 @@ fn the_memory_is_known_without_the_weights() {
 #[test]
 fn an_exported_tokenizer_keeps_its_case_and_its_pairs() {
     let original = seeded("roberta").open().unwrap().tokenizer.unwrap();
-    let tokenizer = Tokenizer::import(original.export().unwrap()).unwrap();
+    let tokenizer = Tokenizer::import(original.export()).unwrap();
     let tokens = tokenizer.encode("The Mill", false).unwrap();
     assert_eq!(tokenizer.decode(&tokens, true).unwrap(), "the mill");
     assert_eq!(tokenizer.join(&[7, 8, 9], Some(&[10]), Some(7)).unwrap().tokens, [0, 7, 8, 2, 2, 10, 2]);

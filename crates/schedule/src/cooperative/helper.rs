@@ -187,7 +187,7 @@ impl Helper {
         let images = Images::new(invitation.images.clone(), false);
         let new = NewSequence {
             id: HELPED,
-            prompt,
+            prompt: prompt.into(),
             images,
             limit: len,
             prompt_logprobs,
@@ -196,7 +196,7 @@ impl Helper {
             ..Default::default()
         };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(variant)), size);
-        let mut s = Sequence::new(new, chain, size, groups);
+        let mut s = Sequence::new(new, chain.with_images(invitation.images.clone()), size, groups);
         let mut cache = memory.pool.cache();
         // The first turn allocates the computed part at once, faster than write-back could save what that evicts.
         let computed = || s.chain.names().iter().take(invitation.computed as usize / size);

@@ -377,7 +377,7 @@ impl RingCoordinator {
         self.serial += 1;
         let ring = RingId { runner: team.runner, serial: self.serial };
         let blocks = coverable_blocks(s);
-        let prompt = &s.tokens[..blocks * s.block_tokens()];
+        let prompt = s.tokens.range(0..blocks * s.block_tokens());
         memory.actions.push(Action::Ring(RingAction::Open(ring)));
         for (candidate, &helper) in (0..).zip(&team.helpers) {
             prompt.chunks(MAX_LIST).for_each(|part| memory.send(helper, ring, Body::Tokens(part.to_vec())));

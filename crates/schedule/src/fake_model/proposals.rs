@@ -11,8 +11,8 @@ impl World {
     pub(super) fn propose(&mut self) {
         let decoding = self.scheduler.admitted().iter().filter(|s| self.speculates && s.is_decoding());
         let known = |s: &Sequence| match self.chosen.iter().find(|(seq, _)| *seq == s.id) {
-            Some(&(_, token)) => (s.id, [&s.tokens[..s.tokens.len() - 1], &[token]].concat()),
-            None => (s.id, s.tokens.clone()),
+            Some(&(_, token)) => (s.id, [&*s.tokens.range(0..s.tokens.len() - 1), &[token]].concat()),
+            None => (s.id, s.tokens.to_vec()),
         };
         for (seq, mut tokens) in decoding.map(known).collect::<Vec<_>>() {
             let first = tokens.len();
@@ -26,7 +26,7 @@ impl World {
     /// Samples from the rows of an item with a proposal. Returns true if its sequence has ended.
     pub(super) fn verify(&mut self, item: &BatchItem) -> bool {
         let s = self.scheduler.get(item.seq).unwrap();
-        let (mut tokens, limit) = (s.tokens.clone(), s.params.limit);
+        let (mut tokens, limit) = (s.tokens.to_vec(), s.params.limit);
         assert!(tokens.len() == item.end() && item.logits.len() == item.rows.len());
         tokens.push(answer(&tokens));
         let accepted = item.proposal.iter().take_while(|&proposed| {

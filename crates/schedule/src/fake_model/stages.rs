@@ -172,7 +172,7 @@ impl Stages {
                 assert_eq!(end, s.tokens.len(), "sequence {} got a token twice", s.id);
                 match end + 1 >= s.params.limit {
                     true => self.detach(item.seq),
-                    false => self.world.scheduler.handle(Event::Token(item.seq, answer(&s.tokens))),
+                    false => self.world.scheduler.handle(Event::Token(item.seq, answer(&s.tokens.to_vec()))),
                 }
             }
         }
@@ -227,7 +227,14 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
             (prompt.len() + chance.random_range(1..60), chance.random_bool(0.1).then_some(0));
         let flow = Flow { priority: -chance.random_range(0..=id as i64 / 9), ..Flow::default() };
         whole.insert(id, limit.div_ceil(SIZE) + 1);
-        stages.world.scheduler.add(NewSequence { id, prompt, limit, prompt_logprobs, flow, ..NewSequence::default() });
+        stages.world.scheduler.add(NewSequence {
+            id,
+            prompt: prompt.into(),
+            limit,
+            prompt_logprobs,
+            flow,
+            ..NewSequence::default()
+        });
         (0..chance.random_range(0..8)).for_each(|_| stages.turn(rate));
         let cancelled = stages.world.scheduler.admitted().last().map(|s| s.id).filter(|_| chance.random_bool(0.1));
         cancelled.into_iter().for_each(|seq| stages.detach(seq));

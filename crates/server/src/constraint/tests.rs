@@ -130,7 +130,7 @@ fn tools_that_differ_in_the_order_of_properties_have_their_own_cached_grammars()
     let [first, second] = [json!({"a": {}, "b": {}}), json!({"b": {}, "a": {}})].map(|properties| {
         let tool = Tool { name: "f".into(), parameters: json!({"properties": properties}), strict: true, input: None };
         let config =
-            ParserConfig { call_format: Some(ToolCallFormat::Hermes), tools: vec![tool], ..ParserConfig::default() };
+            ParserConfig { call_format: Some(ToolCallFormat::Hermes), tools: [tool].into(), ..ParserConfig::default() };
         compile("tools", None, &config, &text, Salt::NONE).unwrap()
     });
     assert_ne!(first, second);

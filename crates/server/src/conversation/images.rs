@@ -13,7 +13,8 @@ use distkv_codec::at_most;
 use distkv_engine::watchdog::watching;
 use distkv_kv::name::Salt;
 use distkv_model::error::{ModelError, Result as ModelResult};
-use distkv_model::vision::{ImageFile, ImageLayout, ImageOptions, MAX_FILE_BYTES, image_mark};
+use distkv_model::vision::{ImageFile, ImageLayout, ImageOptions, MAX_FILE_BYTES, decoding_threads, image_mark};
+use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -63,7 +64,7 @@ impl Default for ImageReader {
 }
 
 impl ImageReader {
-    /// Decoding may take `decoding_bytes`. The engine decodes one image at a time.
+    /// Decoding one image may take `decoding_bytes`.
     pub fn new(fetch: FetchImage, decoding_bytes: usize) -> Self {
         Self { fetch, decoding_bytes, verified: VerifiedImages::default() }
     }
@@ -185,28 +186,38 @@ impl Attachments {
         salt: Salt,
     ) -> Result<Vec<Option<ImageFile>>, ApiError> {
         let (mut deadline, mut files, mut bytes, mut tokens) = (Instant::now() + FETCH_TIME, Vec::new(), 0, 0);
+        let is_over = |bytes, tokens| bytes > MAX_IMAGE_BYTES || tokens > MAX_IMAGE_TOKENS;
+        // The index, the tokens and the file of each image that is left out if it is damaged.
+        let (mut unverified, count) = (Vec::new(), self.images.len());
         for Attachment { field, media, source } in self.images {
-            let mut checked = source.read(input, reservation, &mut deadline).await?.and_then(|mut file| {
+            let checked = source.read(input, reservation, &mut deadline).await?.and_then(|mut file| {
                 file.options = self.options;
                 Ok((input.check(layout, &file)?, file))
             });
-            if let (Ok((_, file)), Media::Replace) = (&checked, media) {
-                let started = Instant::now();
-                checked = input.verified.verify(file, salt).await?.and(checked);
-                deadline += started.elapsed();
-            }
             match checked {
                 Ok((own_tokens, file)) => {
                     (bytes, tokens) = (bytes + file.bytes().len(), tokens + own_tokens);
+                    unverified.extend((media == Media::Replace).then(|| (files.len(), own_tokens, file.clone())));
                     files.push(Some(file));
                 }
                 Err(error) if media == Media::Refuse => return Err(ApiError::field(&field, error.to_string())),
-                Err(error) => {
-                    tracing::info!(%error, "an image of an earlier message or a tool result is left out");
-                    files.push(None);
-                }
+                Err(error) => files.push(leave_out(&error)),
             }
-            if bytes > MAX_IMAGE_BYTES || tokens > MAX_IMAGE_TOKENS {
+            if files.len() == count || is_over(bytes, tokens) {
+                let verify = |(index, tokens, file): (usize, usize, ImageFile)| async move {
+                    (index, tokens, file.bytes().len(), input.verified.verify(&file, salt).await)
+                };
+                let started = Instant::now();
+                let mut results =
+                    stream::iter(std::mem::take(&mut unverified)).map(verify).buffer_unordered(decoding_threads());
+                while let Some((index, own_tokens, own_bytes, result)) = results.next().await {
+                    if let Err(error) = result? {
+                        (files[index], bytes, tokens) = (leave_out(&error), bytes - own_bytes, tokens - own_tokens);
+                    }
+                }
+                deadline += started.elapsed();
+            }
+            if is_over(bytes, tokens) {
                 return Err(too_many(format!(
                     "its images have over {MAX_IMAGE_BYTES} bytes or {MAX_IMAGE_TOKENS} tokens"
                 )));
@@ -214,6 +225,11 @@ impl Attachments {
         }
         Ok(files)
     }
+}
+
+fn leave_out(error: &ModelError) -> Option<ImageFile> {
+    tracing::info!(%error, "an image of an earlier message or a tool result is left out");
+    None
 }
 
 /// Agents shorten their history after this wording.

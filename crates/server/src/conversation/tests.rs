@@ -48,7 +48,7 @@ fn render(template: &str, request: Value) -> Result<String, ApiError> {
 
 fn render_with(text: &ModelText, request: &Value) -> Result<String, ApiError> {
     let conversation = Conversation::read(&request.as_object().unwrap().clone().into(), text, Policy::default())?;
-    Ok(conversation.prompt(text, Purpose::Count { context: 4096 })?.text)
+    Ok(conversation.prompt(text, Purpose::Count { context: 4096, salt: Default::default() })?.text)
 }
 
 fn prompt(template: &str, messages: &[Value]) -> String {

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use distkv_kv::name::Salt;
 use distkv_model::error::{ModelError, Result as ModelResult};
-use distkv_model::vision::ImageFile;
+use distkv_model::vision::{DECODING_BYTES, ImageFile};
+use tokio::sync::Semaphore;
 
 use crate::error::ApiError;
 use crate::offload::blocking;
@@ -17,11 +18,16 @@ const REMEMBERED: usize = 1 << 16;
 type Key = (Salt, [u8; 32]);
 
 /// Agents resend their images in every request, so each is decoded only once.
-#[derive(Default)]
 pub struct VerifiedImages {
     results: Mutex<Results>,
-    /// Held while a file is decoded, which bounds the memory.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// A file holds its [share](ImageFile::decoding_share) while it is decoded.
+    memory: Arc<Semaphore>,
+}
+
+impl Default for VerifiedImages {
+    fn default() -> Self {
+        Self { results: Mutex::default(), memory: Semaphore::new(DECODING_BYTES).into() }
+    }
 }
 
 #[derive(Default)]
@@ -42,14 +48,13 @@ impl VerifiedImages {
         if let Some(result) = known() {
             return Ok(result);
         }
-        let (turn, file) = (self.turn.clone().lock_owned().await, file.clone());
+        let (turn, file) = (self.memory.clone().acquire_many_owned(file.decoding_share() as u32).await, file.clone());
         if let Some(result) = known() {
             return Ok(result);
         }
         let (result, _turn) = blocking(move || Ok((file.verify(), turn))).await?;
         let Results { is_whole, order } = &mut *self.results();
-        is_whole.insert(key, result.is_ok());
-        order.push_back(key);
+        order.extend(is_whole.insert(key, result.is_ok()).is_none().then_some(key));
         if order.len() > REMEMBERED {
             order.pop_front().map(|oldest| is_whole.remove(&oldest));
         }

@@ -8,6 +8,7 @@ mod packed;
 
 use std::sync::Arc;
 
+use distkv_kv::name::Salt;
 use distkv_model::load::{EmbeddingConfig, Pooler};
 use distkv_model::sampler::SamplingParams;
 use distkv_model::tokenizer::Purpose;
@@ -48,7 +49,7 @@ pub struct Settings {
 
 impl Settings {
     /// The purpose of tokenizing on routes that only count or list tokens.
-    pub(crate) fn counting(&self) -> Purpose {
-        Purpose::Count { context: self.max_len }
+    pub(crate) fn counting(&self, salt: Salt) -> Purpose {
+        Purpose::Count { context: self.max_len, salt }
     }
 }

@@ -88,7 +88,7 @@ impl DescriptionParts {
         let (vocabulary, max_len, takes_images) =
             (tokenizer.hash_vocabulary(settings.input_vocab), settings.max_len, images.is_some());
         let all = Encoded {
-            tokenizer: tokenizer.export()?,
+            tokenizer: tokenizer.export(),
             chat: chat.as_ref().map(ChatTemplate::export),
             variables: Value::Object(variables).to_string(),
             trusts_templates,

@@ -5,7 +5,7 @@
 use distkv_cluster::dispatch::message::{Frame, MAX_TOKENS, Message, Output};
 use distkv_cluster::updates::state::{Hash, Mark};
 use distkv_codec::{Result, at_most, ensure};
-use distkv_engine::engine::{self, Flow, InputSpan};
+use distkv_engine::engine::{self, Flow, InputSpan, PromptTokens};
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::structured_output::MAX_GRAMMAR;
 use distkv_model::vision::ImageFile;
@@ -33,8 +33,8 @@ pub struct Work {
     pub updates: Option<(u64, Mark)>,
     /// The ingress has no instance of the model, so the runner records the latencies.
     pub is_timed_by_runner: bool,
-    #[serde(deserialize_with = "at_most::<MAX_TOKENS, _, _>")]
-    pub prompt: Vec<u32>,
+    #[serde(deserialize_with = "bounded_prompt")]
+    pub prompt: PromptTokens,
     /// See [`Request::inputs`](engine::Request::inputs).
     #[serde(deserialize_with = "at_most::<MAX_ELEMENTS, _, _>")]
     pub inputs: Vec<InputSpan>,
@@ -47,6 +47,10 @@ pub struct Work {
     pub stop_tokens: Vec<u32>,
     pub prompt_logprobs: bool,
     pub flow: Flow,
+}
+
+fn bounded_prompt<'de, D: serde::Deserializer<'de>>(deserializer: D) -> std::result::Result<PromptTokens, D::Error> {
+    at_most::<MAX_TOKENS, _, u32>(deserializer).map(Into::into)
 }
 
 /// See [`engine::Output`].

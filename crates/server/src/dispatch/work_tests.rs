@@ -38,7 +38,7 @@ fn an_offer_arrives_as_it_was_sent_unless_a_value_is_out_of_range() {
     let faults: [fn(&mut Offer<Work>); 7] = [
         |offer| offer.request.inputs.push(InputSpan { tokens: 30_000, ..InputSpan::default() }),
         |offer| (offer.max_tokens, offer.resume, offer.request.inputs) = (0, Vec::new(), vec![InputSpan::default()]),
-        |offer| offer.request.prompt.clear(),
+        |offer| offer.request.prompt = Default::default(),
         |offer| offer.resume.push(7),
         |offer| offer.max_tokens = usize::MAX,
         |offer| offer.request.sampling.temperature = f32::NAN,

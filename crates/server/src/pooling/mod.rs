@@ -153,21 +153,20 @@ pub(crate) async fn compute(
 fn pack(work: &Work, inputs: Vec<Input>, max_inputs: Option<usize>) -> Vec<Work> {
     let lengths = || inputs.iter().map(|input| input.tokens.len());
     let max_tokens = PACK_TOKENS.max(lengths().sum::<usize>() / WINDOW + lengths().max().unwrap_or(0));
-    let mut packs = Vec::<Work>::new();
+    let mut packs = Vec::<(Vec<u32>, Vec<InputSpan>)>::new();
     for input in inputs {
         let span = max_inputs.map(|_| InputSpan::of(&input));
-        let fits = |pack: &&mut Work| {
-            pack.inputs.len() < max_inputs.unwrap_or(0) && pack.prompt.len() + input.tokens.len() <= max_tokens
-        };
-        match packs.last_mut().filter(fits) {
-            Some(pack) => {
-                pack.prompt.extend(input.tokens);
-                pack.inputs.extend(span);
+        match packs.last_mut() {
+            Some((tokens, spans))
+                if spans.len() < max_inputs.unwrap_or(0) && tokens.len() + input.tokens.len() <= max_tokens =>
+            {
+                tokens.extend(input.tokens);
+                spans.extend(span);
             }
-            None => packs.push(Work { prompt: input.tokens, inputs: Vec::from_iter(span), ..work.clone() }),
+            _ => packs.push((input.tokens, Vec::from_iter(span))),
         }
     }
-    packs
+    packs.into_iter().map(|(tokens, inputs)| Work { prompt: tokens.into(), inputs, ..work.clone() }).collect()
 }
 
 /// Sets `version` to the weights' version, if the engine names one.

@@ -159,7 +159,7 @@ impl Tokenizing {
     pub fn purpose(&self) -> Purpose {
         let context = self.model.max_len.min(self.config.max_tokens.unwrap_or(usize::MAX));
         // A text that will be truncated may have any length.
-        if self.keep.is_some() { self.model.counting() } else { Purpose::Prompt { context, salt: self.salt } }
+        if self.keep.is_some() { self.model.counting(self.salt) } else { Purpose::Prompt { context, salt: self.salt } }
     }
 
     fn each(&self, sources: Vec<Source>, checkpoint: Checkpoint) -> Result<Vec<Input>, ApiError> {
@@ -283,7 +283,7 @@ impl Tokenizing {
             let cut = if side == Side::Right { bytes.min(text.len()) } else { text.len().saturating_sub(bytes) };
             let cut = (0..=cut).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
             let part = if side == Side::Right { &text[..cut] } else { &text[cut..] };
-            let tokens = self.text().encode_for(self.model.counting(), part, false)?;
+            let tokens = self.text().encode_for(self.model.counting(self.salt), part, false)?;
             if part.len() == text.len() || tokens.len() >= keep + MARGIN_TOKENS {
                 return Ok((part, tokens));
             }

@@ -1,6 +1,5 @@
 //! The toy model's forward pass over a step's local KV and the creditors' partials.
 
-use std::borrow::Cow;
 use std::ops::Range;
 
 use distkv_cluster::lane::iteration::Iteration;
@@ -55,11 +54,8 @@ impl Worker {
         let sequence = iteration.scheduler.get(item.seq);
         total ^= u64::from(sequence.is_some_and(|s| !self.may_compute(s, start as usize..start as usize + rows.len())));
         if let Some(sequence) = sequence.filter(|_| start == item.position && self.setup.local_groups.count() > 0) {
-            let tokens = match item.proposal.is_empty() {
-                true => Cow::from(&sequence.tokens),
-                false => Cow::from([&sequence.tokens[..], &item.proposal].concat()),
-            };
-            let rows = Rows { index, tokens: &tokens, before: total };
+            let token = |at| *sequence.tokens.get(at).unwrap_or_else(|| &item.proposal[at - sequence.tokens.len()]);
+            let rows = Rows { index, token: &token, before: total };
             total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.local_groups, self.setup.local_groups));
         }
         let rows = rows.start as usize..rows.end as usize;

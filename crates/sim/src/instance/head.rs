@@ -36,7 +36,7 @@ impl Worker {
         for (index, depth) in batch.draft_steps().zip(1..) {
             let draft = |seq| {
                 let (tenant, s) = self.clients.tenant(seq).zip(scheduler.get(seq))?;
-                features::draft(tenant, &s.tokens, depth).pop()
+                features::draft(tenant, &s.tokens.to_vec(), depth).pop()
             };
             let tokens = Vec::from_iter(batch.head_steps[index].items.iter().map(|item| draft(item.seq).unwrap_or(0)));
             batch.set_drafts(index, &tokens);

@@ -48,7 +48,7 @@ impl Inputs {
             if let Some(tenant) =
                 clients.tenant(s.id).filter(|_| s.tokens.last().is_some_and(|token| token & CHOSEN == 0))
             {
-                let proposal = setup.features.proposal(tenant, &s.tokens);
+                let proposal = setup.features.proposal(tenant, &s.tokens.to_vec());
                 events.push(match setup.features.head.is_some() && s.tokens.len() / 3 % 2 == 0 {
                     true => Event::Draft(s.id, proposal.len()),
                     false => Event::Proposal(s.id, proposal),

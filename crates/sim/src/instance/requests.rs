@@ -89,7 +89,7 @@ impl Instance {
             images: features.images(&prompt),
             variant,
             id: seq,
-            prompt,
+            prompt: prompt.into(),
             limit,
             generated: output,
             prompt_logprobs: is_scored.then_some(0),
@@ -122,7 +122,7 @@ impl Instance {
 /// The logprobs that `item` yields within its prompt, and their first position. A toy logprob is its token.
 pub(super) fn scores(item: &BatchItem, sequence: &Sequence) -> (u32, Vec<Score>) {
     let first = item.position as usize + item.rows.len() - item.logits.len();
-    let next = sequence.tokens[..sequence.params.prompt_len].iter().skip(first + 1).take(item.logits.len());
+    let next = sequence.tokens.prompt.iter().skip(first + 1).take(item.logits.len());
     (first as u32, next.map(|&logprob| Score { logprob, rank: 1, alternatives: Vec::new() }).collect())
 }
 

@@ -41,7 +41,8 @@ impl Front {
         if tokens > self.max_len {
             return Err(Rejected::TooLong { tokens, limit: self.max_len });
         }
-        self.lock_queue().send(&self.inbox, submission, is_resumed)
+        let tenant = submission.request.flow.tenant;
+        self.lock_queue().send(tenant, is_resumed, || self.inbox.try_send(Command::Submit(submission)).is_ok())
     }
 }
 

@@ -71,7 +71,8 @@ impl Rig {
         let tiers = Tiers::single(Arc::new(KvPool::new(shape, 16).unwrap()));
         let mut scheduler = Scheduler::new(config, tiers, b"test", Box::new(NoCache));
         for id in [CONSTRAINED, PLAIN] {
-            scheduler.add(NewSequence { id, prompt: vec![id as u32; 3], limit: 30, ..NewSequence::default() });
+            let prompt = vec![id as u32; 3].into();
+            scheduler.add(NewSequence { id, prompt, limit: 30, ..NewSequence::default() });
         }
         Self { scheduler, pool, masks, queues: [fast_queue, slow_queue], inbox, abc }
     }
@@ -118,7 +119,7 @@ fn a_sequence_whose_mask_is_late_sits_out_the_steps_until_it_is_ready() {
 
     assert_eq!(rig.step(0), [plain.clone(), plain], "nor for its next mask");
     assert_eq!(rig.compute_masks(), [0, 1]);
-    assert_eq!(rig.scheduler.get(CONSTRAINED).unwrap().tokens[3..], abc[..2]);
+    assert_eq!(rig.scheduler.get(CONSTRAINED).unwrap().tokens.generated, abc[..2]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use distkv_model::hook::LocalOnly;
 use distkv_model::sampler::{Sampler, SamplingParams, greedy};
 use distkv_model::transformer::Transformer;
 use distkv_schedule::sequence::SeqId;
+use distkv_schedule::tokens::SequenceTokens;
 
 /// Sequences that are drafted for at a time. With more, a step has few idle rows to spend on proposals.
 pub const DRAFT_SEQUENCES: usize = 4;
@@ -19,10 +20,10 @@ pub const DRAFT_CONTEXT: usize = 4096;
 pub trait Drafter: Send {
     /// Computes one more chunk of what it lacks of the `sequences`. Returns for each whether it can be drafted for now.
     /// There are at most [`DRAFT_SEQUENCES`].
-    fn catch_up(&mut self, sequences: &[(SeqId, &[u32])]) -> Result<Vec<bool>>;
+    fn catch_up(&mut self, sequences: &[(SeqId, &SequenceTokens)]) -> Result<Vec<bool>>;
 
     /// Returns `count` tokens for each of the `sequences`, which must be ready.
-    fn draft(&mut self, sequences: &[(SeqId, &[u32])], count: usize) -> Result<Vec<Vec<u32>>>;
+    fn draft(&mut self, sequences: &[(SeqId, &SequenceTokens)], count: usize) -> Result<Vec<Vec<u32>>>;
 }
 
 /// A fixed part of the pool.
@@ -52,9 +53,9 @@ impl<D: Device> DraftModel<D> {
     }
 
     /// Gives each sequence a slot with its current tokens, and returns the slots.
-    fn assign(&mut self, sequences: &[(SeqId, &[u32])]) -> Vec<usize> {
+    fn assign(&mut self, sequences: &[(SeqId, &SequenceTokens)]) -> Vec<usize> {
         let (vocab, context) = (self.model.config().vocab as u32, self.context);
-        let assign = |&(seq, tokens): &(SeqId, &[u32])| {
+        let assign = |&(seq, tokens): &(SeqId, &SequenceTokens)| {
             let is_free = |slot: &Slot| sequences.iter().all(|(other, _)| slot.seq != Some(*other));
             let own = self.slots.iter().position(|slot| slot.seq == Some(seq));
             let index = own.or_else(|| self.slots.iter().position(is_free)).expect("each sequence has a slot");
@@ -63,8 +64,9 @@ impl<D: Device> DraftModel<D> {
             if own.is_none() || tokens.len() - slot.start > context - context / 8 {
                 *slot = Slot { seq: Some(seq), start: tokens.len().saturating_sub(context / 2), ..Slot::default() };
             }
+            let window = tokens.range(slot.start..tokens.len());
             // Models with one tokenizer may pad their vocabularies differently.
-            let known = tokens[slot.start..].iter().map(|token| *token.min(&(vocab - 1)));
+            let known = window.iter().map(|token| *token.min(&(vocab - 1)));
             let same = slot.tokens.iter().zip(known.clone()).take_while(|(a, b)| *a == b).count();
             slot.tokens.truncate(same);
             slot.tokens.extend(known.skip(same));
@@ -133,7 +135,7 @@ impl<D: Device> DraftModel<D> {
 }
 
 impl<D: Device> Drafter for DraftModel<D> {
-    fn catch_up(&mut self, sequences: &[(SeqId, &[u32])]) -> Result<Vec<bool>> {
+    fn catch_up(&mut self, sequences: &[(SeqId, &SequenceTokens)]) -> Result<Vec<bool>> {
         let (slots, mut budget) = (self.assign(sequences), self.model.max_rows());
         // The first step of a draft computes a few tokens anyway.
         let few = (budget / DRAFT_SEQUENCES).min(2);
@@ -151,7 +153,7 @@ impl<D: Device> Drafter for DraftModel<D> {
         Ok(slots.iter().map(|index| is_ready(&self.slots[*index])).collect())
     }
 
-    fn draft(&mut self, sequences: &[(SeqId, &[u32])], count: usize) -> Result<Vec<Vec<u32>>> {
+    fn draft(&mut self, sequences: &[(SeqId, &SequenceTokens)], count: usize) -> Result<Vec<Vec<u32>>> {
         let (slots, count) = (self.assign(sequences), count.min(self.context / 8));
         for _ in 0..count {
             let rest = |&index: &usize| (index, self.slots[index].computed..self.slots[index].tokens.len());

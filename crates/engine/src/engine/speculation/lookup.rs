@@ -1,14 +1,15 @@
 //! Proposals without weights: a sequence is expected to continue as it did after the longest earlier occurrence of its
 //! end.
 
-/// Tokens that must match, and by which positions are hashed.
-const NGRAM: usize = 3;
+use std::collections::HashMap;
+
+use distkv_schedule::ngrams::{NGRAM, NOWHERE};
+use distkv_schedule::tokens::SequenceTokens;
+
 /// Earlier occurrences that are compared, newest first.
 const CANDIDATES: usize = 16;
 /// A match of this many tokens is kept for as long as it goes on.
 pub(super) const LONG_MATCH: usize = 32;
-const MIN_BUCKETS: usize = 4096;
-const NONE: u32 = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Match {
@@ -17,61 +18,71 @@ struct Match {
     length: usize,
 }
 
-/// A hash table with chaining over the n-grams of one sequence, each named by the position after it.
+/// Continues the [index](distkv_schedule::ngrams) of a prompt, which sequences share, over the generated tokens.
+#[derive(Default)]
 pub(super) struct Lookup {
-    newest: Vec<u32>,
-    /// For each position, the previous one in its bucket.
+    /// The last position of each bucket that has one beyond the prompt.
+    newest: HashMap<usize, u32>,
+    /// For each position beyond the prompt, the previous one in its bucket.
     previous: Vec<u32>,
     found: Option<Match>,
 }
 
 impl Lookup {
-    pub fn new(tokens: &[u32]) -> Self {
-        let newest = vec![NONE; tokens.len().next_power_of_two().max(MIN_BUCKETS)];
-        let mut lookup = Self { newest, previous: vec![NONE], found: None };
-        (1..=tokens.len()).for_each(|end| lookup.insert(&tokens[..end]));
+    /// Takes in the first `known` of the `tokens`, which include the prompt.
+    pub fn new(tokens: &SequenceTokens, known: usize) -> Self {
+        let mut lookup = Self::default();
+        (tokens.prompt.len()..known).for_each(|_| lookup.insert_next(tokens));
         lookup.search(tokens);
         lookup
     }
 
-    /// Takes in the new `tokens` of the sequence. For each that was predicted, calls `judge` with the length of the match
-    /// and whether the prediction was right.
-    pub fn extend(&mut self, tokens: &[u32], mut judge: impl FnMut(usize, bool)) {
-        for end in self.previous.len()..=tokens.len() {
+    /// Takes in the new ones of the first `known` tokens. For each that was predicted, calls `judge` with the length of the
+    /// match and whether the prediction was right.
+    pub fn extend(&mut self, tokens: &SequenceTokens, known: usize, mut judge: impl FnMut(usize, bool)) {
+        for position in self.end(tokens)..known {
             self.found = self.found.and_then(|Match { next, length }| {
-                let is_right = tokens[next] == tokens[end - 1];
+                let is_right = tokens[next] == tokens[position];
                 judge(length, is_right);
                 is_right.then_some(Match { next: next + 1, length: length + 1 })
             });
-            self.insert(&tokens[..end]);
-            self.search(&tokens[..end]);
+            self.insert_next(tokens);
+            self.search(tokens);
         }
     }
 
-    /// The tokens that are expected after `tokens`, each with the length of the match before it. A match that runs into
-    /// the end repeats.
-    pub fn predict<'a>(&self, tokens: &'a [u32]) -> impl Iterator<Item = (u32, usize)> + use<'a> {
-        self.found.into_iter().flat_map(|Match { next, length }| tokens[next..].iter().copied().cycle().zip(length..))
+    /// The tokens that are expected after the known ones, each with the length of the match before it. A match that runs
+    /// into the end repeats.
+    pub fn predict<'a>(&self, tokens: &'a SequenceTokens) -> impl Iterator<Item = (u32, usize)> + use<'a> {
+        let end = self.end(tokens);
+        self.found
+            .into_iter()
+            .flat_map(move |Match { next, length }| (next..end).cycle().map(|at| tokens[at]).zip(length..))
     }
 
-    fn insert(&mut self, tokens: &[u32]) {
-        let Some(ngram) = tokens.last_chunk::<NGRAM>() else { return self.previous.push(NONE) };
-        let hash =
-            ngram.iter().fold(0u64, |hash, &token| (hash ^ u64::from(token)).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let bucket = (hash >> (u64::BITS - self.newest.len().ilog2())) as usize;
-        self.previous.push(std::mem::replace(&mut self.newest[bucket], tokens.len() as u32));
+    /// The number of known tokens.
+    fn end(&self, tokens: &SequenceTokens) -> usize {
+        tokens.prompt.len() + self.previous.len()
     }
 
-    fn search(&mut self, tokens: &[u32]) {
-        let mut next = tokens.len();
+    fn insert_next(&mut self, tokens: &SequenceTokens) {
+        let (index, end) = (tokens.prompt.ngrams(), self.end(tokens) + 1);
+        let Some(start) = end.checked_sub(NGRAM) else { return self.previous.push(NOWHERE) };
+        let bucket = index.bucket((start..end).map(|at| tokens[at]));
+        self.previous.push(self.newest.insert(bucket, end as u32).unwrap_or_else(|| index.newest(bucket)));
+    }
+
+    fn search(&mut self, tokens: &SequenceTokens) {
+        let (index, end) = (tokens.prompt.ngrams(), self.end(tokens));
+        let mut next = end;
         for _ in 0..CANDIDATES {
             let known = self.found.map_or(NGRAM - 1, |found| found.length);
-            next = self.previous[next] as usize;
-            if next == NONE as usize || known >= LONG_MATCH {
+            next = index.previous(next).unwrap_or_else(|| self.previous[next - tokens.prompt.len() - 1]) as usize;
+            if next == NOWHERE as usize || known >= LONG_MATCH {
                 return;
             }
-            let pairs = tokens[..next].iter().rev().zip(tokens.iter().rev()).take(LONG_MATCH);
-            let length = pairs.take_while(|(a, b)| a == b).count();
+            let length =
+                (1..=next.min(LONG_MATCH)).take_while(|back| tokens[next - back] == tokens[end - back]).count();
             if length > known {
                 self.found = Some(Match { next, length });
             }
@@ -85,8 +96,18 @@ mod tests {
 
     use super::*;
 
+    fn sequence(tokens: &[u32], prompt: usize) -> SequenceTokens {
+        SequenceTokens { prompt: tokens[..prompt].to_vec().into(), generated: tokens[prompt..].into() }
+    }
+
+    /// The prediction must be the same wherever the prompt ends.
     fn predicted(tokens: &[u32], count: usize) -> Vec<u32> {
-        Lookup::new(tokens).predict(tokens).take(count).map(|(token, _)| token).collect()
+        let predict = |prompt| {
+            let tokens = sequence(tokens, prompt);
+            Vec::from_iter(Lookup::new(&tokens, tokens.len()).predict(&tokens).take(count).map(|(token, _)| token))
+        };
+        assert!((1..tokens.len()).all(|prompt| predict(prompt) == predict(tokens.len())));
+        predict(tokens.len())
     }
 
     #[test]
@@ -99,16 +120,17 @@ mod tests {
     #[test]
     fn a_copy_is_followed_again_three_tokens_after_an_edit() {
         let tokens: Vec<u32> = (0..50).chain(0..20).chain([99]).chain(21..50).collect();
-        let mut verdicts = Vec::new();
-        Lookup::new(&tokens[..50]).extend(&tokens, |_, is_right| verdicts.push(is_right));
+        let (tokens, mut verdicts) = (sequence(&tokens, 50), Vec::new());
+        Lookup::new(&tokens, 50).extend(&tokens, tokens.len(), |_, is_right| verdicts.push(is_right));
         assert_eq!(verdicts, [&[true; 17][..], &[false], &[true; 26]].concat());
     }
 
     proptest! {
         #[test]
         fn a_prediction_follows_a_true_match(tokens in prop::collection::vec(0u32..3, 1..200), split in 0usize..200) {
-            let mut lookup = Lookup::new(&tokens[..split.min(tokens.len())]);
-            lookup.extend(&tokens, |_, _| {});
+            let sequence = sequence(&tokens, split.min(tokens.len()));
+            let mut lookup = Lookup::new(&sequence, sequence.prompt.len());
+            lookup.extend(&sequence, tokens.len(), |_, _| {});
             let Some(Match { next, length }) = lookup.found else { return Ok(()) };
             prop_assert!(next < tokens.len() && length >= NGRAM);
             prop_assert_eq!(&tokens[next - length..next], &tokens[tokens.len() - length..]);

@@ -22,6 +22,7 @@ use distkv_kv::step::CHOSEN;
 use distkv_schedule::interface::Event;
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::SeqId;
+use distkv_schedule::tokens::SequenceTokens;
 
 use self::acceptance::{Outlook, Rate, SharedRate};
 use self::lookup::{LONG_MATCH, Lookup};
@@ -101,9 +102,9 @@ struct Context {
 }
 
 impl Context {
-    fn new(tokens: &[u32]) -> Self {
+    fn new(lookup: Lookup) -> Self {
         Self {
-            lookup: Lookup::new(tokens),
+            lookup,
             matches: Default::default(),
             drafts: Rate::default(),
             is_drafted: false,
@@ -180,7 +181,7 @@ impl Speculation {
         self.is_sampling = admitted.iter().any(|s| s.tokens.last().is_some_and(|token| token & CHOSEN != 0));
         // A replay of accepted tokens takes no proposal.
         let decoding = admitted.iter().filter(|s| s.is_runnable() && s.is_decoding() && s.remaining() == 1);
-        let decoding: Vec<_> = decoding.map(|s| (s.id, &s.tokens[..])).collect();
+        let decoding: Vec<_> = decoding.map(|s| (s.id, &s.tokens)).collect();
         let proposals = self.proposals(&decoding, admitted.len(), model)?;
         for (seq, proposal) in proposals {
             scheduler.handle(match proposal {
@@ -217,7 +218,7 @@ impl Speculation {
     /// The proposals for the `decoding` ones of `admitted` sequences. A later one replaces an earlier one of its sequence.
     fn proposals(
         &mut self,
-        decoding: &[(SeqId, &[u32])],
+        decoding: &[(SeqId, &SequenceTokens)],
         admitted: usize,
         model: Option<PerfModel>,
     ) -> device::Result<Vec<(SeqId, Proposal)>> {
@@ -254,14 +255,14 @@ impl Speculation {
 
     /// The predicted continuation of `tokens`. Each token has the probability that it and all earlier ones are accepted.
     /// `None` if the sequence has not changed. Predictions are judged whether they were proposed or not.
-    fn look_up(&mut self, seq: SeqId, tokens: &[u32], is_fixed: bool) -> Option<Vec<(u32, f64)>> {
+    fn look_up(&mut self, seq: SeqId, tokens: &SequenceTokens, is_fixed: bool) -> Option<Vec<(u32, f64)>> {
         let is_sampling = tokens.last().is_some_and(|token| token & CHOSEN != 0);
         // After a step without a proposal, the engine may or may not have waited for the newest token. It always has
         // after a verification, and if it drafts.
         let follows_verification = self.contexts.get(&seq).is_some_and(|it| it.verified_length == tokens.len());
         let unknown = usize::from(is_sampling || is_fixed && !follows_verification && self.source.is_none());
-        let known = &tokens[..tokens.len() - unknown];
-        let context = self.contexts.entry(seq).or_insert_with(|| Context::new(known));
+        let known = tokens.len() - unknown;
+        let context = self.contexts.entry(seq).or_insert_with(|| Context::new(Lookup::new(tokens, known)));
         // The arrival of a sampled token clears the scheduler's proposal, so it counts as a change.
         let version = 2 * tokens.len() - usize::from(is_sampling);
         if std::mem::replace(&mut context.considered, version) == version {
@@ -269,9 +270,11 @@ impl Speculation {
         }
         (context.is_drafted, context.length) = (false, tokens.len());
         let (Context { lookup, matches, .. }, shared) = (context, &mut self.match_rates);
-        lookup.extend(known, |length, is_right| matches[bucket(length)].observe(is_right, &mut shared[bucket(length)]));
+        lookup.extend(tokens, known, |length, is_right| {
+            matches[bucket(length)].observe(is_right, &mut shared[bucket(length)])
+        });
         let priors = if is_fixed { MATCH_PRIORS } else { shared.map(|shared| shared.rate) };
-        let chances = lookup.predict(known).scan(1.0, |chance, (token, length)| {
+        let chances = lookup.predict(tokens).scan(1.0, |chance, (token, length)| {
             *chance *= matches[bucket(length)].estimate(priors[bucket(length)]);
             Some((token, *chance))
         });
@@ -281,7 +284,7 @@ impl Speculation {
     /// `rates` has the acceptance of drafts for each of the `sequences`, of which there is at least one.
     fn draft(
         &mut self,
-        sequences: &[(SeqId, &[u32])],
+        sequences: &[(SeqId, &SequenceTokens)],
         rates: &[f64],
         outlook: &Outlook,
         draft_ns: Option<f64>,
@@ -315,7 +318,13 @@ impl Speculation {
     }
 
     /// The head must wait until the device has no sampled tokens, which its own would overwrite.
-    fn ask_head(&self, sequences: &[(SeqId, &[u32])], count: usize, ns: f64, outlook: &Outlook) -> Option<Drafted> {
+    fn ask_head(
+        &self,
+        sequences: &[(SeqId, &SequenceTokens)],
+        count: usize,
+        ns: f64,
+        outlook: &Outlook,
+    ) -> Option<Drafted> {
         let proposals = sequences.iter().map(|(seq, _)| (*seq, Proposal::Drafts(count)));
         (!self.is_sampling).then(|| (proposals.collect(), ns + sequences.len() as f64 * outlook.row_ns))
     }
@@ -323,7 +332,7 @@ impl Speculation {
     /// `None` while the draft model catches up.
     fn ask_model(
         &mut self,
-        sequences: &[(SeqId, &[u32])],
+        sequences: &[(SeqId, &SequenceTokens)],
         count: usize,
         fixed: Option<FixedCosts>,
     ) -> device::Result<Option<Drafted>> {

@@ -8,14 +8,19 @@ use super::*;
 struct SlowDrafter(Duration);
 
 impl Drafter for SlowDrafter {
-    fn catch_up(&mut self, sequences: &[(SeqId, &[u32])]) -> device::Result<Vec<bool>> {
+    fn catch_up(&mut self, sequences: &[(SeqId, &SequenceTokens)]) -> device::Result<Vec<bool>> {
         std::thread::sleep(self.0);
         Ok(vec![true; sequences.len()])
     }
 
-    fn draft(&mut self, sequences: &[(SeqId, &[u32])], count: usize) -> device::Result<Vec<Vec<u32>>> {
+    fn draft(&mut self, sequences: &[(SeqId, &SequenceTokens)], count: usize) -> device::Result<Vec<Vec<u32>>> {
         Ok(vec![vec![1; count]; sequences.len()])
     }
+}
+
+/// A sequence whose prompt is its first token.
+fn sequence(tokens: &[u32]) -> SequenceTokens {
+    SequenceTokens { prompt: vec![tokens[0]].into(), generated: tokens[1..].into() }
 }
 
 fn speculation(fixed_costs: Option<FixedCosts>, catch_up: Option<Duration>) -> Speculation {
@@ -27,7 +32,9 @@ fn speculation(fixed_costs: Option<FixedCosts>, catch_up: Option<Duration>) -> S
 fn probes(step_ns: f64) -> usize {
     let mut speculation = speculation(None, Some(Duration::from_millis(2)));
     let outlook = Outlook { tokens: 1.0, ns: step_ns, row_ns: step_ns };
-    (0..1000).map(|_| speculation.draft(&[(1, &[0])], &[0.7], &outlook, Some(0.0), None).unwrap().len()).sum()
+    (0..1000)
+        .map(|_| speculation.draft(&[(1, &sequence(&[0]))], &[0.7], &outlook, Some(0.0), None).unwrap().len())
+        .sum()
 }
 
 #[test]
@@ -43,7 +50,8 @@ fn a_slow_devices_head_drafts_until_steps_have_been_timed_unless_it_is_wrong() {
         let config = SpeculationConfig { tokens: 1, ..SpeculationConfig::default() };
         let (mut speculation, text) = (Speculation::new(config, Some(Source::Head), 8, 8), Vec::from_iter(0..100));
         let drafts = |length: &usize| {
-            let is_drafted = !speculation.proposals(&[(1, &text[..2 * length])], 1, None).unwrap().is_empty();
+            let is_drafted =
+                !speculation.proposals(&[(1, &sequence(&text[..2 * length]))], 1, None).unwrap().is_empty();
             if is_drafted {
                 speculation.observe_draft_time(Duration::from_secs(1));
                 speculation.observe(1, 1, accepted);
@@ -79,7 +87,7 @@ fn decode(
         if overlaps && steps.last().is_none_or(Vec::is_empty) {
             tokens[length - 1] = CHOSEN;
         }
-        let proposal = match speculation.proposals(&[(seq, &tokens)], admitted, Some(model)).unwrap().pop() {
+        let proposal = match speculation.proposals(&[(seq, &sequence(&tokens))], admitted, Some(model)).unwrap().pop() {
             Some((_, Proposal::Tokens(tokens))) => tokens,
             // This head is always wrong.
             Some((_, Proposal::Drafts(count))) => vec![u32::MAX; count],

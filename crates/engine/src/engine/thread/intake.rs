@@ -114,7 +114,7 @@ impl<B: Backend> Engine<B> {
         }
         let Request { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
         let vocab = self.worker.backend.own().model.config().input_vocab();
-        if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
+        if let Some(bad) = generated.iter().chain([&prompt.largest()]).find(|&&token| token as usize >= vocab) {
             return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));
         }
         if prompt.is_empty() {
