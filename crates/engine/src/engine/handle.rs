@@ -183,6 +183,8 @@ pub trait Submit: Send + Sync {
     fn resume(&self, submission: Submission) -> Result<(), Rejected> {
         self.submit(submission)
     }
+    /// Returns when no command can overtake the requests that have been queued.
+    fn flush(&self) {}
     /// Statistics for `/metrics` and `/cluster`.
     fn stats(&self) -> EngineStats;
 }
@@ -294,6 +296,11 @@ impl EngineHandle {
         let (submission, stream) = Submission::new(request);
         self.inner.resume(submission)?;
         Ok(stream)
+    }
+
+    /// See [`Submit::flush`].
+    pub(crate) fn flush(&self) {
+        self.inner.flush();
     }
 
     /// Current statistics.

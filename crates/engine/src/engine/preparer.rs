@@ -20,8 +20,12 @@ const LONG_PROMPT: usize = 1024;
 const RECENT_PROMPTS: usize = 8;
 const RECENT_TIME: Duration = Duration::from_secs(1);
 
-/// A request, and the engine's [weights](distkv_kv::name::Variant::weights) when it was submitted.
-type Job = (Submission, Option<[u8; 32]>);
+enum Job {
+    /// With the engine's [weights](distkv_kv::name::Variant::weights) when it was submitted.
+    Request(Box<Submission>, Option<[u8; 32]>),
+    /// The sender is dropped once the earlier jobs are done.
+    Flush(SyncSender<()>),
+}
 
 /// The thread ends when this is dropped.
 pub(super) struct Preparer {
@@ -61,15 +65,26 @@ impl Preparer {
         }
         self.backlog.fetch_add(1, Ordering::AcqRel);
         self.jobs
-            .try_send((submission, weights))
+            .try_send(Job::Request(submission.into(), weights))
             .inspect_err(|_| _ = self.backlog.fetch_sub(1, Ordering::AcqRel))
             .is_ok()
+    }
+
+    /// Returns when the requests that were sent before are in the inbox.
+    pub fn flush(&self) {
+        let (done, wait) = sync_channel(0);
+        drop(self.jobs.send(Job::Flush(done)));
+        _ = wait.recv();
     }
 }
 
 impl Preparation {
     fn run(mut self, jobs: &Receiver<Job>, inbox: &SyncSender<Command>, backlog: &AtomicUsize) {
-        while let Some((mut submission, weights)) = self.next(jobs) {
+        while let Some(job) = self.next(jobs) {
+            let (mut submission, weights) = match job {
+                Job::Request(submission, weights) => (*submission, weights),
+                Job::Flush(_done) => continue,
+            };
             if !submission.cancelled.load(Ordering::Acquire) {
                 self.prepare(&mut submission.request, weights);
             }
@@ -135,8 +150,9 @@ mod tests {
             assert!(preparer.send(submission, None));
             stream
         });
+        preparer.flush();
         let prompts = sent.map(|(tenant, tokens)| {
-            let Ok(Command::Submit(Submission { request, .. })) = received.recv() else { panic!("no request") };
+            let Ok(Command::Submit(Submission { request, .. })) = received.try_recv() else { panic!("no request") };
             assert!(request.flow.tenant == tenant && request.prompt == Vec::from_iter(tokens));
             request.prompt
         });

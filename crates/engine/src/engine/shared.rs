@@ -20,7 +20,7 @@ use crate::attention::stats::ExchangeStats;
 
 pub(super) struct Shared {
     pub inbox: SyncSender<Command>,
-    /// Used under the lock of `queue`.
+    /// Requests are sent to it under the lock of `queue`.
     pub preparer: Preparer,
     pub stats: Mutex<EngineStats>,
     pub draining: Arc<AtomicBool>,
@@ -112,6 +112,10 @@ impl Submit for Shared {
 
     fn resume(&self, submission: Submission) -> Result<(), Rejected> {
         self.enqueue(submission, true)
+    }
+
+    fn flush(&self) {
+        self.preparer.flush();
     }
 
     fn stats(&self) -> EngineStats {

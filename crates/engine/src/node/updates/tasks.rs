@@ -12,7 +12,7 @@ use distkv_model::adapter::{Adapter, Targets};
 
 use super::wire::Codec;
 use super::worker::{Command, Inbox};
-use crate::engine::{self, Update};
+use crate::engine::{self, EngineHandle, Update};
 use crate::parallel::reload::Task;
 use crate::updates::{Fit, KeptAdapters, Result, UpdateError};
 
@@ -21,6 +21,7 @@ use crate::updates::{Fit, KeptAdapters, Result, UpdateError};
 pub(super) struct Tasks {
     pub inbox: Inbox,
     pub engine: SyncSender<engine::Command>,
+    pub requests: Option<EngineHandle>,
     pub codec: Codec,
     pub fit: Option<Arc<Fit>>,
     pub targets: Option<Arc<Targets>>,
@@ -50,6 +51,8 @@ impl Tasks {
 
     /// A node whose engine has ended is about to exit.
     pub fn tell(&self, update: Update) {
+        // A pause applies to every request that has been accepted.
+        self.requests.iter().filter(|_| matches!(update, Update::Pause(..))).for_each(EngineHandle::flush);
         _ = self.engine.send(engine::Command::Update(update));
     }
 
