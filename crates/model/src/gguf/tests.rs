@@ -339,13 +339,16 @@ fn counts_are_checked_before_allocating() {
 }
 
 /// A GGUF file that contains only a tokenizer.
-fn tokenizer_file(model: &'static str) -> Vec<u8> {
-    let tokens = vec!["<unk>", "<s>", "a", "b", "ab", "▁", "▁a", "Ġ", "Ġa", "Ġab", "<0x41>", "é"];
+fn tokenizer_file(model: &'static str, has_bytes: bool) -> Vec<u8> {
+    let mut tokens = vec!["<unk>", "<s>", "a", "b", "ab", "▁", "▁a", "Ġ", "Ġa", "Ġab", "é"];
+    let mut kinds = vec![2, 3, 1, 1, 1, 1, 1, 1, 1, 1, 4];
+    tokens.extend((0..=u8::MAX).filter(|_| has_bytes).map(|byte| &*format!("<0x{byte:02X}>").leak()));
+    kinds.resize(tokens.len(), 6);
     let fields = [
         ("tokenizer.ggml.model", Field::Str(model)),
         ("tokenizer.ggml.pre", Field::Str("llama-bpe")),
         ("tokenizer.ggml.scores", Field::F32s((0..tokens.len()).map(|i| -(i as f32)).collect())),
-        ("tokenizer.ggml.token_type", Field::I32s(vec![2, 3, 1, 1, 1, 1, 1, 1, 1, 1, 6, 4])),
+        ("tokenizer.ggml.token_type", Field::I32s(kinds)),
         ("tokenizer.ggml.merges", Field::Strs(vec!["a b", "Ġ a", "Ġa b"])),
         ("tokenizer.ggml.tokens", Field::Strs(tokens)),
         ("tokenizer.ggml.bos_token_id", Field::U32(1)),
@@ -363,10 +366,10 @@ fn tokenize(bytes: &[u8], text: &str) -> Result<Option<(Vec<u32>, String)>> {
 
 #[test]
 fn both_kinds_of_tokenizer_are_built() {
-    let (ids, text) = tokenize(&tokenizer_file("gpt2"), "ab ab").unwrap().unwrap();
+    let (ids, text) = tokenize(&tokenizer_file("gpt2", false), "ab ab").unwrap().unwrap();
     assert_eq!((ids, text.as_str()), (vec![1, 4, 9], "<s>ab ab"));
-    let (ids, _) = tokenize(&tokenizer_file("llama"), "aA").unwrap().unwrap();
-    assert_eq!(ids, [1, 6, 10]);
+    let ids = [true, false].map(|has_bytes| tokenize(&tokenizer_file("llama", has_bytes), "aA").unwrap().unwrap().0);
+    assert_eq!(ids, [[1, 6, 11 + 0x41], [1, 6, 0]]);
 }
 
 proptest! {
@@ -378,7 +381,7 @@ proptest! {
         changes in prop::collection::vec((0usize..4096, any::<u8>()), 0..4),
         text in "[ab A<s>é\\n😀0-9]{0,12}",
     ) {
-        let mut file = tokenizer_file(model);
+        let mut file = tokenizer_file(model, false);
         for (at, byte) in changes {
             let at = at % file.len();
             file[at] = byte;

@@ -157,10 +157,11 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(Va
         normalizers.insert(0, json!({"type": "Prepend", "prepend": "▁"}));
         decoders.push(json!({"type": "Strip", "content": " ", "start": 1, "stop": 0}));
     }
+    let has_bytes = tokens.contains(&"<0x80>");
     let fields = json!({
         "normalizer": {"type": "Sequence", "normalizers": normalizers},
         "decoder": {"type": "Sequence", "decoders": decoders},
-        "model": {"byte_level": false, "byte_fallback": true, "fuse_unk": true, "unk_token": unknown}
+        "model": {"byte_level": false, "byte_fallback": has_bytes, "fuse_unk": true, "unk_token": unknown}
     });
     Ok((bpe::define(fields, tokens, &merges), true))
 }
