@@ -63,6 +63,11 @@ impl Constraint {
         &self.grammar
     }
 
+    /// The approximate memory that the matchers of this many `choices` take at their start.
+    pub fn bytes(&self, choices: usize) -> usize {
+        self.origin.as_ref().map_or(0, |origin| origin.bytes(choices))
+    }
+
     /// Returns a matcher for the first token, or `None` if the grammar is not compiled.
     pub fn matcher(&self) -> Option<GrammarMatcher> {
         self.origin.as_deref().map(Origin::matcher)
@@ -168,6 +173,11 @@ impl GrammarCompiler {
             }
         });
         compiled.map(Constraint::new)
+    }
+
+    /// What [`compile`](Self::compile) returns, if that takes no work.
+    pub fn cached(&self, source: GrammarSource<'_>, salt: Salt) -> Option<Result<Constraint, Problem>> {
+        Some(self.cache.get(source.key(salt))?.map(Constraint::new))
     }
 
     fn build_vocabulary(&self) -> anyhow::Result<Arc<Vocabulary>> {

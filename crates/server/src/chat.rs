@@ -108,9 +108,10 @@ async fn generate(
     let (mut conversation, reservation) = (fields.aside(translate)?, fields.reservation());
     drop(request.fields);
     conversation.load_images(state, caller, model, options.salt).await?;
-    let text = model.text.clone();
+    let (text, must_call) = (model.text.clone(), conversation.must_call());
     let (mut options, prompt, images, parser_config) =
         for_client(move |_| conversation.prepare(options, &*text)).await?;
+    options.compile(&parser_config, must_call, model).await?;
     if let Some(refusal) = request.reasoning_refusal.filter(|_| parser_config.reasoning_end().is_some()) {
         return Err(refusal);
     }

@@ -91,10 +91,9 @@ pub(super) async fn completions(
     }
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let (names, served, reservation) = (TokenNames::read(&fields)?, model.clone(), fields.reservation());
-    let (options, prompts, echoed) = for_client(move |checkpoint| {
+    let (mut options, prompts, echoed) = for_client(move |checkpoint| {
         let sources = read_inputs(&fields, "prompt", &served)?;
         options.check_choices(sources.len())?;
-        options.compile(&ParserConfig::default(), false, &*served.text)?;
         let (mut prompts, mut echoed) = (Vec::new(), Vec::new());
         for source in sources {
             checkpoint()?;
@@ -108,6 +107,7 @@ pub(super) async fn completions(
         Ok((options, prompts, echoed))
     })
     .await?;
+    options.compile(&ParserConfig::default(), false, model).await?;
     let formatter = Box::new(CompletionFormatter::new(origin, model, &options, echoed, names));
     let scores_echo = echo && options.sampling.logprobs.is_some();
     let job = Job { options, prompts, images: Vec::new(), scores_echo, arrival, formatter, reservation };

@@ -1,14 +1,19 @@
 //! Translates the structured output fields of OpenAI, vLLM and llama-server into one Lark grammar.
 
+use std::sync::Arc;
+
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
 use distkv_model::structured_output::{ALL_JSON_ESCAPES, Constraint, GrammarSource, excerpt, regex_rule};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+use tokio::sync::Semaphore;
 
 use self::gbnf::Chars;
+use super::body::count_values;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
+use super::offload::{Checkpoint, for_client};
 use super::parser::{self, ParserConfig, ReasoningMode, Tool};
 use super::text::TextModel;
 
@@ -18,6 +23,9 @@ pub(super) mod schema;
 
 /// The most bytes that a grammar is derived from. They include descriptions and comments, which the grammar omits.
 const MAX_SOURCE: usize = 4 << 20;
+
+/// Further requests that must compile wait here. They hold no thread, and leave when their client does.
+static TURNS: Semaphore = Semaphore::const_new(8);
 
 /// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
@@ -93,27 +101,64 @@ fn rivals(config: &ParserConfig) -> Chars {
     }
 }
 
-/// Compiles the grammar of a request's whole output, unless it is cached. Errors name `field`. May be slow.
-pub(super) fn compile(
-    field: &str,
-    output: Option<&StructuredOutput>,
-    config: &ParserConfig,
-    text: &dyn TextModel,
-    salt: Salt,
-) -> Result<Constraint, ApiError> {
-    let grammar = || {
-        let rules = output.map(|output| output.rules(config)).transpose()?;
-        Ok(parser::grammar(config, rules.as_deref(), text))
-    };
-    let inputs = inputs(output, config);
-    let compiled = match inputs.len() > MAX_SOURCE {
-        true => Err(Problem(format!("its source has more than {MAX_SOURCE} bytes"))),
-        false => text.compile(GrammarSource::Derived { inputs: &inputs, text: &grammar }, salt),
-    };
-    compiled.map_err(|error| ApiError {
-        code: "unsupported",
-        ..ApiError::field(field, format!("cannot compile a grammar for `{field}`: {error}"))
-    })
+/// What the grammar of a request's whole output is made from.
+pub(super) enum Recipe {
+    Parts(Option<StructuredOutput>, ParserConfig),
+    /// From another node.
+    Text(Constraint),
+}
+
+impl Recipe {
+    /// Finds the grammar in the cache of `salt`, or compiles it when its turn has come. The inner error is the grammar's.
+    pub(super) async fn constraint(
+        self,
+        text: Arc<dyn TextModel>,
+        salt: Salt,
+    ) -> Result<Result<Constraint, Problem>, ApiError> {
+        let look_up = move |_: Checkpoint| {
+            let cached = self.with_source(&*text, |source| text.cached_grammar(source, salt).transpose());
+            Ok(cached.transpose().ok_or((self, text)))
+        };
+        let (recipe, text) = match for_client(look_up).await? {
+            Ok(cached) => return Ok(cached),
+            Err(missed) => missed,
+        };
+        let turn = TURNS.acquire().await;
+        for_client(move |_| {
+            let _turn = turn;
+            Ok(recipe.compile(&*text, salt))
+        })
+        .await
+    }
+
+    fn compile(&self, text: &dyn TextModel, salt: Salt) -> Result<Constraint, Problem> {
+        self.with_source(text, |source| text.compile(source, salt))
+    }
+
+    fn with_source<T>(
+        &self,
+        text: &dyn TextModel,
+        work: impl FnOnce(GrammarSource<'_>) -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        let (output, config) = match self {
+            Self::Parts(output, config) => (output.as_ref(), config),
+            Self::Text(given) => return work(GrammarSource::Text(given.grammar())),
+        };
+        let grammar = || {
+            let rules = output.map(|output| output.rules(config)).transpose()?;
+            Ok(parser::grammar(config, rules.as_deref(), text))
+        };
+        match inputs(output, config) {
+            inputs if inputs.len() > MAX_SOURCE => Err(Problem(format!("its source has more than {MAX_SOURCE} bytes"))),
+            inputs => work(GrammarSource::Derived { inputs: &inputs, text: &grammar }),
+        }
+    }
+}
+
+/// The error for a grammar that `field` asks for.
+pub(super) fn refusal(field: &str, problem: &Problem) -> ApiError {
+    let message = format!("cannot compile a grammar for `{field}`: {problem}");
+    ApiError { code: "unsupported", ..ApiError::field(field, message) }
 }
 
 /// All that a grammar depends on. Writing this is many times faster than writing the grammar.
@@ -132,7 +177,12 @@ pub fn compile_structured_output(
     fields: Map<String, Value>,
     text: &dyn TextModel,
 ) -> Result<Option<Constraint>, ApiError> {
-    let compile = |it: StructuredOutput| compile(&it.field, Some(&it), &ParserConfig::default(), text, Salt::NONE);
+    let compile = |output: StructuredOutput| {
+        let field = output.field.clone();
+        Recipe::Parts(Some(output), ParserConfig::default())
+            .compile(text, Salt::NONE)
+            .map_err(|it| refusal(&field, &it))
+    };
     read(&Fields::from(fields))?.map(compile).transpose()
 }
 
@@ -141,7 +191,7 @@ pub fn compile_structured_output(
 pub(super) fn json_rule(schema: &Value) -> String {
     const SPACE: &str = r"\x20|\x0A[\x20\x09]{0,32}";
     let mut schema = schema.clone();
-    schema::tighten(&mut schema, true);
+    schema::prepare(&mut schema);
     if let Value::Object(schema) = &mut schema
         && let Value::Object(options) =
             schema.entry("x-guidance").or_insert_with(|| json!({"whitespace_pattern": SPACE}))
@@ -164,11 +214,11 @@ pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError
         outputs.extend(response_format(format)?);
     }
     if let Some(options) = fields.object("structured_outputs")? {
-        outputs.extend(structured_outputs(options)?);
+        outputs.extend(structured_outputs(fields, options)?);
     }
     for field in ["guided_json", "json_schema"] {
         if let Some(schema) = fields.get(field) {
-            outputs.push(StructuredOutput::json(field, as_schema(field, schema)?));
+            outputs.push(StructuredOutput::json(field, as_schema(fields, field, schema)?));
         }
     }
     for field in ["guided_regex", "regex"] {
@@ -227,13 +277,13 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutpu
 }
 
 /// Reads vLLM's `structured_outputs` object, which may set one constraint.
-fn structured_outputs(options: &Map<String, Value>) -> Result<Option<StructuredOutput>, ApiError> {
+fn structured_outputs(fields: &Fields, options: &Map<String, Value>) -> Result<Option<StructuredOutput>, ApiError> {
     let mut outputs = Vec::new();
     for (name, value) in options.iter().filter(|(_, value)| !value.is_null() && **value != Value::Bool(false)) {
         let field = format!("structured_outputs.{}", excerpt(name));
         let text = || value.as_str().ok_or_else(|| type_error(&field, "a string", value));
         match name.as_str() {
-            "json" => outputs.push(StructuredOutput::json(&field, as_schema(&field, value)?)),
+            "json" => outputs.push(StructuredOutput::json(&field, as_schema(fields, &field, value)?)),
             "json_object" => outputs.push(StructuredOutput::json(&field, json!({"type": "object"}))),
             "regex" => outputs.push(StructuredOutput::regex(&field, text()?)),
             "grammar" => outputs.push(StructuredOutput::grammar(&field, text()?)),
@@ -253,10 +303,13 @@ fn structured_outputs(options: &Map<String, Value>) -> Result<Option<StructuredO
 }
 
 /// Accepts a schema as an object or as a JSON string.
-fn as_schema(field: &str, value: &Value) -> Result<Value, ApiError> {
+fn as_schema(fields: &Fields, field: &str, value: &Value) -> Result<Value, ApiError> {
     let schema = match value {
-        Value::String(text) => serde_json::from_str(text)
-            .map_err(|error| ApiError::field(field, format!("`{field}` is not valid JSON: {error}")))?,
+        Value::String(text) => {
+            fields.include_nested(count_values(text.as_bytes()))?;
+            let invalid = |error| ApiError::field(field, format!("`{field}` is not valid JSON: {error}"));
+            serde_json::from_str(text).map_err(invalid)?
+        }
         other => other.clone(),
     };
     if schema.is_object() { Ok(schema) } else { Err(type_error(field, "a JSON schema", value)) }

@@ -108,8 +108,7 @@ impl Conversation {
         Ok(())
     }
 
-    /// Does the slow part of request setup: renders and tokenizes the prompt, configures the output parser and compiles
-    /// the grammar.
+    /// Does the slow part of request setup: renders and tokenizes the prompt, and configures the output parser.
     pub(super) fn prepare(
         mut self,
         mut options: Options,
@@ -132,8 +131,11 @@ impl Conversation {
         let parser_config = if options.is_raw { ParserConfig::default() } else { parsed() };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
         options.stop.reasoning = Some(parser_config.clone());
-        options.compile(&parser_config, self.tools.required, text)?;
         Ok((options, prompt.tokens, images.into_iter().map(|image| image.file).collect(), parser_config))
+    }
+
+    pub(super) fn must_call(&self) -> bool {
+        self.tools.required
     }
 
     pub(super) fn prompt(mut self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {

@@ -20,7 +20,6 @@ use super::job::Job;
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::model::Model;
-use super::offload::for_client;
 use super::parser::ParserConfig;
 use super::reply::{Array, Sink};
 use super::request::{Options, logprob_count, logprob_json, top_logprobs};
@@ -78,11 +77,7 @@ pub(super) async fn generate(
         return Err(ApiError::field("max_tokens", "`max_tokens` must be at least 1"));
     }
     let max_tokens = options.resolve_max_tokens(prompt.len(), "token_ids", None, model)?;
-    if options.structured_output.is_some() {
-        let text = model.text.clone();
-        options =
-            for_client(move |_| options.compile(&ParserConfig::default(), false, &*text).map(|()| options)).await?;
-    }
+    options.compile(&ParserConfig::default(), false, model).await?;
     let formatter = Box::new(Formatter {
         envelope: Envelope::new("generate", origin, model, &options),
         request_id: options.request_id.clone(),

@@ -26,9 +26,11 @@ use super::timings::Timings;
 
 /// What a choice takes in the server, the dispatcher and the engine, whatever its request.
 const CHOICE_BYTES: usize = 8 << 10;
-/// The server, the dispatcher and the engine each hold a choice's prompt and parameters, and may hold them once more
+/// The server, the dispatcher and the engine each hold a prompt and a choice's parameters, and may hold them once more
 /// while they pass them on.
 const COPIES: usize = 4;
+/// The choices share their prompt, but each has tables of its blocks.
+const TABLE_BYTES_PER_TOKEN: usize = 4;
 /// Few tokens have a longer text.
 const TEXT_BYTES: usize = 8;
 /// The JSON of one logprob has about this size.
@@ -90,14 +92,15 @@ impl Job {
         let parameters = size_of_val(&*sampling.logit_bias) + size_of_val(&*self.options.stop_tokens);
         for (prompt, max_tokens) in prompts {
             let output = if *stream { MIN_BUFFER_BYTES } else { MIN_BUFFER_BYTES.min(max_tokens * sizes.token()) };
-            let per_token = COPIES * size_of::<u32>() + 2 * (scores + routing);
+            let per_token = TABLE_BYTES_PER_TOKEN + 2 * (scores + routing);
             sizes.choices += n * (CHOICE_BYTES + COPIES * parameters + prompt.len() * per_token + output);
+            sizes.choices += COPIES * size_of_val(&**prompt);
             sizes.output += n * output;
             sizes.repeated += n * prompt.len() * json;
         }
         // A stream's events are written whole, and the others' JSON only as it is read.
         let kept = if *stream { COPIES * sizes.repeated / n } else { COPIES * self.formatter.repeated_bytes() / n };
-        sizes.choices += kept;
+        sizes.choices += kept + sampling.constraint.as_ref().map_or(0, |it| it.bytes(n * prompts.len()));
         sizes
     }
 

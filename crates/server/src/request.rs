@@ -7,7 +7,7 @@ use distkv_model::vision::ImageFile;
 use serde_json::{Map, Value};
 
 use super::cache;
-use super::constraint::{self, StructuredOutput};
+use super::constraint::{self, Recipe, StructuredOutput};
 use super::dispatch::work::Work;
 use super::envelope::StreamUsage;
 use super::error::ApiError;
@@ -18,7 +18,6 @@ use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::model::Model;
 use super::parser::ParserConfig;
 use super::policy::Policy;
-use super::text::TextModel;
 use super::token_details::DetailOptions;
 use super::unsupported;
 
@@ -184,20 +183,21 @@ impl Options {
     }
 
     /// Compiles the grammar that constrains the output: the structured output, a required tool call (`must_call`), or
-    /// the schemas of strict tools. May be slow.
-    pub(super) fn compile(
+    /// the schemas of strict tools.
+    pub(super) async fn compile(
         &mut self,
         parser_config: &ParserConfig,
         must_call: bool,
-        text: &dyn TextModel,
+        model: &Model,
     ) -> Result<(), ApiError> {
-        let (field, output) = match &self.structured_output {
-            _ if must_call => ("tool_choice", None),
-            Some(output) => (output.field.as_str(), Some(output)),
-            None if parser_config.strict_auto => ("tools", None),
+        let (field, output) = match self.structured_output.take() {
+            _ if must_call => ("tool_choice".into(), None),
+            Some(output) => (output.field.clone(), Some(output)),
+            None if parser_config.strict_auto => ("tools".into(), None),
             None => return Ok(()),
         };
-        self.sampling.constraint = Some(constraint::compile(field, output, parser_config, text, self.salt)?);
+        let compiled = Recipe::Parts(output, parser_config.clone()).constraint(model.text.clone(), self.salt).await?;
+        self.sampling.constraint = Some(compiled.map_err(|problem| constraint::refusal(&field, &problem))?);
         Ok(())
     }
 

@@ -65,6 +65,10 @@ pub trait TextModel: Send + Sync {
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
     /// Compiles a grammar, or finds it in the cache of `salt`. The error names the invalid construct, or the bound.
     fn compile(&self, grammar: GrammarSource<'_>, salt: Salt) -> Result<Constraint, Problem>;
+    /// What [`compile`](Self::compile) returns, if that takes no work.
+    fn cached_grammar(&self, _: GrammarSource<'_>, _: Salt) -> Option<Result<Constraint, Problem>> {
+        None
+    }
     /// The text of the BOS and EOS tokens.
     fn bos_eos(&self) -> [Option<String>; 2];
     /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
@@ -191,6 +195,10 @@ impl TextModel for ModelText {
 
     fn compile(&self, grammar: GrammarSource<'_>, salt: Salt) -> Result<Constraint, Problem> {
         self.compiler.compile(grammar, salt)
+    }
+
+    fn cached_grammar(&self, grammar: GrammarSource<'_>, salt: Salt) -> Option<Result<Constraint, Problem>> {
+        self.compiler.cached(grammar, salt)
     }
 
     fn bos_eos(&self) -> [Option<String>; 2] {

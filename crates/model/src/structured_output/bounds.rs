@@ -31,7 +31,9 @@ const MAX_LEXER_STATES: usize = 250_000;
 /// For compiling, and again for each mask.
 const MAX_LEXER_FUEL: u64 = 4_000_000;
 const MAX_ITEMS_PER_MASK: usize = 1_000_000;
-const MAX_SYMBOLS: usize = 500_000;
+/// llguidance numbers the symbols of a simplified grammar with 16 bits.
+pub(super) const MAX_SYMBOLS: usize = 65_524;
+const MAX_UNSIMPLIFIED_SYMBOLS: usize = 500_000;
 
 /// A bound that a grammar exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +44,9 @@ pub enum Bound {
     Parentheses,
     #[error("the rules and the referenced schemas have more than {MAX_DEPTH} levels of nesting in total")]
     Depth,
-    #[error("the grammar has more than {MAX_SYMBOLS} symbols")]
+    #[error(
+        "the grammar has more than {MAX_SYMBOLS} symbols, or more than {MAX_UNSIMPLIFIED_SYMBOLS} before it is simplified"
+    )]
     Symbols,
     #[error("a schema is more than {MAX_SCHEMA_NESTING} levels deep once its `allOf` and `$ref` keywords are merged")]
     SchemaNesting,
@@ -89,7 +93,7 @@ pub(super) fn parser_limits() -> ParserLimits {
         initial_lexer_fuel: MAX_LEXER_FUEL,
         step_lexer_fuel: MAX_LEXER_FUEL,
         max_lexer_states: MAX_LEXER_STATES,
-        max_grammar_size: MAX_SYMBOLS,
+        max_grammar_size: MAX_UNSIMPLIFIED_SYMBOLS,
         precompute_large_lexemes: true,
         // Errors are returned to clients.
         verbose_errors: false,
@@ -97,9 +101,10 @@ pub(super) fn parser_limits() -> ParserLimits {
 }
 
 /// What llguidance's messages contain if one of its limits is exceeded.
-const LIMIT_MESSAGES: [(&str, Bound); 10] = [
+const LIMIT_MESSAGES: [(&str, Bound); 11] = [
     ("lark grammar too deeply nested", Bound::Parentheses),
     ("grammar size (number of symbols) too big", Bound::Symbols),
+    ("assertion failed: grammar.symbols.len()", Bound::Symbols),
     ("schema too large", Bound::SchemaSteps),
     ("initial lexer configuration (grammar) too big", Bound::LexerFuel),
     ("fuel exhausted when checking relevance", Bound::LexerFuel),
@@ -118,6 +123,9 @@ pub(super) fn describe(error: anyhow::Error) -> Problem {
     let first = lines.next().unwrap_or_default();
     if let Some((_, bound)) = LIMIT_MESSAGES.iter().find(|(text, _)| first.contains(text)) {
         return (*bound).into();
+    }
+    if first.contains("oneOf constraints are not supported") {
+        return "`oneOf` is supported only if its schemas clearly exclude each other; use `anyOf`".into();
     }
     // A long value is in the middle of the line, and the reason may follow it.
     let line = match first.len() > 2 * QUOTED {

@@ -37,6 +37,13 @@ impl<V: Clone> Cache<V> {
         }
     }
 
+    /// Does not wait for a value that is being computed.
+    pub fn get(&self, key: Key) -> Option<V> {
+        let mut state = self.lock();
+        state.entries.get(&key)?.value.get()?;
+        state.touch(key).get().cloned()
+    }
+
     /// `compute` returns the value and its size, or no size if the value must not be kept.
     pub fn get_or_insert_with(&self, key: Key, compute: impl FnOnce() -> (V, Option<usize>)) -> V {
         let cell = self.lock().touch(key);
@@ -108,6 +115,7 @@ mod tests {
         for bytes in [None, Some(cache.budget)] {
             assert_eq!([is_hit(5, bytes), is_hit(5, bytes)], [false, false], "{bytes:?} is not kept");
         }
+        assert_eq!([1, 5].map(|key| cache.get([key; 32]).is_some()), [true, false]);
         assert_eq!([1, 3, 2].map(|key| is_hit(key, Some(1000))), [true; 3], "and evicts nothing");
     }
 }

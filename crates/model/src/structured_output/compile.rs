@@ -11,7 +11,7 @@ use llguidance::api::{GrammarInit, TopLevelGrammar};
 use llguidance::earley::lexerspec::LexerSpec;
 use llguidance::panic_utils::catch_unwind;
 
-use super::bounds::{Bound, MAX_COMPILE_TIME, MAX_GRAMMAR, describe, parser_limits};
+use super::bounds::{Bound, MAX_COMPILE_TIME, MAX_GRAMMAR, MAX_SYMBOLS, describe, parser_limits};
 use super::lark::Outline;
 use super::{ALL_JSON_ESCAPES, Vocabulary};
 
@@ -19,8 +19,9 @@ use super::{ALL_JSON_ESCAPES, Vocabulary};
 const BASE_STACK: usize = 32 << 20;
 /// llguidance takes about 5 KiB for a level of a schema, and less for one of a rule.
 const STACK_PER_LEVEL: usize = 16 << 10;
-/// An estimate of the rules and the lexer's specification, for each byte of the text.
+/// Estimates of the lexer's specification for each byte of the text, and of a symbol with its rules.
 const BYTES_PER_BYTE: usize = 32;
+const BYTES_PER_SYMBOL: usize = 512;
 
 /// A grammar in its state before the first token.
 pub(super) struct Compiled {
@@ -31,6 +32,8 @@ pub(super) struct Compiled {
     pub has_json: bool,
     /// Its approximate memory.
     pub bytes: usize,
+    /// The part that a deep copy of `parser` takes again.
+    pub lexer_bytes: usize,
 }
 
 /// One of the compilations that may run at a time in this process, which bounds their memory.
@@ -89,13 +92,16 @@ fn measure_and_compile(grammar: &Arc<str>, vocabulary: &Arc<Vocabulary>) -> Resu
     };
     let compile = || {
         outline.check_terminals()?;
-        let parser = catch_unwind(AssertUnwindSafe(|| parser(grammar, &outline, vocabulary))).map_err(describe)?;
+        let (parser, symbols) =
+            catch_unwind(AssertUnwindSafe(|| parser(grammar, &outline, vocabulary))).map_err(describe)?;
+        // The tables have spare capacity.
+        let lexer_bytes = 2 * parser.parser.lexer_stats().num_bytes + BYTES_PER_BYTE * grammar.len();
         Ok(Compiled {
             grammar: grammar.clone(),
             vocabulary: vocabulary.clone(),
             has_json: grammar.contains(ALL_JSON_ESCAPES),
-            // The tables have spare capacity.
-            bytes: 2 * parser.parser.lexer_stats().num_bytes + BYTES_PER_BYTE * grammar.len(),
+            bytes: lexer_bytes + BYTES_PER_SYMBOL * symbols.min(MAX_SYMBOLS),
+            lexer_bytes,
             parser: Mutex::new(parser),
         })
     };
@@ -105,21 +111,23 @@ fn measure_and_compile(grammar: &Arc<str>, vocabulary: &Arc<Vocabulary>) -> Resu
     })
 }
 
+/// Also returns the number of symbols.
 fn parser(
     grammar: &str,
     outline: &Outline<'_>,
     Vocabulary { factory, .. }: &Vocabulary,
-) -> anyhow::Result<TokenParser> {
+) -> anyhow::Result<(TokenParser, usize)> {
     let source = GrammarInit::Serialized(TopLevelGrammar::from_lark(grammar.to_owned()));
     let (rules, lexer) = source.to_internal(Some(factory.tok_env().clone()), parser_limits())?;
     if outline.has_intersections {
         try_first_bytes(&lexer)?;
     }
+    let symbols = rules.num_symbols();
     let mut parser = factory.create_parser_from_init_default(GrammarInit::Internal(rules, lexer))?;
     parser.start_without_prompt();
     // Rejects a grammar that allows no first token, and leaves that mask cached for every completion.
     parser.compute_mask()?;
-    Ok(parser)
+    Ok((parser, symbols))
 }
 
 /// llguidance follows each first byte without a limit on its fuel, which can take exponential time for an intersection

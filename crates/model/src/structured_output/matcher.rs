@@ -1,5 +1,6 @@
 //! Follows a compiled grammar through one completion.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use distkv_error::Problem;
@@ -11,29 +12,36 @@ use super::bounds::{Bound, MAX_LEXER_BYTES, describe};
 use super::compile::Compiled;
 use super::solidus::ends_in_escape;
 
-/// The choices of a request share the lexer of a larger grammar, and so take turns to compute their masks.
-const MAX_COPIED_BYTES: usize = 4 << 20;
+/// The choices of a request have at most this many copies of a lexer. Those that share one take turns to compute masks.
+const MAX_COPIES: usize = 8;
+/// A larger lexer has fewer copies, and at least one.
+const MAX_COPIED_BYTES: usize = 16 << 20;
+/// A parser without its lexer, and the masks of a sequence.
+const MATCHER_BYTES: usize = 64 << 10;
 
 /// Makes the matchers of one request. They never change the cached grammar, because a lexer keeps its errors.
 pub(super) struct Origin {
     compiled: Arc<Compiled>,
-    shared: OnceLock<Mutex<TokenParser>>,
+    copies: Vec<OnceLock<Mutex<TokenParser>>>,
+    matchers: AtomicUsize,
 }
 
 impl Origin {
     pub fn new(compiled: Arc<Compiled>) -> Self {
-        Self { compiled, shared: OnceLock::new() }
+        let copies = (0..(MAX_COPIED_BYTES / compiled.lexer_bytes).clamp(1, MAX_COPIES)).map(|_| OnceLock::new());
+        Self { copies: copies.collect(), compiled, matchers: AtomicUsize::new(0) }
+    }
+
+    /// The approximate memory of this many `matchers` at their start.
+    pub fn bytes(&self, matchers: usize) -> usize {
+        matchers.min(self.copies.len()) * self.compiled.lexer_bytes + matchers * MATCHER_BYTES
     }
 
     pub fn matcher(&self) -> GrammarMatcher {
-        let Compiled { parser, vocabulary, has_json, bytes, .. } = &*self.compiled;
-        let copy = || parser.lock().unwrap_or_else(PoisonError::into_inner).deep_clone();
-        let parser = match *bytes > MAX_COPIED_BYTES {
-            true => {
-                self.shared.get_or_init(|| Mutex::new(copy())).lock().unwrap_or_else(PoisonError::into_inner).clone()
-            }
-            false => copy(),
-        };
+        let Compiled { parser, vocabulary, has_json, .. } = &*self.compiled;
+        let copy = self.copies[self.matchers.fetch_add(1, Ordering::Relaxed) % self.copies.len()]
+            .get_or_init(|| Mutex::new(parser.lock().unwrap_or_else(PoisonError::into_inner).deep_clone()));
+        let parser = copy.lock().unwrap_or_else(PoisonError::into_inner).clone();
         GrammarMatcher {
             lexer: Arc::new(Mutex::new(parser.parser.clone())),
             matcher: Matcher::new(Ok(parser)).into_cancellable(),
@@ -116,5 +124,12 @@ impl GrammarMatcher {
 
     pub fn interrupt(&self) -> Interrupt {
         Interrupt(self.matcher.cancellation_handle().expect("a matcher is cancellable from its start"))
+    }
+}
+
+#[cfg(test)]
+impl GrammarMatcher {
+    pub(super) fn lexer_bytes(&self) -> usize {
+        self.lexer.lock().unwrap().lexer_stats().num_bytes
     }
 }

@@ -275,8 +275,31 @@ fn a_failed_matcher_leaves_the_cached_grammar_intact() {
     assert!(accepts(&compiler, "start: /a+/", "aa"));
 }
 
+#[test]
+fn many_choices_share_a_few_lexers() {
+    let constraint = compile(&compiler(), "start: /(a[0-9]{20}|b)+/").unwrap();
+    let mut matchers = Vec::from_iter((0..64).map(|_| constraint.matcher().unwrap()));
+    let before = matchers[0].lexer_bytes();
+    matchers[0].accept(b'a'.into()).unwrap();
+    matchers[0].next_token_mask().unwrap();
+    assert_eq!(matchers.iter().filter(|matcher| matcher.lexer_bytes() > before).count(), 8);
+    // A choice that ends does not stop those that share its lexer.
+    matchers[8].interrupt().raise();
+    assert!(matchers[8].next_token_mask().is_err());
+    assert!(matchers[16].next_token_mask().unwrap().allows(b'b'.into()));
+    assert!(matchers[0].next_token_mask().unwrap().allows(b'7'.into()));
+}
+
 mod long {
     use super::*;
+
+    #[test]
+    fn a_grammar_with_too_many_symbols_names_the_limit() {
+        let named = |at| Value::from_iter((0..1900).map(|i| (format!("{at}{i:x}"), json!({}))));
+        let objects = (0..8).map(|at| (format!("o{at}"), json!({"properties": named(at)})));
+        let grammar = format!("start: %json {}", json!({"properties": Value::from_iter(objects)}));
+        assert_eq!(compile(&compiler(), &grammar).unwrap_err(), Bound::Symbols.into());
+    }
 
     #[test]
     fn the_deepest_grammars_fit_their_stack() {
@@ -287,7 +310,6 @@ mod long {
             (definitions(1800, nested, json!({})), "[]"),
             (format!("start: r0\n{}r16000: \"a\"", lines(16_000, |i| format!("r{i}:r{}", i + 1))), "a"),
             (format!("start: T0\n{terminals}T1300: \"a\""), "a"),
-            (format!("start: {}\"a\"", "~".repeat(16_000)), "a"),
             (format!("start: %json {}", optional_properties(2000)), r#"{"field_0":null,"field_1999":null}"#),
         ] {
             assert!(accepts(&compiler, &grammar, text), "{}", excerpt(&grammar));

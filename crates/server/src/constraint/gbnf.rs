@@ -20,7 +20,10 @@ type NodeId = usize;
 /// Only a rule is the child of several nodes.
 #[derive(Debug)]
 enum Node {
+    /// At most one character.
     Literal(String),
+    /// A longer literal, with a node for each character.
+    Word(String, Vec<NodeId>),
     Class {
         /// In Lark syntax.
         regex: String,
@@ -42,7 +45,7 @@ impl Node {
         match self {
             Self::Literal(_) | Self::Class { .. } => &[],
             Self::Rule(child) | Self::Repeat { part: child, .. } => std::slice::from_ref(child),
-            Self::Sequence(children) | Self::Choice(children) => children,
+            Self::Word(_, children) | Self::Sequence(children) | Self::Choice(children) => children,
         }
     }
 }
@@ -126,11 +129,12 @@ impl Writer<'_> {
         };
         let (text, binds) = match &grammar.nodes[id] {
             Node::Literal(text) => return literal(text),
+            Node::Word(text, _) if begins_terminal || level == Level::Terminal => return literal(text),
             Node::Class { regex, .. } => return regex.clone(),
             _ if begins_terminal => return self.name(id, Level::Terminal),
             Node::Rule(_) => return self.name(id, level),
             Node::Choice(options) => (list(options, Place::Whole, "|"), Place::Whole),
-            Node::Sequence(parts) => (list(parts, Place::InSequence, " "), Place::InSequence),
+            Node::Word(_, parts) | Node::Sequence(parts) => (list(parts, Place::InSequence, " "), Place::InSequence),
             Node::Repeat { part, min, max } => {
                 let operator = match (min, max) {
                     (0, None) => "*".to_owned(),

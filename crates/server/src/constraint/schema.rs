@@ -1,11 +1,15 @@
 //! Prepares clients' JSON schemas for the grammar compiler.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value, json};
 
 /// Keywords whose value maps names to subschemas.
 const SCHEMA_MAPS: [&str; 5] = ["properties", "patternProperties", "dependentSchemas", "$defs", "definitions"];
 /// Keywords whose value is data, not a subschema.
 const LITERALS: [&str; 5] = ["const", "enum", "default", "examples", "x-guidance"];
+/// Keywords whose subschemas apply to the same value as their parent.
+const BRANCHES: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// Most subschemas that [`alternatives`] visits, because references can form cycles.
 const MAX_VISITS: usize = 256;
 
@@ -22,11 +26,51 @@ fn for_each_subschema(schema: &mut Map<String, Value>, mut visit: impl FnMut(&st
     }
 }
 
+/// Gives `root` the form that the grammar is compiled from.
+pub(super) fn prepare(root: &mut Value) {
+    let (mut bases, mut seen) = (Vec::new(), HashSet::new());
+    find_bases(root, false, &mut bases);
+    while let Some(reference) = bases.pop() {
+        let path = local_path(root, &reference).filter(|path| seen.insert((*path).to_owned()));
+        if let Some(base) = path.and_then(|path| root.pointer_mut(path)) {
+            keep_open(base, &mut bases);
+        }
+    }
+    tighten(root, true);
+}
+
+/// Collects the references to schemas that are merged with others, which may list further properties.
+fn find_bases(schema: &mut Value, is_merged: bool, bases: &mut Vec<String>) {
+    let Value::Object(map) = schema else { return };
+    let own = ["properties", "patternProperties", "required"].iter().any(|keyword| map.contains_key(*keyword));
+    let others = ["$ref", "anyOf", "oneOf"].iter().filter(|keyword| map.contains_key(**keyword)).count();
+    let all = map.get("allOf").and_then(Value::as_array).map_or(0, Vec::len);
+    let is_merged = is_merged || usize::from(own) + others + all > 1;
+    bases.extend(map.get("$ref").and_then(Value::as_str).filter(|_| is_merged).map(String::from));
+    for_each_subschema(map, |keyword, inner| find_bases(inner, is_merged && BRANCHES.contains(&keyword), bases));
+}
+
+/// States that `base` allows further properties, unless it says otherwise, and adds the schemas that it refers to.
+fn keep_open(base: &mut Value, bases: &mut Vec<String>) {
+    let Value::Object(map) = base else { return };
+    if map.contains_key("properties") {
+        map.entry("additionalProperties").or_insert(true.into());
+    }
+    bases.extend(map.get("$ref").and_then(Value::as_str).map(String::from));
+    for_each_subschema(map, |keyword, inner| {
+        if BRANCHES.contains(&keyword) {
+            keep_open(inner, bases);
+        }
+    });
+}
+
 /// Limits unbounded integers to the range that every JSON parser represents exactly and, with `close`, forbids
 /// properties that an object does not list: a small model could generate either forever. Also removes keywords that
-/// constrain nothing: annotations, unknown formats, and `propertyNames` that allow any string.
-pub(super) fn tighten(schema: &mut Value, close: bool) {
+/// constrain nothing: annotations, unknown formats, `uniqueItems: false`, and `propertyNames` that allow any string.
+fn tighten(schema: &mut Value, close: bool) {
     const MAX_SAFE_INTEGER: i64 = (1 << 53) - 1;
+    /// The largest `f64` below 2⁶³. The compiler takes no wider range of numbers.
+    const MAX_BOUND: i64 = i64::MAX - 1023;
     const BOUNDS: [&str; 6] = ["minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "enum"];
     const FORMATS: [&str; 10] =
         ["date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri"];
@@ -42,9 +86,19 @@ pub(super) fn tighten(schema: &mut Value, close: bool) {
         map.insert("maximum".into(), MAX_SAFE_INTEGER.into());
     } else if close && is("object") && has(&["properties"]) && !has(&OPEN_KEYWORDS) {
         map.insert("additionalProperties".into(), false.into());
+        if let (Some(Value::Array(required)), Value::Object(listed)) =
+            (map.get("required").cloned(), &mut map["properties"])
+        {
+            required.iter().filter_map(Value::as_str).for_each(|name| _ = listed.entry(name).or_insert(json!({})));
+        }
+    }
+    for (keyword, sign) in BOUNDS.into_iter().zip([-1, 1, -1, 1]) {
+        let is_wider = |bound: &&mut Value| bound.as_f64().is_some_and(|it| it * sign as f64 > MAX_BOUND as f64);
+        map.get_mut(keyword).filter(is_wider).into_iter().for_each(|bound| *bound = (sign * MAX_BOUND).into());
     }
     map.retain(|keyword, value| match keyword.as_str() {
         "format" => value.as_str().is_none_or(|format| FORMATS.contains(&format)),
+        "uniqueItems" => *value != false,
         "propertyNames" => *value != json!({}) && *value != json!({"type": "string"}),
         keyword => !ANNOTATIONS.contains(&keyword),
     });

@@ -131,7 +131,80 @@ fn tools_that_differ_in_the_order_of_properties_have_their_own_cached_grammars()
         let tool = Tool { name: "f".into(), parameters: json!({"properties": properties}), strict: true, input: None };
         let config =
             ParserConfig { call_format: Some(ToolCallFormat::Hermes), tools: [tool].into(), ..ParserConfig::default() };
-        compile("tools", None, &config, &text, Salt::NONE).unwrap()
+        Recipe::Parts(None, config).compile(&text, Salt::NONE).unwrap()
     });
     assert_ne!(first, second);
+}
+
+/// Whether the structured output that `field` asks for allows `output`.
+fn allows(text: &ModelText, field: &str, value: &Value, output: &str) -> bool {
+    let constraint = compile_structured_output(Map::from_iter([(field.into(), value.clone())]), text);
+    let mut matcher = constraint.unwrap().unwrap().matcher().unwrap();
+    let mut follows = |token| matcher.next_token_mask().unwrap().allows(token) && matcher.accept(token).is_ok();
+    output.bytes().all(|byte| follows(byte.into())) && matcher.next_token_mask().unwrap().allows(EOS)
+}
+
+#[test]
+fn a_referenced_base_can_be_extended() {
+    let (text, base) = (toy_text(), json!({"$ref": "#/$defs/alias"}));
+    let named = json!({"type": "object", "properties": {"name": {"type": "null"}}, "required": ["name"]});
+    let aged = json!({"properties": {"age": {"type": "integer"}}, "required": ["age"]});
+    for (mut schema, is_open) in [
+        (json!({"allOf": [base, aged]}), true),
+        (json!({"$ref": "#/$defs/named", "properties": aged["properties"]}), true),
+        (json!({"anyOf": [base], "properties": aged["properties"]}), true),
+        (json!({"type": "object", "properties": named["properties"], "required": ["name", "age"]}), true),
+        (json!({"allOf": [base]}), false),
+        (base.clone(), false),
+    ] {
+        schema["$defs"] = json!({"named": named, "alias": {"anyOf": [{"$ref": "#/$defs/named"}]}});
+        let orders = [r#"{"name":null,"age":7}"#, r#"{"age":7,"name":null}"#];
+        assert_eq!(orders.iter().any(|it| allows(&text, "json_schema", &schema, it)), is_open, "{schema}");
+        assert!(!allows(&text, "json_schema", &schema, r#"{"age":7}"#), "{schema}");
+    }
+}
+
+#[test]
+fn the_bounds_of_machine_types_and_keywords_that_are_off_compile() {
+    let text = toy_text();
+    for (schema, valid, invalid) in [
+        (json!({"type": "integer", "minimum": i64::MIN, "maximum": i64::MAX}), "-9000000000000000001", "1.5"),
+        (json!({"type": "number", "minimum": 0, "maximum": f32::MAX}), "1.5", "-1"),
+        (json!({"type": "number", "exclusiveMinimum": f64::MIN, "exclusiveMaximum": 2}), "-1.5", "2"),
+        (json!({"type": "array", "uniqueItems": false}), "[1,1]", "1"),
+    ] {
+        assert_eq!([valid, invalid].map(|it| allows(&text, "json_schema", &schema, it)), [true, false], "{schema}");
+    }
+}
+
+#[test]
+fn a_word_of_a_gbnf_grammar_may_begin_like_a_keyword() {
+    let (text, grammar) = (toy_text(), json!(r#"root ::= "not " root | [a-z]+ "!"{0,0}"#));
+    let allowed = ["note", "no", "not note", "not ", "note!"].map(|it| allows(&text, "grammar", &grammar, it));
+    assert_eq!(allowed, [true, true, true, false, false]);
+}
+
+#[test]
+fn the_values_of_a_schema_in_a_string_count_toward_the_limit() {
+    let schema = format!(r#"{{"enum":[{}0]}}"#, "0,".repeat(500_000));
+    for body in [json!({"guided_json": schema}), json!({"structured_outputs": {"json": schema}})] {
+        assert!(parse(body).unwrap_err().message.contains("the limit is 500000"));
+    }
+}
+
+#[tokio::test]
+async fn only_a_grammar_that_is_not_cached_waits_for_a_turn() {
+    let text: Arc<dyn TextModel> = Arc::new(toy_text());
+    let get = |grammar| Recipe::Text(Constraint::from_text(grammar)).constraint(text.clone(), Salt::NONE);
+    get("start: /a/").await.unwrap().unwrap();
+    let turns = TURNS.acquire_many(TURNS.available_permits() as u32).await;
+    let mut new = Box::pin(get("start: /b/"));
+    tokio::select! {
+        biased;
+        _ = &mut new => panic!("compiled without a turn"),
+        cached = get("start: /a/") => assert!(cached.unwrap().is_ok()),
+    }
+    assert!(text.cached_grammar(GrammarSource::Text("start: /b/"), Salt::NONE).is_none());
+    drop(turns);
+    new.await.unwrap().unwrap();
 }

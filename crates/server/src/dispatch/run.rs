@@ -8,13 +8,13 @@ use distkv_cluster::dispatch::message::{self, Offer, OfferId, Refusal};
 use distkv_cluster::residency;
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
 use distkv_model::adapter::Adapter;
-use distkv_model::structured_output::GrammarSource;
+use distkv_model::structured_output::Bound;
 use tokio::sync::mpsc;
 
 use super::work::{Detail, Work, split};
 use crate::budget::Reservation;
+use crate::constraint::Recipe;
 use crate::instance::{Active, Instance};
-use crate::offload::blocking;
 use crate::provenance::Provenance;
 use crate::state::{InflightGuard, ServerState};
 use crate::timings::Timings;
@@ -71,7 +71,11 @@ impl Drop for KeptIfHeld<'_> {
 impl Run<'_> {
     pub async fn run(self) {
         let received = Instant::now();
-        let accept = async { Ok::<_, Refusal>((self.guard().await?, self.accept().await?)) };
+        let accept = async {
+            let admitted = self.guard().await?;
+            let accepted = self.accept(admitted.as_ref().map(|(_, reservation)| &**reservation)).await?;
+            Ok::<_, Refusal>((admitted, accepted))
+        };
         match accept.await {
             Ok((_admitted, accepted)) => self.follow(accepted, received).await,
             Err(refusal) => self.report(Progress::Refused(refusal)),
@@ -97,11 +101,15 @@ impl Run<'_> {
         // The offer is in memory already, so it must not wait for any.
         let reservation = state.budget.open();
         let has_room = reservation.try_grow(work.bytes());
-        let overloaded = || Refusal::Engine(Rejected::Overloaded { waiting: state.stats().waiting });
-        has_room.then_some(Some((admitted, reservation))).ok_or_else(overloaded)
+        has_room.then_some(Some((admitted, reservation))).ok_or_else(|| self.overloaded())
     }
 
-    async fn accept(&self) -> Result<Accepted, Refusal> {
+    fn overloaded(&self) -> Refusal {
+        Refusal::Engine(Rejected::Overloaded { waiting: self.state.stats().waiting })
+    }
+
+    /// Another node's request has a `reservation`.
+    async fn accept(&self, reservation: Option<&Reservation>) -> Result<Accepted, Refusal> {
         let (state, Offer { model, pin, has_place, request: work, .. }) = (self.state, &*self.offer);
         let has_vocabulary = |model: &usize| state.host.outline(*model).vocabulary == work.vocabulary;
         let model = state.host.index_of(*model).filter(has_vocabulary).ok_or(Refusal::OtherModel)?;
@@ -123,7 +131,7 @@ impl Run<'_> {
         let source = instance.source(adapter.as_ref().map(|adapter| adapter.id()));
         pin.iter().try_for_each(|pin| source.continues(pin))?;
         source.knows(work.updates)?;
-        let request = self.request(&instance, adapter.clone()).await?;
+        let request = self.request(&instance, adapter.clone(), reservation).await?;
         let stream = Self::submit(&instance, request, has_place).await.map_err(Refusal::Engine)?;
         self.report(Progress::Accepted(source));
         state.requests.taken_in.inc_by((!self.is_local).into());
@@ -146,7 +154,12 @@ impl Run<'_> {
         }
     }
 
-    async fn request(&self, instance: &Instance, adapter: Option<Arc<Adapter>>) -> Result<Request, Refusal> {
+    async fn request(
+        &self,
+        instance: &Instance,
+        adapter: Option<Arc<Adapter>>,
+        reservation: Option<&Reservation>,
+    ) -> Result<Request, Refusal> {
         let (state, Offer { resume, max_tokens, request: work, .. }) = (self.state, &*self.offer);
         let tokens = work.context() + (resume.len() + 1).min(*max_tokens);
         let limit = instance.description.settings.max_len;
@@ -158,10 +171,15 @@ impl Run<'_> {
         let images = if work.images.is_empty() { Vec::new() } else { locate().ok_or(Refusal::NoVisionTower)? };
         let salt = work.salts.of(state.api_keys.separation);
         let mut sampling = work.sampling.clone();
-        if let Some(constraint) = sampling.constraint.as_mut().filter(|_| !self.is_local) {
-            let (text, given) = (instance.description.text.clone(), constraint.clone());
-            let compiled = blocking(move || Ok(text.compile(GrammarSource::Text(given.grammar()), salt).ok())).await;
-            *constraint = compiled.ok().flatten().ok_or(Refusal::OtherModel)?;
+        if let Some((constraint, reservation)) = sampling.constraint.as_mut().zip(reservation) {
+            let compiled = Recipe::Text(constraint.clone()).constraint(instance.description.text.clone(), salt).await;
+            *constraint = match compiled.map_err(|_| self.overloaded())? {
+                Err(problem) if problem == Bound::CompileTime.into() => return Err(self.overloaded()),
+                compiled => compiled.or(Err(Refusal::OtherModel))?,
+            };
+            if !reservation.try_grow(work.bytes() + constraint.bytes(1)) {
+                return Err(self.overloaded());
+            }
         }
         let reuses_prefixes = state.host.own(instance.model).reuses_prefixes;
         Ok(Request {

@@ -79,6 +79,13 @@ impl Parser<'_> {
                     let undefined = || format!("the grammar refers to the undefined rule {:?}", excerpt(name));
                     *self.rules.get(name).ok_or_else(undefined)?
                 }
+                Token::Leaf(Node::Literal(text)) if text.chars().nth(1).is_some() => {
+                    if self.nodes.len() + text.len() > 2 * MAX_GRAMMAR {
+                        return Err(Bound::Bytes.into());
+                    }
+                    let chars = text.chars().map(|c| self.add(Node::Literal(c.into()))).collect();
+                    self.add(Node::Word(text, chars))
+                }
                 Token::Leaf(node) => self.add(node),
                 Token::Open => {
                     let inner = self.choice(nesting + 1)?;
@@ -95,6 +102,7 @@ impl Parser<'_> {
                 Token::Define | Token::Close => return Err("::= must follow the name of a rule".into()),
             };
             parts.push(match self.tokens.pop_if(|it| matches!(it, Token::Repeat(..))) {
+                Some(Token::Repeat(_, Some(0))) => self.add(Node::Literal(String::new())),
                 Some(Token::Repeat(min, max)) => self.add(Node::Repeat { part, min, max }),
                 _ => part,
             });

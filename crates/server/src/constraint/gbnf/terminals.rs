@@ -5,7 +5,8 @@
 //! and it never goes back. So `word ::= [a-z]+` cannot be a terminal if `"s"` may follow it.
 //!
 //! Each largest part without recursion is a candidate. A candidate that could take a character from what follows it, or
-//! that competes with another terminal in this way, is split into its parts, which are the next candidates.
+//! that competes with another terminal in this way, is split into its parts, which are the next candidates. The
+//! parts of a literal are its characters.
 
 use distkv_model::structured_output::Extent;
 
@@ -76,7 +77,7 @@ pub(super) fn choose(grammar: &mut Grammar, rivals: Chars) -> Vec<bool> {
     {
         for _ in 0..MAX_ROUNDS {
             let terminals = grammar.reachable(|id| !is_terminal[id]).filter(|id| is_terminal[*id]);
-            let mut conflicts = conflicts(&terminals.collect::<Vec<_>>(), &shapes, &follows, rivals);
+            let mut conflicts = conflicts(grammar, &terminals.collect::<Vec<_>>(), &shapes, &follows, rivals);
             conflicts.retain(|id| !grammar.nodes[*id].children().is_empty());
             if conflicts.is_empty() {
                 return is_terminal;
@@ -84,7 +85,7 @@ pub(super) fn choose(grammar: &mut Grammar, rivals: Chars) -> Vec<bool> {
             for mut id in conflicts {
                 while std::mem::take(&mut is_terminal[id])
                     && let Node::Rule(body) = grammar.nodes[id]
-                    && !grammar.nodes[body].children().is_empty()
+                    && !matches!(grammar.nodes[body], Node::Literal(_) | Node::Word(..) | Node::Class { .. })
                 {
                     id = body;
                 }
@@ -102,7 +103,7 @@ fn extents(grammar: &Grammar, order: &[NodeId]) -> Vec<Option<Extent>> {
         // A child that comes later in the order is part of a cycle.
         let children: Option<Vec<Extent>> = node.children().iter().map(|child| extents[*child]).collect();
         extents[id] = children.and_then(|children| match node {
-            Node::Literal(text) => Some(Extent::literal(text.len())),
+            Node::Literal(text) | Node::Word(text, _) => Some(Extent::literal(text.len())),
             Node::Class { .. } => Some(Extent::literal(1)),
             Node::Rule(_) | Node::Sequence(_) => Extent::sequence(children).check().ok(),
             Node::Choice(_) => Extent::choice(children).check().ok(),
@@ -156,7 +157,7 @@ fn shapes(grammar: &Grammar, order: &[NodeId]) -> Option<Vec<Shape>> {
         for &id in order {
             let children = grammar.nodes[id].children().iter().map(|child| shapes[*child]);
             shapes[id] = match &grammar.nodes[id] {
-                Node::Literal(text) => Shape {
+                Node::Literal(text) | Node::Word(text, _) => Shape {
                     is_nullable: text.is_empty(),
                     first: Chars::of(text.chars().take(1)),
                     later: Chars::of(text.chars().skip(1)),
@@ -180,7 +181,7 @@ fn follows(grammar: &Grammar, order: &[NodeId], shapes: &[Shape]) -> Option<Vec<
                 let Shape { first, is_nullable, .. } = shapes[child];
                 follows[child] |= after;
                 match node {
-                    Node::Sequence(_) => after = if is_nullable { after | first } else { first },
+                    Node::Word(..) | Node::Sequence(_) => after = if is_nullable { after | first } else { first },
                     Node::Repeat { max, .. } if max.is_none_or(|max| max > 1) => follows[child] |= first,
                     _ => {}
                 }
@@ -208,7 +209,13 @@ impl Tally {
 }
 
 /// The `terminals` whose end the lexer may miss, or that may make it miss the end of another.
-fn conflicts(terminals: &[NodeId], shapes: &[Shape], follows: &[Chars], rivals: Chars) -> Vec<NodeId> {
+fn conflicts(
+    grammar: &Grammar,
+    terminals: &[NodeId],
+    shapes: &[Shape],
+    follows: &[Chars],
+    rivals: Chars,
+) -> Vec<NodeId> {
     // By first character: what the terminals continue with, and what follows them.
     let mut tallies = [[Tally::default(); 2]; u128::BITS as usize];
     for &id in terminals {
@@ -221,7 +228,8 @@ fn conflicts(terminals: &[NodeId], shapes: &[Shape], follows: &[Chars], rivals: 
         let (Shape { first, later, extends, .. }, follow) = (shapes[*id], follows[*id]);
         let competes =
             |bit: usize| tallies[bit][0].without(later).meets(follow) || tallies[bit][1].without(follow).meets(later);
-        extends.meets(follow) || first.meets(rivals) || first.bits().any(competes)
+        let has_rival = first.meets(rivals) && !matches!(grammar.nodes[*id], Node::Word(..));
+        extends.meets(follow) || has_rival || first.bits().any(competes)
     };
     terminals.iter().copied().filter(has_conflict).collect()
 }

@@ -47,11 +47,16 @@ fn long_chains_of_rules_need_no_stack() {
     assert!(to_lark(&format!("root ::= r0\n{chain}r10000 ::= \"b\""), Chars::NONE).is_ok());
 }
 
+const WORDS: [&str; 3] = ["ab", "abc", "ca"];
+
 fn random_expression(random: &mut StdRng, depth: u32, rules: &[&str]) -> String {
     let mut inner = || random_expression(&mut StdRng::from_rng(random), depth.saturating_sub(1), rules);
     let (a, b) = if depth == 0 { Default::default() } else { (inner(), inner()) };
     match random.random_range(if depth == 0 { 0..3 } else { 1..8 }) {
-        0 | 1 => ["\"a\"", "\"b\"", "\"c\"", "\"d\"", "[ab]", "[c-d]"].choose(random).unwrap().to_string(),
+        0 | 1 => match random.random_ratio(1, 4) {
+            true => format!("{:?}", WORDS.choose(random).unwrap()),
+            false => ["\"a\"", "\"b\"", "\"c\"", "\"d\"", "[ab]", "[c-d]"].choose(random).unwrap().to_string(),
+        },
         2 => rules.choose(random).unwrap().to_string(),
         3 | 4 => format!("{a} {b}"),
         5 => format!("({a} | {b})"),
@@ -85,12 +90,13 @@ fn compare_random_grammars(count: u64, length: usize) {
         let [recursive, other] = [(); 2].map(|()| random_expression(random, 2, &["root", "word"]));
         let [base, word] = [&["word"], &["\"a\""]].map(|rules| random_expression(random, 2, rules));
         let grammar = format!("root ::= {base} | {recursive} root {other}\nword ::= {word}");
-        let [plain, merged] = [Chars::ALL, Chars::NONE].map(|rivals| to_lark(&grammar, rivals).unwrap());
+        let spelled = WORDS.iter().fold(grammar.clone(), |grammar, word| {
+            grammar.replace(&format!("{word:?}"), &String::from_iter(word.chars().map(|c| format!("[{c}]"))))
+        });
+        let [plain, merged] = [to_lark(&spelled, Chars::ALL).unwrap(), to_lark(&grammar, Chars::NONE).unwrap()];
         assert!(!plain.contains('G'));
-        if merged.contains('G') {
-            merging += 1;
-            assert_same_language([matcher(&text, &plain), matcher(&text, &merged)], &letters, length, &grammar);
-        }
+        merging += u64::from(merged.contains('G'));
+        assert_same_language([matcher(&text, &plain), matcher(&text, &merged)], &letters, length, &grammar);
     }
     assert!(merging > count / 5, "only {merging} grammars have terminals");
 }
