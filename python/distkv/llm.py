@@ -249,10 +249,12 @@ class LLM:
         return str((await connection.call("/detokenize", {"model": self._cluster.model, "tokens": tokens}))["prompt"])
 
     async def _name_tokens(self, connection: Connection, result: RequestOutput) -> None:
-        for position in (position for output in result.outputs for position in output.logprobs or []):
+        positions = [position for output in result.outputs for position in output.logprobs or []]
+        if new := list({token for position in positions for token in position if token not in self._token_texts}):
+            body = {"model": self._cluster.model, "tokens": new, "separately": True}
+            self._token_texts.update(zip(new, (await connection.call("/detokenize", body))["texts"]))
+        for position in positions:
             for token, logprob in position.items():
-                if token not in self._token_texts:
-                    self._token_texts[token] = await self._decode(connection, [token])
                 logprob.decoded_token = self._token_texts[token]
 
     def _pool(

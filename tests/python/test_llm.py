@@ -205,7 +205,8 @@ class Requests(unittest.TestCase):
         self.assertEqual([next(iter(position)) for position in output.logprobs], output.token_ids)
         sampled = [position[token] for position, token in zip(output.logprobs, output.token_ids)]
         self.assertAlmostEqual(output.cumulative_logprob, sum(entry.logprob for entry in sampled))
-        self.assertEqual(sampled[0].decoded_token, self.llm.get_tokenizer().decode(output.token_ids[:1]))
+        texts = [self.llm.get_tokenizer().decode([token]) for token in output.token_ids]
+        self.assertEqual([entry.decoded_token for entry in sampled], texts)
         for position in output.logprobs:
             best_first = sorted(position.values(), key=lambda entry: -entry.logprob)
             self.assertEqual([entry.rank for entry in best_first[:2]], [1, 2])

@@ -221,7 +221,7 @@ pub(super) async fn tokenizer_info(
     })))
 }
 
-/// `/detokenize`: maps `{tokens}` to `{prompt}`.
+/// `/detokenize`: maps `{tokens}` to `{prompt}`, and with `separately` also to the text of each token alone.
 pub(super) async fn detokenize(
     State(state): Shared,
     Extension(caller): Extension<Caller>,
@@ -230,7 +230,9 @@ pub(super) async fn detokenize(
     let fields = Fields::with_tokens(body, TokenField::Tokens).await?;
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
-    let (model, reservation) = (model.clone(), fields.reservation());
+    let (text, model, reservation) = (model.text.clone(), model.clone(), fields.reservation());
+    let skips = fields.bool("skip_special_tokens")?.unwrap_or(false);
+    let separately = fields.bool("separately")?.unwrap_or(false);
     let decode = move |_: Checkpoint| {
         let tokens = fields.token_ids("tokens", model.input_vocab)?;
         // A few bytes of a body can name a token of hundreds.
@@ -239,9 +241,20 @@ pub(super) async fn detokenize(
             let message = format!("`tokens` has {bytes} bytes of text, and the limit is {}", state.max_body_bytes);
             return Err(ApiError::field("tokens", message));
         }
-        let text = model.text.decode(&tokens, fields.bool("skip_special_tokens")?.unwrap_or(false));
-        text.map_err(|error| ApiError::field("tokens", format!("cannot detokenize `tokens`: {error:#}")))
+        let invalid = |error| ApiError::field("tokens", format!("cannot detokenize `tokens`: {error:#}"));
+        Ok((model.text.decode(&tokens, skips).map_err(invalid)?, separately.then_some(tokens)))
     };
-    let prompt = for_client(decode).await?;
-    reply::respond(prompt.len(), reservation, move |sink| sink.object(&Value::from_iter([("prompt", prompt)]), None))
+    let (prompt, tokens) = for_client(decode).await?;
+    let bytes = prompt.len() + tokens.as_ref().map_or(0, |tokens| prompt.len() + 3 * tokens.len());
+    reply::respond(bytes, reservation, move |sink| {
+        let texts = tokens.as_ref().map(|tokens| Array(|| tokens.iter().map(|id| text.decode(&[*id], skips).ok())));
+        sink.object(&Detokenized { prompt: &prompt, texts }, None)
+    })
+}
+
+#[derive(Serialize)]
+struct Detokenized<'a, T> {
+    prompt: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    texts: Option<T>,
 }
