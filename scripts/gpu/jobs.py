@@ -9,10 +9,8 @@ from .schedule import SLOTS, Job
 # These have not run, not finished or not passed on a real GPU; see docs/results/gpu-checks.md.
 UNPROVEN = """borrowed lent tier prefix_hits rank_kernels f16 fp8_kv repeat invariant pooled_images halves shares
     share_formats"""
-# These measure times or free memory. In those of the second line, kernels wait for other kernels, which is slow on a GPU
-# that alternates between processes.
-ALONE = """dmabuf memory soak share_failures exchange copy_rates host_loads
-    lent pooled_images halves shares share_formats"""
+# These measure times or free memory. The last three have never finished on a GPU that other checks used too.
+ALONE = "dmabuf memory soak share_failures exchange copy_rates host_loads pooled_images halves share_formats"
 # Most of these run every golden model.
 SLOW = "handed pooled_images halves shares f16 fp8_kv repeat borrowed lent tier prefix_hits goldens"
 # These take minutes on every model, under a sanitizer or as PTX.
