@@ -3,7 +3,7 @@
 #   podman build -t distkv .
 #
 # The licenses are in /usr/share/doc; NVIDIA's license for cuBLASLt limits how you may distribute the image.
-FROM docker.io/library/rust:1.90-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN scripts/setup --cuda \

@@ -15,7 +15,7 @@ use distkv_cluster::control::row::{Debt, Profile, Row, Stamp, Tier, TierRow};
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use distkv_schedule::market::Demand;
 use hdrhistogram::Histogram;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 const INSTANCES: u64 = 1024;

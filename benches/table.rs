@@ -13,7 +13,7 @@ use dashmap::DashMap;
 use distkv_kv::rblock::LoanId;
 use distkv_kv::table::{BlockRef, RBlockTable};
 use hdrhistogram::Histogram;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 const THREADS: usize = 8;

@@ -9,7 +9,7 @@ DEMO_MODEL="${DEMO_MODEL:-$CACHE/models/SmolLM2-135M-Instruct}"
 # The demo model quantized to 4 bits; its golden outputs come from llama.cpp.
 TEST_MODEL="$CACHE/models/SmolLM2-135M-Instruct.Q4_1.gguf"
 # Tools that scripts/setup installed take precedence over older ones of the system.
-export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$CACHE/nextest/bin:$PATH"
+export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$CACHE/nextest/bin:$CACHE/node/bin:$PATH"
 
 if [ -t 2 ]; then bold=$'\033[1m' plain=$'\033[0m'; else bold="" plain=""; fi
 say() { printf '\n%s== %s%s\n' "$bold" "$*" "$plain" >&2; }

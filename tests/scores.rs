@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use distkv_model::synth::write_tokenizer;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;

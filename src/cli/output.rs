@@ -17,7 +17,7 @@ pub(crate) fn line(text: Arguments<'_>) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(BROKEN_PIPE),
         Err(error) => {
-            super::fail(&anyhow::Error::from(error).context("cannot write to stdout"));
+            _ = super::fail(&anyhow::Error::from(error).context("cannot write to stdout"));
             std::process::exit(1)
         }
     }

@@ -12,7 +12,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
 use half::bf16;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
@@ -95,7 +95,7 @@ const EPS: f32 = 1e-5;
 
 fn dot(x: &[f32], w: &[bf16]) -> f32 {
     let mut sums = [0.0; 64]; // all widths are multiples of 64
-    for (x, w) in x.chunks_exact(64).zip(w.chunks_exact(64)) {
+    for (x, w) in x.as_chunks::<64>().0.iter().zip(w.as_chunks::<64>().0) {
         for i in 0..64 {
             sums[i] += x[i] * w[i].to_f32();
         }
@@ -308,7 +308,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
                 let first = (run.block as usize * 2 + half) * heads + head;
                 let at = pool.offset(LAYER, 0) + first * tokens * shape.head_dim * 2;
                 let values = noise(&mut random, run.tokens as usize * shape.head_dim, 1.0);
-                for (to, x) in before[at..].chunks_exact_mut(2).zip(values) {
+                for (to, x) in before[at..].as_chunks_mut::<2>().0.iter_mut().zip(values) {
                     to.copy_from_slice(&bf16::from_f32(x).to_le_bytes());
                 }
             }
@@ -361,7 +361,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             checked(device.download(&lse, rows, &mut got_lse))?;
             let mut after = vec![0; before.len()];
             pool.on_accelerator().expect("a GPU's pool").read(0, &mut after).map_err(crate::text)?;
-            let kv: Vec<f32> = after.chunks_exact(2).map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f32()).collect();
+            let kv: Vec<f32> = after.as_chunks().0.iter().map(|b| bf16::from_le_bytes(*b).to_f32()).collect();
             Ok((got, got_lse, kv))
         };
         // The device takes the fused path only for a pool that it has seen before.

@@ -15,7 +15,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use half::bf16;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::kernels::{ROPE, TestDevice, noise, ordinal, relative_error};

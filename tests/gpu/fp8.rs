@@ -8,7 +8,7 @@ use distkv_compute::e4m3;
 use distkv_cuda::Element;
 use distkv_model::synth::Scaling;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::gemm::{GemmCheck, fp8_paths};

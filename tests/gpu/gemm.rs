@@ -10,7 +10,7 @@ use distkv_cuda::{Buffer, CudaDevice, CudaOptions, Element, Features, Matrix, Ve
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;

@@ -18,7 +18,7 @@ use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
 use distkv_model::sampler::SamplingParams;
 use half::bf16;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
@@ -429,7 +429,7 @@ pub fn rows(settings: &Settings) -> Result<String, String> {
             gpu_pool.copy_layer_to(0, block, &staging, 0).map_err(|e| e.to_string())?;
             staging.read(0, &mut bytes).map_err(|e| e.to_string())?;
             let values = |bytes: &[u8]| -> Vec<f32> {
-                bytes.chunks_exact(2).map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f32()).collect()
+                bytes.as_chunks().0.iter().map(|b| bf16::from_le_bytes(*b).to_f32()).collect()
             };
             let got = values(&bytes);
             host.memory().read(host.offset(0, block), &mut bytes).map_err(|e| e.to_string())?;

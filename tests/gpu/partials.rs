@@ -16,7 +16,7 @@ use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;

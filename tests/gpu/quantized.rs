@@ -7,7 +7,7 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_cuda::Element;
 use distkv_engine::self_test::weights::{TYPES, random_blocks};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;

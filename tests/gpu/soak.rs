@@ -8,7 +8,7 @@ use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::sampler::SamplingParams;
 use hdrhistogram::Histogram;
-use rand::Rng;
+use rand::RngExt;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 

@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::marker::PhantomData;
 
 use distkv_kv::rblock::KvShape;
-use postcard::ser_flavors::Size;
+use postcard::{DecodeError as Field, DeserializerError};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -43,16 +43,16 @@ pub type Result<T> = std::result::Result<T, DecodeError>;
 
 /// Appends the encoding of `value` to `out`. Its lists must be within the limits that the receiver applies.
 pub fn encode<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("the type has a postcard encoding");
+    postcard::to_extend(value, out).expect("the type has a postcard encoding");
 }
 
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, Vec::new()).expect("the type has a postcard encoding")
+    postcard::to_vec(value).expect("the type has a postcard encoding")
 }
 
 /// The number of bytes that [`encode`] appends.
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
-    postcard::serialize_with_flavor(value, Size::default()).expect("the type has a postcard encoding")
+    postcard::serialized_size(value).expect("the type has a postcard encoding")
 }
 
 /// Decodes all of `bytes`, and accepts only what [`encode`] would have written. Never panics, whatever the input.
@@ -64,8 +64,8 @@ pub fn decode<'a, T: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<T> 
 /// Like [`decode`], for a value that is followed by a payload, which it returns too.
 pub fn decode_header<'a, T: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8])> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| match error {
-        postcard::Error::DeserializeUnexpectedEnd => DecodeError::Truncated,
-        postcard::Error::DeserializeBadUtf8 => DecodeError::Invalid("string field is not valid UTF-8"),
+        DeserializerError::Decode(Field::Pop(_)) => DecodeError::Truncated,
+        DeserializerError::Decode(Field::BadUtf8) => DecodeError::Invalid("string field is not valid UTF-8"),
         _ => LIST_ERROR.take().unwrap_or(DecodeError::Invalid("a field has an unknown tag or is out of range")),
     })?;
     ensure(encoded_len(&value) + rest.len() == bytes.len(), "an integer is not in its shortest encoding")?;

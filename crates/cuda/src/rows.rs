@@ -600,7 +600,7 @@ impl RowKernels {
         if x.is_f32() {
             host.bytes_mut()[..bytes].copy_from_slice(bytemuck::cast_slice(values));
         } else {
-            for (to, &value) in host.bytes_mut()[..bytes].chunks_exact_mut(2).zip(values) {
+            for (to, &value) in host.bytes_mut()[..bytes].as_chunks_mut::<2>().0.iter_mut().zip(values) {
                 to.copy_from_slice(&element.downcast(value).to_ne_bytes());
             }
         }

@@ -45,18 +45,11 @@ impl QueryDtype {
 impl QueryDtype {
     /// Hands every element of `bytes` on, with its index.
     pub fn each(self, bytes: &[u8], mut f: impl FnMut(usize, f32)) {
-        let pair = |b: &[u8]| u16::from_le_bytes([b[0], b[1]]);
+        let pairs = bytes.as_chunks().0.iter().enumerate();
         match self {
-            Self::F32 => {
-                let values = bytes.chunks_exact(4).map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]));
-                values.enumerate().for_each(|(i, value)| f(i, value));
-            }
-            Self::Bf16 => {
-                bytes.chunks_exact(2).enumerate().for_each(|(i, b)| f(i, half::bf16::from_bits(pair(b)).to_f32()));
-            }
-            Self::F16 => {
-                bytes.chunks_exact(2).enumerate().for_each(|(i, b)| f(i, half::f16::from_bits(pair(b)).to_f32()));
-            }
+            Self::F32 => bytes.as_chunks().0.iter().enumerate().for_each(|(i, b)| f(i, f32::from_le_bytes(*b))),
+            Self::Bf16 => pairs.for_each(|(i, b)| f(i, half::bf16::from_le_bytes(*b).to_f32())),
+            Self::F16 => pairs.for_each(|(i, b)| f(i, half::f16::from_le_bytes(*b).to_f32())),
         }
     }
 

@@ -65,7 +65,7 @@ impl BlockHash {
         let mut hasher = blake3::Hasher::new_keyed(&key);
         let mut bytes = [0; 1024];
         for part in tokens.chunks(bytes.len() / 4) {
-            for (slot, token) in bytes.chunks_exact_mut(4).zip(part) {
+            for (slot, token) in bytes.as_chunks_mut::<4>().0.iter_mut().zip(part) {
                 slot.copy_from_slice(&token.to_le_bytes());
             }
             hasher.update(&bytes[..part.len() * 4]);

@@ -11,7 +11,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_kv::step::CHOSEN;
 use distkv_kv::tiers::Tiers;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use distkv_workload::Synthetic;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::batch::BatchItem;

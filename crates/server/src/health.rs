@@ -174,22 +174,21 @@ pub(super) async fn tokenize(
     unsupported::reject(&fields, unsupported::TOKENIZE)?;
     let special = fields.bool("add_special_tokens")?.or(fields.bool("add_special")?).unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
-    let mut conversation = fields
-        .get("messages")
-        .map(|_| fields.aside(|| Conversation::read(&fields, &*text, model.policy)))
-        .transpose()?;
-    if let Some(conversation) = &mut conversation {
-        conversation.load_images(&state, caller, model, salt).await?;
-    }
     let reservation = fields.reservation();
-    let tokens = for_client(move |_| match (conversation, fields.string("prompt")) {
-        (Some(conversation), _) => Ok(conversation.prompt(&*text, purpose)?.tokens),
-        (None, prompt) => {
-            let prompt = prompt?.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
-            text.encode_for(purpose, prompt, special).map_err(|error| tokenize_error("prompt", &error))
-        }
-    });
-    let (tokens, text) = (tokens.await?, model.text.clone());
+    let tokens = if fields.has("messages") {
+        let mut conversation = fields.aside(|| Conversation::read(&fields, &*text, model.policy))?;
+        drop(fields);
+        conversation.load_images(&state, caller, model, salt).await?;
+        for_client(move |_| conversation.prompt(&*text, purpose)).await?.tokens
+    } else {
+        for_client(move |_| {
+            let missing = || ApiError::field("prompt", "`prompt` or `messages` is required");
+            let tokens = text.encode_for(purpose, fields.string("prompt")?.ok_or_else(missing)?, special);
+            tokens.map_err(|error| tokenize_error("prompt", &error))
+        })
+        .await?
+    };
+    let text = model.text.clone();
     reservation.shrink(size_of::<u32>() * tokens.capacity());
     reply::respond(tokens.len() * if with_strings { 16 } else { 6 }, reservation, move |sink| {
         let token_strs = with_strings.then_some(Array(|| tokens.iter().map(|id| text.token_text(*id))));

@@ -66,12 +66,14 @@ pub(super) async fn count_tokens(
     let fields = Fields::from_body(body).await?;
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
+    let salt = super::cache::salts(&fields, caller)?.of(model.separation);
     let request = fields.aside(|| request::translate(&fields, model.attachments()))?;
-    let conversation = fields.aside(|| {
+    drop(fields);
+    let conversation = request.fields.aside(|| {
         Conversation::translated(&request.fields, &*model.text, model.policy, &request.tools, request.images)
     });
+    drop(request.fields);
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
-    let salt = super::cache::salts(&fields, caller)?.of(model.separation);
     conversation.load_images(&state, caller, model, salt).await?;
     let (text, purpose) = (model.text.clone(), model.counting(salt));
     let prompt = for_client(move |_| conversation.prompt(&*text, purpose)).await?;

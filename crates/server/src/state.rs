@@ -11,7 +11,7 @@ use distkv_engine::node::{ClearReport, Snapshot, Updates};
 use distkv_engine::updates::KeptAdapters;
 use futures_util::future::join_all;
 use prometheus_client::registry::Registry;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::budget::{self, Budget};

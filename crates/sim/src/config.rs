@@ -8,7 +8,7 @@ use distkv_kv::slabs::Slabs;
 use distkv_schedule::capacity::Capacity;
 use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_workload::{Job, Synthetic};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::capacity::Objectives;

@@ -8,7 +8,7 @@ use distkv_cluster::control::row::Tier;
 use distkv_schedule::interface::{DEFAULT_MOVE_TOKENS, SchedulerConfig};
 use distkv_workload::{Job, Synthetic, length};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::config::{Config, MemoryNode, Setup};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distkv_workload::Synthetic;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::config::{Config, Ingress, Paths, Setup, Training};

@@ -6,7 +6,7 @@ use distkv_kv::name::{AdapterId, BlockHash, Chain, ImageSpan, Salt, Variant};
 use distkv_kv::step::HeadKind;
 use distkv_schedule::images::Images;
 use distkv_workload::{Job, mix};
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 use super::config::Setup;
 use super::oracle::FINGERPRINT;

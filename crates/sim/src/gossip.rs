@@ -16,7 +16,7 @@ use distkv_kv::name::{BlockName, Segment};
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::DiskIndex;
 use hdrhistogram::Histogram;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// Number of instances for which the propagation time of ledger rows is measured.

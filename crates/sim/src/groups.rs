@@ -6,7 +6,7 @@ use std::time::Duration;
 use distkv_cluster::control::residency_row::{Footprint, Kind, Room};
 use distkv_cluster::residency::Grant;
 use distkv_schedule::interface::SharePrompts;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::config::{Config, Setup};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use distkv_schedule::interface::{DEFAULT_LEND, SchedulerConfig};
 use distkv_workload::{Job, length};
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::baseline::Baseline;

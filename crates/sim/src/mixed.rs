@@ -5,7 +5,7 @@ use std::time::Duration;
 use distkv_cluster::control::row::Tier;
 use distkv_kv::groups::LocalGroups;
 use distkv_workload::{Job, Synthetic};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::config::{Config, MemoryNode, Neighbor, Setup, TENANTS_PER_NAME};

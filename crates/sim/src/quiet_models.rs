@@ -7,7 +7,7 @@ use std::time::Duration;
 use distkv_cluster::control::residency_row::{Kind, Room};
 use distkv_schedule::interface::{DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts};
 use distkv_workload::{Job, Synthetic, length, mix};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::capacity::{self, Objectives};

@@ -120,7 +120,7 @@ fn proxy_variable(uri: &Uri, env: impl Fn(&str) -> Option<String>) -> Option<(St
     // The matcher's `*` covers names but not addresses.
     let exceptions = if exceptions == "*" { "*,0.0.0.0/0,::/0" } else { &exceptions };
     // The matcher only decides whether to use a proxy, because it would not report an invalid variable.
-    Matcher::builder().all("proxy").no(exceptions).build().intercept(uri)?;
+    Matcher::builder().all("proxy").no(exceptions).build_lossy().intercept(uri)?;
     read(&format!("{}_proxy", uri.scheme_str()?)).or_else(|| read("all_proxy"))
 }
 

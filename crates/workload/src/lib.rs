@@ -5,7 +5,7 @@ pub mod trace;
 use std::time::Duration;
 
 use distkv_kv::name::Salt;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// The vocabulary size of generated prompts.

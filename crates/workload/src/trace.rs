@@ -87,7 +87,7 @@ impl<'a> Table<'a> {
     /// Detects the delimiter and locates the columns.
     fn open(format: Format, text: &'a str) -> Result<Self, Problem> {
         let mut missing = None;
-        for delimiter in [b',', b';', b'\t'] {
+        for delimiter in *b",;\t" {
             let mut rows = ReaderBuilder::new()
                 .delimiter(delimiter)
                 .has_headers(false)

@@ -529,7 +529,7 @@ impl Peer {
             return Err(protocol("malformed or unexpected announcement of GPU copies"));
         }
         let (mut copies, mut notified) = (Vec::new(), Vec::new());
-        for announcement in bytes.chunks_exact(ANNOUNCEMENT_BYTES) {
+        for announcement in bytes.as_chunks::<ANNOUNCEMENT_BYTES>().0 {
             let mut fields = Fields(announcement);
             let mut take = || -> std::result::Result<_, Violation> {
                 let (region, token) = (fields.u32()?, Token(fields.take()?));

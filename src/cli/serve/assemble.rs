@@ -88,7 +88,7 @@ fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketA
              to a network address, or use --place local"
         ));
     }
-    Some(http).filter(|_| !is_unreachable)
+    (!is_unreachable).then_some(http)
 }
 
 pub fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Result<Option<usize>> {

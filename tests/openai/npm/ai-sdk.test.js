@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { createAnthropic } from "@ai-sdk/anthropic";
 import { createOpenAI } from "@ai-sdk/openai";
 import { createOpenAICompatible } from "@ai-sdk/openai-compatible";
-import { generateObject, generateText, stepCountIs, streamObject, streamText, tool } from "ai";
+import { generateText, isStepCount, Output, streamText, tool } from "ai";
 import { z } from "zod";
 
 import { key as apiKey, model as name, Harbour, Tide, url } from "./common.js";
@@ -23,25 +23,25 @@ const messages = createAnthropic({ baseURL, apiKey })(name);
 const common = { maxRetries: 0, maxOutputTokens: 1500, temperature: 0 };
 
 for (const [api, model] of Object.entries({ chat, responses })) {
-    test(`${api}: generateObject gives what the schema says`, async () => {
-        const { object, finishReason, usage } = await generateObject({
+    test(`${api}: generateText gives an object as its schema says`, async () => {
+        const { output, finishReason, usage } = await generateText({
             ...common,
             model,
-            schema: Harbour,
+            output: Output.object({ schema: Harbour }),
             prompt: "Describe a harbour.",
         });
-        Harbour.parse(object);
+        Harbour.parse(output);
         assert.equal(finishReason, "stop");
         assert.ok(usage.outputTokens > 10);
     });
 }
 
-test("chat: streamObject gives more and more of it", async () => {
-    const result = streamObject({ ...common, model: chat, schema: Harbour, prompt: "Describe a harbour." });
-    let parts = 0;
-    for await (const _ of result.partialObjectStream) parts += 1;
-    Harbour.parse(await result.object);
-    assert.ok(parts > 1);
+test("chat: streamText gives more and more of it", async () => {
+    const output = Output.object({ schema: Harbour });
+    const result = streamText({ ...common, model: chat, output, prompt: "Describe a harbour." });
+    const parts = await Array.fromAsync(result.partialOutputStream);
+    Harbour.parse(await result.output);
+    assert.ok(parts.length > 1);
 });
 
 /** Streams a call of a tool, and the answer after it. */
@@ -62,7 +62,7 @@ async function callAndGoOn(model, providerOptions) {
         tools: { tide },
         prompt: "How high is the tide?",
         maxOutputTokens: 200,
-        stopWhen: stepCountIs(2),
+        stopWhen: isStepCount(2),
         prepareStep: ({ stepNumber }) => ({
             toolChoice: stepNumber === 0 ? { type: "tool", toolName: "tide" } : "none",
         }),
@@ -98,13 +98,13 @@ for (const [type, value] of Object.entries({
     record: z.record(z.string(), z.boolean()),
     startsWith: z.string().startsWith("ab").max(6),
 })) {
-    test(`chat: generateObject keeps to zod's ${type}`, async () => {
+    test(`chat: an object keeps to zod's ${type}`, async () => {
         const schema = z.object({ value });
         // Nothing ends a record but the model, and a small one may go on too long.
-        const cut = (error) => assert.equal(error.finishReason, "length");
-        const asked = { ...common, model: chat, schema, prompt: "Give an example.", maxOutputTokens: 60 };
-        const answer = generateObject(asked);
-        await answer.then(({ object }) => schema.parse(object), cut);
+        const cut = ({ finishReason }) => assert.equal(finishReason, "length");
+        const output = Output.object({ schema });
+        const answer = generateText({ ...common, model: chat, output, prompt: "Give an example.", maxOutputTokens: 60 });
+        await answer.then((result) => (result.finishReason === "stop" ? schema.parse(result.output) : cut(result)), cut);
     });
 }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 use super::ledger::Ledger;
 use super::message::{Digest, Packet};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, NodeId};
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::config::Config;

@@ -19,8 +19,8 @@ use foca::{
     Codec, Foca, Header, Identity, Message, NoCustomBroadcast, Notification, OwnedNotification, PeriodicParams,
     PostcardCodec, Runtime, State, Timer,
 };
-use rand_chacha_next::ChaCha8Rng;
-use rand_chacha_next::rand_core::SeedableRng;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 
 /// Interval between a member's probes.

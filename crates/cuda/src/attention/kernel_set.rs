@@ -221,7 +221,7 @@ impl KernelSelector<'_> {
     fn prefill_map(&self, d: usize, block_tokens: u32, address: u64, rows: u64) -> Result<TensorMap> {
         let row_bytes = (d * self.element.size()) as u64;
         let keys = PrefillTile::new(d).keys;
-        let piece = (block_tokens & block_tokens.wrapping_neg()).min(keys & keys.wrapping_neg());
+        let piece = block_tokens.isolate_lowest_one().min(keys.isolate_lowest_one());
         let wide = if d.is_multiple_of(64) { (64, d as u64 / 64) } else { (d as u64, 1) };
         let tensor = Tensor {
             address,

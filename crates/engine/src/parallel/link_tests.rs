@@ -46,7 +46,7 @@ impl Transport for Flapping {
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Fabric<PeerId> {
         self.port.connects.fetch_add(1, SeqCst);
-        if self.port.refusals.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if self.port.refusals.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(Error::Lost("no pair of ports has answered".into()));
         }
         self.tcp.connect(&Address(address.0.replace("verbs", "tcp")), hello).inspect(|peer| self.open.push(*peer))

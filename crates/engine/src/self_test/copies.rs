@@ -10,7 +10,7 @@ use distkv_kv::copy::{BlockCopier, Direction, HostBlocks};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{BlockIndex, KvDtype, KvShape};
 use rand::seq::SliceRandom;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::Rig;

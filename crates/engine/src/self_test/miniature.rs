@@ -11,7 +11,7 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_model::config::{Compressed, Head, History, Mixer, Mixture, ModelConfig, Ngrams};
 use distkv_model::params::OptionalParams;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rayon::prelude::*;
 

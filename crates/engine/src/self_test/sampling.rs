@@ -6,7 +6,7 @@ use distkv_cuda::CudaDevice;
 use distkv_cuda::driver::launch_log;
 use distkv_kv::pool::KvPool;
 use distkv_model::sampler::{Sampler, SamplingParams};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::step::Step;

@@ -4,7 +4,7 @@ use distkv_compute::device::cpu::quant::dequantize_row;
 use distkv_compute::device::tensor::{DType, RawTensor, Scales};
 use distkv_compute::e4m3;
 use half::{bf16, f16};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::qualify::subject::Format;

@@ -20,7 +20,7 @@ use distkv_compute::device::adapters::{AdapterLimits, LowRank};
 use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use half::f16;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::config::ModelConfig;

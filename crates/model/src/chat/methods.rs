@@ -1,16 +1,11 @@
 //! Python string methods that chat templates use and minijinja lacks.
 
-use std::fmt;
-use std::sync::Arc;
-
-use minijinja::value::{Enumerator, Object, ObjectRepr, Value, from_args};
+use minijinja::value::{Tuple, Value, from_args};
 use minijinja::{Error, ErrorKind, State};
 use minijinja_contrib::pycompat;
 
-use super::python;
-
 /// minijinja's callback for unknown methods.
-pub(super) fn call(state: &State<'_, '_>, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
+pub(super) fn call(state: &mut State<'_, '_>, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
     let Some(text) = value.as_str() else { return pycompat::unknown_method_callback(state, value, method, args) };
     match method {
         "rsplit" => {
@@ -28,7 +23,7 @@ pub(super) fn call(state: &State<'_, '_>, value: &Value, method: &str, args: &[V
                 None if method == "partition" => [text, "", ""],
                 None => ["", "", text],
             };
-            Ok(Value::from_object(Tuple(parts.map(Value::from))))
+            Ok(Value::from_object(Tuple::from(parts.map(Value::from))))
         }
         "removeprefix" | "removesuffix" => {
             let (part,): (&str,) = from_args(args)?;
@@ -57,27 +52,4 @@ fn rsplit(text: &str, separator: Option<&str>, limit: Option<usize>) -> Vec<Stri
     };
     parts.reverse();
     parts.into_iter().map(str::to_owned).collect()
-}
-
-/// A 3-tuple that prints as in Python.
-#[derive(Debug)]
-pub(super) struct Tuple([Value; 3]);
-
-impl Object for Tuple {
-    fn repr(self: &Arc<Self>) -> ObjectRepr {
-        ObjectRepr::Seq
-    }
-
-    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        self.0.get(key.as_usize()?).cloned()
-    }
-
-    fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Seq(self.0.len())
-    }
-
-    fn render(self: &Arc<Self>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c] = self.0.each_ref().map(python::repr);
-        write!(f, "({a}, {b}, {c})")
-    }
 }

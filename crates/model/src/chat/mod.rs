@@ -1,6 +1,7 @@
 //! Chat templates: renders messages to a prompt with the model's Jinja template, emulating the environment of Hugging
 //! Face transformers.
 
+mod json;
 mod methods;
 mod operators;
 mod prompt;
@@ -10,8 +11,10 @@ use std::borrow::Cow;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use minijinja::value::{Kwargs, Rest, Value as Jinja, ValueKind};
-use minijinja::{Environment, Error, ErrorKind, FormatStyle, Output, State, format_filter};
+use minijinja::formatting::{self, FormatStyle};
+use minijinja::syntax::SyntaxConfig;
+use minijinja::value::{Kwargs, Rest, Serde, Value as Jinja, ValueKind};
+use minijinja::{Environment, Error, ErrorKind, Output, State};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -139,8 +142,8 @@ impl ChatTemplate {
         let (mut source, mut parts) = (String::new(), Vec::new());
         let mut environment = Environment::new();
         environment.set_fuel(Some(FUEL));
-        environment.set_trim_blocks(true);
-        environment.set_lstrip_blocks(true);
+        let syntax = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build();
+        environment.set_syntax(syntax.expect("the delimiters are the default ones"));
         environment.set_unknown_method_callback(methods::call);
         environment.set_formatter(print);
         environment.add_filter("tojson", to_json);
@@ -208,14 +211,14 @@ impl ChatTemplate {
             None => environment.get_template(DEFAULT),
         };
         let named =
-            self.shared.special.iter().chain(variables).map(|(name, value)| (&**name, Jinja::from_serialize(value)));
+            self.shared.special.iter().chain(variables).map(|(name, value)| (&**name, Jinja::from(Serde(value))));
         let given = [
-            ("messages", Jinja::from_serialize(messages)),
-            ("tools", Jinja::from_serialize(tools)),
+            ("messages", Jinja::from(Serde(messages))),
+            ("tools", Jinja::from(Serde(tools))),
             ("add_generation_prompt", add_generation_prompt.into()),
         ];
         // A later variable replaces an earlier one of the same name.
-        let context = Jinja::from_iter([("documents", Jinja::from(()))].into_iter().chain(named).chain(given));
+        let context = Jinja::from_pairs([("documents", Jinja::from(()))].into_iter().chain(named).chain(given));
         template.map_err(error)?.render(context).map_err(error)
     }
 }
@@ -227,7 +230,7 @@ pub fn built_in_template(model_type: &str) -> Option<&'static str> {
 
 /// `value` as templates write JSON: like Python's `json.dumps`.
 pub fn python_json(value: &Value) -> String {
-    python::Json { ensure_ascii: false, sort_keys: false, indent: None, separators: None }.dumps(value)
+    json::Json::default().dumps(value).expect("the keys of a JSON value are strings")
 }
 
 /// Reads the special token strings from `tokenizer_config.json`.
@@ -251,8 +254,9 @@ fn describe(error: &Error) -> String {
 }
 
 /// Formats values like Python's `str`, which templates expect.
-fn print(out: &mut Output<'_>, _state: &State<'_, '_>, value: &Jinja) -> std::result::Result<(), Error> {
-    out.write_str(&python::str(value)).map_err(|_| Error::new(ErrorKind::WriteFailure, "cannot write output"))
+fn print(out: &mut Output<'_>, _state: &mut State<'_, '_>, value: &Jinja) -> std::result::Result<(), Error> {
+    let text = value.as_str().map_or_else(|| Cow::Owned(python::str(value)), Cow::Borrowed);
+    out.write_str(&text).map_err(|_| Error::new(ErrorKind::WriteFailure, "cannot write output"))
 }
 
 /// `len(value)`; 0 for an undefined value.
@@ -267,7 +271,7 @@ fn length(value: &Jinja) -> std::result::Result<usize, Error> {
 /// Python's `text % values`.
 fn percent_format(text: &str, values: Rest<Jinja>) -> std::result::Result<String, Error> {
     let plain = |value: &Jinja| if value.is_number() { value.clone() } else { Jinja::from(python::str(value)) };
-    format_filter(FormatStyle::Printf, text, &values.iter().map(plain).collect::<Vec<_>>())
+    formatting::format(FormatStyle::Printf, text, &values.iter().map(plain).collect::<Vec<_>>())
 }
 
 fn raise_exception(message: &str) -> std::result::Result<String, Error> {
@@ -281,7 +285,7 @@ fn to_json(value: &Jinja, args: Rest<Jinja>, kwargs: Kwargs) -> std::result::Res
     }
     let indent: Option<usize> = kwargs.get("indent")?;
     let separators: Option<Vec<String>> = kwargs.get("separators")?;
-    let options = python::Json {
+    let options = json::Json {
         ensure_ascii: kwargs.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false),
         sort_keys: kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
         indent,
@@ -292,9 +296,7 @@ fn to_json(value: &Jinja, args: Rest<Jinja>, kwargs: Kwargs) -> std::result::Res
         },
     };
     kwargs.assert_all_used()?;
-    let value =
-        serde_json::to_value(value).map_err(|e| Error::new(ErrorKind::BadSerialization, format!("tojson: {e}")))?;
-    Ok(options.dumps(&value))
+    options.dumps(value).map_err(|e| Error::new(ErrorKind::BadSerialization, format!("tojson: {e}")))
 }
 
 /// Replaces `{% generation %}` blocks with `{% if true %}`. The tags mark assistant tokens for training; in a prompt

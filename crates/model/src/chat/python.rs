@@ -5,10 +5,6 @@ use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use minijinja::value::{Value as Jinja, ValueKind};
-use serde_json::Value;
-
-use super::methods::Tuple;
-use crate::tokenizer::MARK;
 
 /// `str(value)`; an undefined value is empty.
 pub(super) fn str(value: &Jinja) -> String {
@@ -26,9 +22,10 @@ pub(super) fn repr(value: &Jinja) -> String {
         ValueKind::Bool => if value.is_true() { "True" } else { "False" }.into(),
         ValueKind::Number if !value.is_integer() => f64::try_from(value.clone()).map_or(value.to_string(), float),
         ValueKind::String => quote(value.as_str().unwrap_or_default()),
-        ValueKind::Seq if value.downcast_object_ref::<Tuple>().is_some() => value.to_string(),
-        ValueKind::Seq => match value.try_iter() {
-            Ok(items) => format!("[{}]", items.map(|v| repr(&v)).collect::<Vec<_>>().join(", ")),
+        ValueKind::Seq => match value.try_iter().map(|items| items.map(|v| repr(&v)).collect::<Vec<_>>()) {
+            Ok(items) if !value.is_tuple() => format!("[{}]", items.join(", ")),
+            Ok(items) if items.len() == 1 => format!("({},)", items[0]),
+            Ok(items) => format!("({})", items.join(", ")),
             Err(_) => value.to_string(),
         },
         ValueKind::Map => match value.try_iter() {
@@ -67,7 +64,7 @@ fn quote(text: &str) -> String {
 }
 
 /// `repr` of a float: the shortest digits that round-trip.
-fn float(x: f64) -> String {
+pub(super) fn float(x: f64) -> String {
     if x.is_nan() {
         return "nan".into();
     }
@@ -84,100 +81,6 @@ fn float(x: f64) -> String {
                 None => ('+', exponent),
             };
             format!("{}e{sign}{exponent:0>2}", digits.strip_suffix(".0").unwrap_or(digits))
-        }
-    }
-}
-
-/// Arguments of `json.dumps`.
-#[derive(Default)]
-pub(super) struct Json {
-    pub ensure_ascii: bool,
-    pub sort_keys: bool,
-    pub indent: Option<usize>,
-    pub separators: Option<(String, String)>,
-}
-
-impl Json {
-    pub fn dumps(&self, value: &Value) -> String {
-        let mut out = String::new();
-        self.write(value, 0, &mut out);
-        out
-    }
-
-    fn write(&self, value: &Value, depth: usize, out: &mut String) {
-        match value {
-            Value::Number(n) => match n.as_f64().filter(|_| n.is_f64()) {
-                Some(x) => out.push_str(&float(x)),
-                None => out.push_str(&n.to_string()),
-            },
-            Value::String(text) => self.string(text, out),
-            Value::Array(items) => {
-                self.list(['[', ']'], items.len(), depth, out, |i, out| self.write(&items[i], depth + 1, out));
-            }
-            Value::Object(map) => {
-                let mut entries: Vec<_> = map.iter().collect();
-                if self.sort_keys {
-                    entries.sort_by_key(|(name, _)| *name);
-                }
-                self.list(['{', '}'], entries.len(), depth, out, |i, out| {
-                    self.string(entries[i].0, out);
-                    out.push_str(self.separators.as_ref().map_or(": ", |s| &s.1));
-                    self.write(entries[i].1, depth + 1, out);
-                });
-            }
-            plain => out.push_str(&plain.to_string()),
-        }
-    }
-
-    fn list(
-        &self,
-        brackets: [char; 2],
-        len: usize,
-        depth: usize,
-        out: &mut String,
-        mut item: impl FnMut(usize, &mut String),
-    ) {
-        let newline = |depth: usize, out: &mut String| {
-            if let Some(indent) = self.indent {
-                out.push('\n');
-                out.extend(std::iter::repeat_n(' ', indent * depth));
-            }
-        };
-        let separator = match (&self.separators, self.indent) {
-            (Some((item, _)), _) => item,
-            (None, Some(_)) => ",",
-            (None, None) => ", ",
-        };
-        out.push(brackets[0]);
-        for i in 0..len {
-            if i > 0 {
-                out.push_str(separator);
-            }
-            newline(depth + 1, out);
-            item(i, out);
-        }
-        if len > 0 {
-            newline(depth, out);
-        }
-        out.push(brackets[1]);
-    }
-
-    fn string(&self, text: &str, out: &mut String) {
-        let quoted = Value::String(text.to_owned()).to_string();
-        if !self.ensure_ascii {
-            out.push_str(&quoted);
-            return;
-        }
-        for c in quoted.chars() {
-            // Do not JSON-escape `MARK`: it keeps the special token string after it from being tokenized as a special
-            // token.
-            if c.is_ascii() || c == MARK {
-                out.push(c);
-            } else {
-                for unit in c.encode_utf16(&mut [0; 2]) {
-                    let _ = write!(out, "\\u{unit:04x}");
-                }
-            }
         }
     }
 }
@@ -255,6 +158,7 @@ fn civil(days: u64) -> (u64, u64, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use minijinja::value::Serde;
     use std::time::Duration;
 
     #[test]
@@ -279,15 +183,6 @@ mod tests {
     fn values_print_as_in_python() {
         let value = serde_json::json!({"a": [1, 2.5, true, null], "b": "it's", "c": "say \"it's\"\n"});
         let expected = r#"{'a': [1, 2.5, True, None], 'b': "it's", 'c': 'say "it\'s"\n'}"#;
-        assert_eq!(str(&Jinja::from_serialize(&value)), expected);
-    }
-
-    #[test]
-    fn json_matches_python_dumps() {
-        let value = serde_json::json!({"b": [1, "é😀"], "a": {}, "c": []});
-        assert_eq!(Json::default().dumps(&value), r#"{"b": [1, "é😀"], "a": {}, "c": []}"#);
-        let all = Json { ensure_ascii: true, sort_keys: true, indent: Some(2), separators: None };
-        let expected = "{\n  \"a\": {},\n  \"b\": [\n    1,\n    \"\\u00e9\\ud83d\\ude00\"\n  ],\n  \"c\": []\n}";
-        assert_eq!(all.dumps(&value), expected);
+        assert_eq!(str(&Jinja::from(Serde(&value))), expected);
     }
 }

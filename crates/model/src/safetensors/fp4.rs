@@ -96,7 +96,7 @@ impl Fp4Weight {
         let fill_nvfp4 = |first: usize, out: &mut [u8], value: &dyn Fn(f32) -> f32| {
             for (block, out) in (first..).zip(out.chunks_exact_mut(size)) {
                 let (header, nibbles) = out.split_at_mut(size - e2m1::BLOCK_BYTES);
-                for (half, scale) in header.chunks_exact_mut(4).enumerate() {
+                for (half, scale) in header.as_chunks_mut::<4>().0.iter_mut().enumerate() {
                     scale.copy_from_slice(&value(e4m3::to_f32(scales.bytes[2 * block + half])).to_le_bytes());
                 }
                 nibbles.copy_from_slice(&e2m1::deinterleave(&codes.at(block)));

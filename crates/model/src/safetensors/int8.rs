@@ -77,7 +77,7 @@ impl Int8Weight {
         let offset = if self.codes.dtype == Dtype::I32 { 128 } else { 0 };
         let bytes = par_fill_rows(rows.len(), self.ins / BLOCK * BYTES, &|row, bytes| {
             let out = self.first + rows.start + row;
-            for (block, bytes) in bytes.chunks_exact_mut(BYTES).enumerate() {
+            for (block, bytes) in bytes.as_chunks_mut::<BYTES>().0.iter_mut().enumerate() {
                 let at = if self.groups == 0 { 0 } else { out * self.groups + block * BLOCK / group_size };
                 bytes[..2].copy_from_slice(&f16::from_f32(scales.float(at)).to_le_bytes());
                 bytes[2..].copy_from_slice(&codes.bytes[out * self.ins + block * BLOCK..][..BLOCK]);

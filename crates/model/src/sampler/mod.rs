@@ -9,7 +9,7 @@ use std::cell::RefCell;
 
 use distkv_compute::device::{Logprobs, SampleRequest, SampledToken};
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use crate::structured_output::Constraint;

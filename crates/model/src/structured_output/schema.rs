@@ -49,7 +49,7 @@ impl<'r> Located<'r> {
     /// `None` for a schema without keywords, or with an invalid `$id`.
     fn enter(&self, schema: &'r Value) -> Option<Self> {
         schema.as_object()?;
-        let draft = self.draft.detect(schema).unwrap_or(Draft::Draft202012);
+        let draft = self.draft.detect(schema);
         let resolver = self.resolver.in_subresource(draft.create_resource_ref(schema)).ok()?;
         Some(Self { schema, resolver, draft, depth: self.depth + 1 })
     }
@@ -57,8 +57,7 @@ impl<'r> Located<'r> {
     /// The URI and the target of its `$ref`.
     fn target(&self) -> Option<(String, Self)> {
         let base = self.resolver.base_uri();
-        let uri = self.resolver.resolve_against(&base.borrow(), self.schema["$ref"].as_str()?).ok()?;
-        let uri = uri.normalize().into_string();
+        let uri = self.resolver.resolve_uri(&base.borrow(), self.schema["$ref"].as_str()?).ok()?.as_str().to_owned();
         let target = self.enter(self.resolver.lookup(&uri).ok()?.contents())?;
         Some((uri, target))
     }
@@ -98,11 +97,12 @@ impl SchemaMeter {
         for option in schema["x-guidance"].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str()) {
             regexes.measure(option)?;
         }
-        let draft = Draft::Draft202012.detect(&schema).unwrap_or(Draft::Draft202012);
+        let draft = Draft::Draft202012.detect(&schema);
+        let base = draft.create_resource_ref(&schema).id().unwrap_or("json-schema:///").to_owned();
         let resource = draft.create_resource(schema);
-        let base = resource.id().unwrap_or("json-schema:///").to_owned();
-        let Ok(registry) = Registry::options().draft(draft).build([(&base, resource)]) else { return Ok(()) };
-        let Ok(resolver) = registry.try_resolver(&base) else { return Ok(()) };
+        let registry = Registry::new().draft(draft).add(&base, resource).and_then(|builder| builder.prepare());
+        let (Ok(registry), Ok(uri)) = (registry, referencing::uri::from_str(&base)) else { return Ok(()) };
+        let resolver = registry.resolver(uri);
         let Ok(schema) = resolver.lookup(&base).map(|resolved| resolved.contents()) else { return Ok(()) };
         let unvisited = Vec::from_iter(Located { schema, resolver, draft, depth: 0 }.enter(schema));
         let mut walk = Walk { meter: self, regexes, seen: HashSet::new(), unvisited, deepest: 0 };

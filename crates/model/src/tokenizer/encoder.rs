@@ -25,6 +25,8 @@ const MAX_THREADS: usize = 16;
 const BYTES_PER_THREAD: usize = 64 << 10;
 /// The most text whose pieces are encoded together.
 const ROUND_BYTES: usize = 4 << 20;
+/// Room for BOS, EOS and the like.
+const MAX_AFFIXES: usize = 16;
 /// Holds 7 to 14 million tokens.
 const CACHE_BYTES: usize = 64 << 20;
 
@@ -104,7 +106,9 @@ impl Encoder {
             Purpose::Prompt { context, salt } => (context, Some(salt), context.saturating_mul(2)),
         };
         let limit = MAX_PIECE.max(context.saturating_mul(MAX_PIECE_PER_TOKEN));
-        let (mut ids, mut pieces) = (Vec::new(), pipeline.splitter.pieces(text, LENGTHS).peekable());
+        // The tokens of a text of many rounds are never moved. The pages that they do not reach stay untouched.
+        let room = if text.len() > ROUND_BYTES { text.len().min(most_tokens) + MAX_AFFIXES } else { 0 };
+        let (mut ids, mut pieces) = (Vec::with_capacity(room), pipeline.splitter.pieces(text, LENGTHS).peekable());
         while let Some(first) = pieces.next() {
             // Extrapolates from the text before the piece, followed by `tokens` tokens for `bytes` bytes.
             let start = first.end + first.context - first.text.len();

@@ -1,7 +1,7 @@
 //! The fake model's images, which take a few steps to encode.
 
 use distkv_kv::name::ImageSpan;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{CHUNK, World};
 use crate::batch::Batch;

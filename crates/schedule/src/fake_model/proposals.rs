@@ -1,6 +1,6 @@
 //! The fake model's speculative decoding.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{World, answer};
 use crate::batch::BatchItem;

@@ -10,7 +10,7 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
 use distkv_kv::table::{BlockRef, State};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{Bytes, Context, RUBBISH, SIZE, World, answer};

@@ -30,13 +30,17 @@ pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Res
                 let (chat, tools) = (as_chat(&fields, messages), ToolExtensions::default());
                 Conversation::translated(&chat, &*model.text, model.policy, &tools, Attachments::new(false))
             })?;
+            drop(fields);
             let (text, purpose) = (model.text.clone(), tokenizing.purpose());
             vec![Source::Tokens(for_client(move |_| conversation.prompt(&*text, purpose)).await?.tokens)]
         }
-        None => fields.aside(|| read_inputs(&fields, field, model))?.into_iter().map(Into::into).collect(),
+        None => {
+            let inputs = fields.aside(|| read_inputs(&fields, field, model))?;
+            drop(fields);
+            inputs.into_iter().map(Into::into).collect()
+        }
     };
     check_count(field, sources.len())?;
-    drop(fields);
     tokenizing.inputs(sources).await
 }
 

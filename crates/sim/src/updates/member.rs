@@ -10,7 +10,7 @@ use distkv_cluster::updates::{Input, Replica, Serving, UpdateAction};
 use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::path::{Context, LoadFault};

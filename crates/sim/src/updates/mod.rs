@@ -178,7 +178,7 @@ impl Updates {
         actions: &mut Vec<SimAction>,
         fault: Option<LoadFault>,
     ) -> Vec<(u64, Result<String, UpdateError>)> {
-        let instance = Some(cx.instance.id).filter(|_| cx.instance.name == Some(0));
+        let instance = (cx.instance.name == Some(0)).then_some(cx.instance.id);
         if self.member.as_ref().map(|member| member.id) != instance {
             self.member = instance.map(|id| Member::new(id, cx.oldest_checkpoint));
             (self.catch_up, self.observed) = (CatchUp::Waiting, None);

@@ -9,7 +9,7 @@ use distkv_cluster::control::residency_row::SeatRow;
 use distkv_cluster::residency::Grant;
 use distkv_error::Problem;
 use distkv_kv::rblock::InstanceId;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Event, World};
 use crate::config::Routing;
@@ -179,7 +179,7 @@ impl World {
             return Ok(());
         }
         let is_pooled = self.config.routing == Routing::Pooled;
-        let name = Some(self.config.paths.first_name(slot)).filter(|_| !(is_pooled && self.config.paths.swaps(slot)));
+        let name = (!(is_pooled && self.config.paths.swaps(slot))).then(|| self.config.paths.first_name(slot));
         self.start_instance(slot, (name, Grant::default()), None);
         let node = &mut self.nodes[slot];
         node.path = node.instance.as_ref().filter(|_| is_pooled).map(|it| Path::new(self.now, &self.config, it));

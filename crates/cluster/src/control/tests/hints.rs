@@ -8,7 +8,7 @@ use std::time::Duration;
 use distkv_kv::name::{BlockName, Segment};
 use distkv_kv::rblock::{InstanceId, NodeId};
 use distkv_kv::tiers::{CacheTier, DiskIndex};
-use rand::{Rng, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::network::{NodeSpec, World, gossip, ms};

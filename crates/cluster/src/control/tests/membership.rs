@@ -1,7 +1,7 @@
 //! Failure detection under network partitions and process restarts.
 
 use distkv_kv::rblock::{InstanceId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::{NodeSpec, World, ms};
 use crate::control::controller::{Input, Note};

@@ -11,7 +11,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::table::BlockRef;
 use distkv_kv::tiers::DiskIndex;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::shape;

@@ -2,7 +2,7 @@
 
 use distkv_kv::table::Released;
 use distkv_kv::tiers::CacheTier;
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::{LEASE, NodeSpec, World, ms};
 use super::{cache, context, wanted};

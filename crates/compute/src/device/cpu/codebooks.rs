@@ -116,7 +116,7 @@ pub(super) fn scale(dtype: DType, block: &[u8], j: usize) -> f32 {
 /// Dequantizes one block.
 pub(super) fn dequantize(dtype: DType, block: &[u8], out: &mut [f32; 256]) {
     let Some(table) = table(dtype) else { unreachable!("{dtype} has no codebook") };
-    for (i, out) in out.chunks_exact_mut(8).enumerate() {
+    for (i, out) in out.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let scale = scale(dtype, block, i / 2);
         for (x, code) in out.iter_mut().zip(codes(dtype, block, i)) {
             *x = scale * table[usize::from(code)];

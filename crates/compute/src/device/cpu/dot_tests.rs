@@ -223,7 +223,7 @@ proptest! {
             }
         }
         let mut x = noise(seed + 9, 3 * cols);
-        for (i, block) in x.chunks_exact_mut(BLOCK).enumerate() {
+        for (i, block) in x.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
             let scale = 2f32.powi(exponents[i % exponents.len()]);
             block.iter_mut().for_each(|x| *x = if extreme { x.signum() * scale } else { *x * scale });
         }

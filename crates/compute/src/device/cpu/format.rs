@@ -70,7 +70,7 @@ pub(super) trait Format {
     /// Packs one output feature's weights, in their file encoding, into column `lane` of a zeroed weight panel.
     fn pack(_dtype: DType, row: &[u8], lane: usize, panel: &mut [u8]) {
         let size = Self::BYTES / PANEL;
-        for (raw, group) in row.chunks_exact(size).zip(panel.chunks_exact_mut(Self::BYTES)) {
+        for (raw, group) in row.chunks_exact(size).zip(panel.chunks_exact_mut(size * PANEL)) {
             group[lane * size..][..size].copy_from_slice(raw);
         }
         // Tail of a format that packs pairs, when the number of input features is odd.

@@ -192,7 +192,7 @@ impl Layout {
                 codes.iter_mut().for_each(|code| *code = to_3_bits(*code));
             }
             let (head, mut common) = (panel.split_off_mut(..self.head()).expect("panel fits the row"), [1.0; 2]);
-            for (term, head) in head.chunks_exact_mut(2 * PANEL).enumerate() {
+            for (term, head) in head.as_chunks_mut::<{ 2 * PANEL }>().0.iter_mut().enumerate() {
                 common[term] = super_block_scale(dtype, raw, term);
                 head[2 * lane..][..2].copy_from_slice(&f16::from_f32(common[term]).to_le_bytes());
             }
@@ -211,7 +211,7 @@ impl Layout {
                         words[line] |= (u32::from_le_bytes(*quad) & u32::from_le_bytes([mask; 4])) >> to << from;
                     }
                 }
-                for (line, word) in block[self.lines()..].chunks_exact_mut(LINE).zip(words) {
+                for (line, word) in block[self.lines()..].as_chunks_mut::<LINE>().0.iter_mut().zip(words) {
                     line[4 * lane..][..4].copy_from_slice(&word.to_le_bytes());
                 }
             }
@@ -232,8 +232,8 @@ impl Layout {
     /// Dequantizes the weights of output feature `lane` in a weight group.
     pub fn read(&self, pieces: &[[Piece; 3]; QUADS], group: &[u8], lane: usize, out: &mut [f32]) {
         let blocks = group[self.head()..].chunks_exact(self.block_bytes());
-        for (block, out) in blocks.zip(out.chunks_exact_mut(BLOCK)) {
-            for (quad, out) in out.chunks_exact_mut(4).enumerate() {
+        for (block, out) in blocks.zip(out.as_chunks_mut::<BLOCK>().0) {
+            for (quad, out) in out.as_chunks_mut::<4>().0.iter_mut().enumerate() {
                 let at = (4 * quad / self.run * PANEL + lane) * self.scale_size();
                 let term = |term: usize| {
                     let bytes = &block[term * self.scale_bytes() + at..];

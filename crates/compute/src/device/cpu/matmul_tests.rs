@@ -88,7 +88,7 @@ pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> 
         DType::Iq1S => put(50, &[0]),
         DType::Iq1M => {
             // The IQ1_M block scale is stored in the top four bits of four u16 values.
-            for (block, x) in bytes.chunks_exact_mut(56).zip(noise(seed + 1, len)) {
+            for (block, x) in bytes.as_chunks_mut::<56>().0.iter_mut().zip(noise(seed + 1, len)) {
                 let half = half::f16::from_f32(x / 64.0).to_bits();
                 (0..4).for_each(|k| block[49 + 2 * k] = block[49 + 2 * k] & 15 | ((half >> (4 * k)) as u8) << 4);
             }
@@ -101,9 +101,9 @@ pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> 
         DType::Q5K => put(176, &[0, 2]),
         DType::Iq4Nl => put(18, &[0]),
         DType::Iq4Xs => put(136, &[0]),
-        DType::Mxfp4 => bytes.chunks_exact_mut(17).for_each(|block| block[0] = 115 + block[0] % 8),
+        DType::Mxfp4 => bytes.as_chunks_mut::<17>().0.iter_mut().for_each(|block| block[0] = 115 + block[0] % 8),
         DType::Nvfp4 => {
-            for (block, x) in bytes.chunks_exact_mut(24).zip(noise(seed + 1, len)) {
+            for (block, x) in bytes.as_chunks_mut::<24>().0.iter_mut().zip(noise(seed + 1, len)) {
                 block[..8].copy_from_slice(&[x / 64.0, x / -48.0].map(f32::to_le_bytes).concat());
             }
         }

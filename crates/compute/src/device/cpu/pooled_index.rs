@@ -57,7 +57,9 @@ impl Kernel for AppendPooled<'_> {
                 Pooling::Mean { rope, .. } if member == 0 => {
                     let rotation = step.rotation(rope, row);
                     factors.fill(0.0);
-                    for (pair, factors) in factors.chunks_exact_mut(2).take(rotation.cos.len()).enumerate() {
+                    for (pair, factors) in
+                        factors.as_chunks_mut::<2>().0.iter_mut().take(rotation.cos.len()).enumerate()
+                    {
                         factors.copy_from_slice(&[rotation.cos[pair], rotation.sin[pair]]);
                     }
                     store(pooling, factors);

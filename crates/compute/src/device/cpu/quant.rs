@@ -149,7 +149,7 @@ pub(super) fn iq4_xs_scale(block: &[u8], j: usize) -> f32 {
 }
 
 fn iq4_xs(block: &[u8; 136], out: &mut [f32; 256]) {
-    for (j, out) in out.chunks_exact_mut(32).enumerate() {
+    for (j, out) in out.as_chunks_mut::<32>().0.iter_mut().enumerate() {
         table(iq4_xs_scale(block, j), &block[8 + 16 * j..][..16], &IQ4, out);
     }
 }
@@ -197,7 +197,7 @@ fn q5_k_fifth_bits(bytes: &[u8], j: usize) -> u32 {
 
 fn q5_k(block: &[u8; 176], out: &mut [f32; 256]) {
     let (d, dmin) = (half_at(block, 0), half_at(block, 2));
-    for (j, out) in out.chunks_exact_mut(32).enumerate() {
+    for (j, out) in out.as_chunks_mut::<32>().0.iter_mut().enumerate() {
         let (scale, min) = k_scale_min(&block[4..16], j);
         let (scale, min) = (d * f32::from(scale), dmin * f32::from(min));
         let fifth = q5_k_fifth_bits(&block[16..48], j);

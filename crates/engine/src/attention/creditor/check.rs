@@ -15,7 +15,7 @@ use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::{KvDtype, KvRun, KvShape};
 use distkv_kv::slabs::Slabs;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::Creditor;
 

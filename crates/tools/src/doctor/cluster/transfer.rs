@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use distkv_engine::event::OwnedEvent;
 use distkv_fabric::{Access, Address, Memory, Notify, PeerId, RegionId, RemoteKey, Transport, Write};
-use rand::RngCore;
+use rand::Rng;
 
 use super::agent::Partner;
 use super::protocol::Signal;
