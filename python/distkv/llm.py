@@ -14,7 +14,7 @@ from ._cluster import Cluster
 from ._http import Connection
 from ._progress import progress
 from ._requests import CHAT, for_each, given
-from .errors import DistKVError, RequestError, unsupported
+from .errors import DistKVError, NodeError, RequestError, unsupported
 from .inputs import TextPrompt, TokensPrompt
 from .lora.request import LoRARequest
 from .outputs import (
@@ -252,7 +252,9 @@ class LLM:
         positions = [position for output in result.outputs for position in output.logprobs or []]
         if new := list({token for position in positions for token in position if token not in self._token_texts}):
             body = {"model": self._cluster.model, "tokens": new, "separately": True}
-            self._token_texts.update(zip(new, (await connection.call("/detokenize", body))["texts"]))
+            if (texts := (await connection.call("/detokenize", body)).get("texts")) is None:
+                raise NodeError("logprobs need a node of the same release as this package")
+            self._token_texts.update(zip(new, texts))
         for position in positions:
             for token, logprob in position.items():
                 logprob.decoded_token = self._token_texts[token]
