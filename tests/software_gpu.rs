@@ -75,8 +75,7 @@ pub fn static_shared_memory() -> String {
 
 fn check_in(libraries: &Path, env: &[(&str, &str)], arguments: &str) -> String {
     assert!(!IMAGES.is_empty(), "this test needs a build with CUDA kernels: {WITHOUT_KERNELS}");
-    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("gpu_check");
-    assert!(program.exists(), "{} is missing: build the examples with the tests", program.display());
+    let program = crate::common::hca_path::example("gpu_check");
     let mut command = Command::new(program);
     command.args(arguments.split(' ')).env("LD_LIBRARY_PATH", libraries).envs(env.iter().copied());
     command.env("FAKE_CUDA_STATIC", static_shared_memory());

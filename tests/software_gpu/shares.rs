@@ -79,7 +79,7 @@ fn an_old_nccl_is_refused() {
 
 #[test]
 fn the_check_of_nccl_finds_a_wrong_result_and_a_crash() {
-    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("gpu_check");
+    let program = crate::common::hca_path::example("gpu_check");
     for (fault, message) in [("FAKE_CUDA_WRONG", "NCCL gave a wrong result"), ("FAKE_CUDA_CRASH", "FAILED")] {
         let mut command = Command::new(&program);
         let output = command.arg("collectives").env("LD_LIBRARY_PATH", libraries(AMPERE)).env(fault, "nccl").output();

@@ -1,15 +1,15 @@
-//! Locates the software HCA library.
+//! Locates the software HCA library, and other files that Cargo builds as examples.
 
-/// Returns the library path for `DISTKV_LIBIBVERBS` or `Lib::open`. The library is a Cargo example, so it is built into
-/// `examples/`, next to the `deps/` directory that holds the test binary.
+use std::path::PathBuf;
+
+/// Returns the library path for `DISTKV_LIBIBVERBS` or `Lib::open`.
 pub fn path() -> String {
+    example("libsoftware_hca.so").into_os_string().into_string().expect("the library path is UTF-8")
+}
+
+/// The folder of a profile has `examples/` and, further down, this test's binary.
+pub fn example(file: &str) -> PathBuf {
     let test = std::env::current_exe().expect("the test binary has a path");
-    let folder = test.parent().and_then(|deps| deps.parent()).expect("the test binary is in target/*/deps");
-    let library = folder.join("examples/libsoftware_hca.so");
-    assert!(
-        library.exists(),
-        "{} is missing: run cargo build -p distkv-fabric --example software_hca",
-        library.display()
-    );
-    library.into_os_string().into_string().expect("the library path is UTF-8")
+    let found = test.ancestors().map(|folder| folder.join("examples").join(file)).find(|path| path.exists());
+    found.unwrap_or_else(|| panic!("{file} is missing: run cargo build --workspace --examples"))
 }
