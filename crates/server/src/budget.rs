@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::error::ApiError;
+use super::offload::blocking;
 
 /// The least budget, and the default.
 pub const MIN_BYTES: usize = 512 << 20;
@@ -19,6 +20,9 @@ pub const MIN_BYTES: usize = 512 << 20;
 const WAIT: Duration = Duration::from_secs(10);
 /// The largest reservations of the first two sizes.
 const SIZES: [usize; 2] = [256 << 10, 8 << 20];
+/// The allocator keeps freed pages for some seconds, and often cannot reuse them for large buffers. They are returned to
+/// the system before a reservation grows by this much, so that what earlier requests have freed does not add to it.
+const PURGE_BYTES: usize = 32 << 20;
 /// The three sizes, and the output.
 const PARTS: usize = 4;
 
@@ -64,16 +68,24 @@ impl Reservation {
 
     /// Waits until the reservation has at least `bytes`.
     pub async fn grow(&self, bytes: usize) -> Result<(), ApiError> {
-        let deadline = tokio::time::Instant::now() + WAIT;
+        let (deadline, is_large) = (tokio::time::Instant::now() + WAIT, bytes >= self.bytes() + PURGE_BYTES);
         loop {
             let freed = self.budget.freed[self.part(bytes)].notified();
             if self.try_grow(bytes) {
-                return Ok(());
+                break;
             }
             if tokio::time::timeout_at(deadline, freed).await.is_err() {
                 return Err(ApiError::overloaded("overloaded: other requests take all of this node's memory for them"));
             }
         }
+        if is_large {
+            blocking(|| {
+                mimalloc::collect(true);
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Returns false if there is no room.

@@ -64,7 +64,7 @@ impl Conversation {
             return Err(ApiError::field("messages", "`messages` is empty; it needs at least one message"));
         }
         fields.include_nested(message::nested_values(messages))?;
-        let tools = Tools::read(fields, extensions, policy.is_for_training)?;
+        let mut tools = Tools::read(fields, extensions, policy.is_for_training)?;
         images.options = text.images().map_or(Ok(images.options), |layout| images::options(layout, fields))?;
         let ending = match (fields.bool("continue_final_message")?, fields.bool("add_generation_prompt")?) {
             (Some(true), Some(true)) => {
@@ -79,7 +79,7 @@ impl Conversation {
         };
         let chat = Chat {
             messages: message::normalize(messages, ending == Ending::ContinueMessage, &mut images)?,
-            tools: (!tools.definitions.is_empty()).then(|| tools.definitions.clone()),
+            tools: Some(std::mem::take(&mut tools.definitions)).filter(|tools| !tools.is_empty()),
             documents: fields.array("documents")?.filter(|documents| !documents.is_empty()).cloned(),
             variables: variables(fields)?,
             ending,
