@@ -37,8 +37,8 @@ pub use self::matcher::{GrammarMatcher, Interrupt, TokenMask};
 
 /// The `x-guidance` option of a JSON schema that allows all escapes in its strings.
 pub const ALL_JSON_ESCAPES: &str = "json_allow_general_unicode_escapes";
-/// The memory for the compiled grammars of one model.
-const CACHE_BYTES: usize = 256 << 20;
+/// The least and the most memory for the compiled grammars of one model.
+const CACHE_BYTES: [usize; 2] = [64 << 20, 256 << 20];
 
 /// The grammar that a completion must match. The choices of a request have clones of one constraint.
 #[derive(Clone)]
@@ -153,7 +153,17 @@ struct Vocabulary {
 impl GrammarCompiler {
     /// Creates a compiler for a model with `vocab` logits and the EOS tokens `eos_tokens`.
     pub fn new(tokenizer: Tokenizer, vocab: usize, eos_tokens: Vec<u32>) -> Self {
-        Self { tokenizer, vocab, eos_tokens, vocabulary: OnceLock::new(), cache: Cache::new(CACHE_BYTES) }
+        Self { tokenizer, vocab, eos_tokens, vocabulary: OnceLock::new(), cache: Cache::new(CACHE_BYTES[0]) }
+    }
+
+    /// Raises the memory of the cache towards `bytes`.
+    pub fn with_cache(self, bytes: usize) -> Self {
+        Self { cache: Cache::new(bytes.clamp(CACHE_BYTES[0], CACHE_BYTES[1])), ..self }
+    }
+
+    /// The memory of the cached grammars.
+    pub fn cache_bytes(&self) -> usize {
+        self.cache.bytes()
     }
 
     /// Blocks until the grammar is compiled, unless a request with the same `salt` has had it before. The error is a

@@ -69,6 +69,10 @@ pub trait TextModel: Send + Sync {
     fn cached_grammar(&self, _: GrammarSource<'_>, _: Salt) -> Option<Result<Constraint, Problem>> {
         None
     }
+    /// The memory of the cached tokens and grammars.
+    fn cache_bytes(&self) -> usize {
+        0
+    }
     /// The text of the BOS and EOS tokens.
     fn bos_eos(&self) -> [Option<String>; 2];
     /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
@@ -199,6 +203,10 @@ impl TextModel for ModelText {
 
     fn cached_grammar(&self, grammar: GrammarSource<'_>, salt: Salt) -> Option<Result<Constraint, Problem>> {
         self.compiler.cached(grammar, salt)
+    }
+
+    fn cache_bytes(&self) -> usize {
+        self.tokenizer.cache_bytes() + self.compiler.cache_bytes()
     }
 
     fn bos_eos(&self) -> [Option<String>; 2] {

@@ -37,6 +37,10 @@ impl<V: Clone> Cache<V> {
         }
     }
 
+    pub fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
     /// Does not wait for a value that is being computed.
     pub fn get(&self, key: Key) -> Option<V> {
         let mut state = self.lock();

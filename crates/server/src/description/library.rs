@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use distkv_cluster::updates::state::Hash;
-use distkv_model::tokenizer::Tokenizer;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::{Description, DescriptionParts};
@@ -36,7 +35,6 @@ struct Slot {
 
 struct Loaded {
     description: Description,
-    tokenizer: Tokenizer,
     encoded_bytes: usize,
 }
 
@@ -46,7 +44,7 @@ impl Slot {
     }
 
     fn bytes(&self) -> usize {
-        self.cell.get().map_or(0, |loaded| EXPANSION * loaded.encoded_bytes + loaded.tokenizer.cache_bytes())
+        self.cell.get().map_or(0, |loaded| EXPANSION * loaded.encoded_bytes + loaded.description.text.cache_bytes())
     }
 }
 
@@ -76,7 +74,7 @@ impl Library {
                 let (_turn, unpacked) = (turn, DescriptionParts::unpack(&bytes, hash));
                 let invalid = |error| ApiError::internal(format!("cannot read the model's description: {error}"));
                 let (parts, encoded_bytes) = unpacked.map_err(invalid)?;
-                Ok(Loaded { tokenizer: parts.tokenizer.clone(), description: parts.build(), encoded_bytes })
+                Ok(Loaded { description: parts.build(), encoded_bytes })
             })
             .await
         };
@@ -86,7 +84,7 @@ impl Library {
         Ok(description)
     }
 
-    /// Call it from time to time, because tokenizers grow with use. The latest description always stays.
+    /// Call it from time to time, because caches grow with use. The latest description always stays.
     pub fn trim(&self) {
         let mut slots = self.slots();
         slots.retain(|_, slot| slot.cell.initialized() || Arc::strong_count(&slot.cell) > 1);

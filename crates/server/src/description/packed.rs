@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use distkv_cluster::updates::state::Hash;
 use distkv_codec::{DecodeError, ensure};
+use distkv_engine::node::host;
 use distkv_model::chat::{ChatTemplate, TemplateData};
 use distkv_model::error::ModelError;
 use distkv_model::structured_output::GrammarCompiler;
@@ -23,6 +24,8 @@ use crate::text::ModelText;
 /// The limit with or without compression. The largest tokenizers have a quarter of it.
 pub(crate) const MAX_PACKED_BYTES: usize = 128 << 20;
 const MAX_VOCAB: usize = 1 << 24;
+/// A model's cache of grammars gets this part of the free memory.
+const GRAMMAR_MEMORY_DIVISOR: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DescriptionError {
@@ -138,7 +141,9 @@ impl DescriptionParts {
 
     pub fn build(self) -> Description {
         let Self { tokenizer, chat, variables, trusts_templates, parsers, images, settings } = self;
-        let compiler = GrammarCompiler::new(tokenizer.clone(), settings.vocab, settings.eos.clone()).into();
+        let cache = host::allocatable_memory().unwrap_or(0) / GRAMMAR_MEMORY_DIVISOR;
+        let compiler = GrammarCompiler::new(tokenizer.clone(), settings.vocab, settings.eos.clone());
+        let compiler = compiler.with_cache(cache).into();
         let text = ModelText { tokenizer, chat, compiler, variables, trusts_templates, parsers, images };
         Description { text: Arc::new(text), settings: Arc::new(settings) }
     }

@@ -2,7 +2,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use distkv_model::chat::{Chat, ChatTemplate};
 use distkv_model::synth::write_tokenizer;
-use distkv_model::tokenizer::Purpose;
+use distkv_model::tokenizer::{Purpose, Tokenizer};
 use serde_json::json;
 
 use super::*;
