@@ -220,7 +220,10 @@ impl<B: Backend> Engine<B> {
                 next_notice = self.worker.now() + STEP_NOTICE_INTERVAL;
             }
             self.publish();
-            if !self.advance_images(advanced) && !advanced && !self.stopped {
+            if self.advance_images(advanced) {
+                // The next step may answer the request, whose client then expects to see its images counted.
+                self.publish();
+            } else if !advanced && !self.stopped {
                 self.idle();
             }
         }
