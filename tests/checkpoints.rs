@@ -18,7 +18,7 @@ use crate::common::server::Server;
 use crate::common::tensors::{self, Stored, Tensors};
 
 fn golden(name: &str) -> GoldenModel {
-    GoldenModel::all().into_iter().find(|model| model.name == name).unwrap()
+    GoldenModel::named(name)
 }
 
 /// Writes `model` to `dir` with its tensors changed by `edit`, and opens it.

@@ -63,15 +63,15 @@ fn every_family_and_option_matches_transformers() {
 }
 
 #[test]
-fn every_family_and_option_matches_transformers_with_remote_kv() {
-    for model in &GoldenModel::all() {
+fn each_kind_of_layer_matches_transformers_with_remote_kv() {
+    for model in &crate::common::kinds_of_models() {
         assert_matches_golden(model, &[64, 64, 128], false, SplitSteps::Never);
     }
 }
 
 #[test]
-fn every_family_and_option_matches_transformers_in_split_steps() {
-    for model in &GoldenModel::all() {
+fn each_kind_of_layer_matches_transformers_in_split_steps() {
+    for model in &crate::common::kinds_of_models() {
         assert_matches_golden(model, &[64, 64, 128], false, SplitSteps::Always);
     }
 }
@@ -285,7 +285,7 @@ fn batch_invariant_output_is_identical_under_load() {
     let setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[]);
     let setup = Setup { threads: 2, math: Math::Fast, batch_invariant: true, ..setup };
     let requests = if crate::common::is_long() { 24 } else { 8 };
-    for model in GoldenModel::all() {
+    for model in crate::common::kinds_of_models() {
         let (dir, crowd) =
             (tempfile::tempdir().unwrap(), crate::common::crowd::Crowd { requests, longest: 100, answer: 6 });
         assert_eq!(crowd.others(&setup, &model.open(dir.path(), DType::Bf16)), [0; 3], "{}", model.name);

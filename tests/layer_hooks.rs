@@ -55,7 +55,7 @@ impl LayerHook<CpuDevice> for Watcher<'_> {
 
 #[test]
 fn n_grams_use_their_state_only_after_their_layer_has_begun() {
-    let model = GoldenModel::all().into_iter().find(|model| model.name == "qwen4-exp").unwrap();
+    let model = GoldenModel::named("qwen4-exp");
     let dir = tempfile::tempdir().unwrap();
     let ModelFiles { config, weights, .. } = model.open(dir.path(), DType::F32);
     let options = CpuOptions { threads: 1, pin: false, max_rows: ROWS, ..CpuOptions::default() };

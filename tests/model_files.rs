@@ -129,7 +129,7 @@ fn loading_never_holds_the_weights_twice() {
 /// Uses the tensor names and configuration layout of a vision-language checkpoint.
 #[test]
 fn multimodal_checkpoint_loads_its_language_model() {
-    let model = GoldenModel::all().into_iter().find(|model| model.name == "mistral-no-window").unwrap();
+    let model = GoldenModel::named("mistral-no-window");
     let (text_only, multimodal) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let files = model.open(text_only.path(), DType::F32);
     let bytes = std::fs::read(text_only.path().join("model.safetensors")).unwrap();
@@ -152,7 +152,7 @@ fn multimodal_checkpoint_loads_its_language_model() {
 
 #[test]
 fn weights_generated_in_memory_repeat_the_first_layer_of_the_files() {
-    let model = GoldenModel::all().into_iter().find(|model| model.name == "phi4").unwrap();
+    let model = GoldenModel::named("phi4");
     let dir = tempfile::tempdir().unwrap();
     let files = model.open(dir.path(), DType::Bf16);
     let generated = synth::synth_in_memory(&model.name, &model.config, model.seed).unwrap();

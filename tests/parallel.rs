@@ -27,8 +27,7 @@ pub const DIVIDED: &[&str] = &["-tp", "4", "-dcp", "2"];
 const ROUNDING: f64 = 2e-3;
 
 pub fn golden(name: &str) -> (GoldenModel, TempDir) {
-    let (model, dir) =
-        (GoldenModel::all().into_iter().find(|it| it.name == name).unwrap(), tempfile::tempdir().unwrap());
+    let (model, dir) = (GoldenModel::named(name), tempfile::tempdir().unwrap());
     write_tokenizer(dir.path(), model.open(dir.path(), DType::F32).config.vocab).unwrap();
     (model, dir)
 }

@@ -34,7 +34,7 @@ impl Case {
     fn write(&self, name: &str, seed: u64, changes: Value) -> PathBuf {
         let dir = self.0.path().join(name);
         if !dir.exists() {
-            let mut config = GoldenModel::all().into_iter().find(|model| model.name == LLAMA).unwrap().config;
+            let mut config = GoldenModel::named(LLAMA).config;
             config["max_position_embeddings"] = 65536.into();
             config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
             synth_to(&dir, &config, seed, DType::F32).unwrap();

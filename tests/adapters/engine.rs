@@ -27,7 +27,7 @@ fn setup(tokens: &[usize]) -> Setup {
 }
 
 fn golden(name: &str) -> GoldenModel {
-    GoldenModel::all().into_iter().find(|model| model.name == name).unwrap()
+    GoldenModel::named(name)
 }
 
 /// Starts a cluster, and loads all adapters of `model`.

@@ -68,16 +68,14 @@ impl GoldenModel {
             .collect();
         paths.sort();
         assert!(paths.len() >= 13, "{} has only {} models", folder.display(), paths.len());
-        paths
-            .iter()
-            .map(|path| {
-                let text = std::fs::read(path).expect("the golden models are readable");
-                let mut model: Self =
-                    serde_json::from_slice(&text).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-                model.name = path.file_stem().expect("a file has a name").to_string_lossy().into_owned();
-                model
-            })
-            .collect()
+        paths.iter().map(|path| Self::named(&path.file_stem().expect("a file has a name").to_string_lossy())).collect()
+    }
+
+    pub fn named(name: &str) -> Self {
+        let path = root().join(format!("tests/golden/models/{name}.json"));
+        let text = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+        let model = serde_json::from_slice(&text).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+        Self { name: name.to_owned(), ..model }
     }
 
     /// Writes the model's files into `dir` and opens them.

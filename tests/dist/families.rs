@@ -44,8 +44,9 @@ const MODELS: [&str; 28] = [
 ];
 
 fn models() -> Vec<GoldenModel> {
-    let models: Vec<_> = GoldenModel::all().into_iter().filter(|model| MODELS.contains(&&*model.name)).collect();
-    assert_eq!(models.len(), MODELS.len());
+    let mut models = crate::common::kinds_of_models();
+    models.retain(|model| MODELS.contains(&&*model.name));
+    assert_eq!(models.len(), if crate::common::is_long() { MODELS.len() } else { 10 });
     models
 }
 
@@ -140,8 +141,7 @@ fn a_request_that_loses_a_creditor_matches_transformers() {
 
 #[test]
 fn preempted_requests_of_a_hybrid_model_continue_unchanged() {
-    let (model, dir) =
-        (models().into_iter().find(|model| model.name == "qwen3.5").unwrap(), tempfile::tempdir().unwrap());
+    let (model, dir) = (GoldenModel::named("qwen3.5"), tempfile::tempdir().unwrap());
     let files = model.open(dir.path(), DType::F32);
     let run = |pool: usize| {
         let setup = Setup { batch_invariant: true, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[pool]) };

@@ -110,7 +110,7 @@ fn idle_engines_compute_a_prompt_together_with_shared_and_packed_kv_layers() {
 }
 
 fn golden(name: &str, dir: &Path) -> ModelFiles {
-    let mut files = GoldenModel::all().iter().find(|model| model.name == name).unwrap().open(dir, DType::F32);
+    let mut files = GoldenModel::named(name).open(dir, DType::F32);
     files.config.max_positions = CONTEXT;
     files
 }

@@ -24,15 +24,20 @@ fn trial(model: &VisionModel) -> Trial {
     }
 }
 
+/// Bidirectional attention within an image, shared KV, multimodal RoPE with DeepStack, and a recurrent state.
 fn for_each_model(run: impl Fn(&VisionModel, &Trial) -> f32) {
-    for model in MODELS.map(VisionModel::write) {
+    for_models(if crate::common::is_long() { &MODELS } else { &["gemma3", "gemma4-e", "qwen3-vl", "qwen3.5"] }, run);
+}
+
+fn for_models(names: &[&'static str], run: impl Fn(&VisionModel, &Trial) -> f32) {
+    for model in names.iter().copied().map(VisionModel::write) {
         println!("{}: {:.1e}", model.name, run(&model, &trial(&model)));
     }
 }
 
 #[test]
 fn whole_prompts_match_transformers() {
-    for_each_model(|model, trial| model.run(trial, 512));
+    for_models(&MODELS, |model, trial| model.run(trial, 512));
 }
 
 #[test]

@@ -249,7 +249,7 @@ fn quantized_heads_have_the_original_weights_and_compute_with_them() {
 
 #[test]
 fn drafts_after_accepted_and_rejected_ones_equal_those_after_a_prompt() {
-    for name in KINDS {
+    for name in variants(&KINDS[..4], &KINDS[4..]) {
         let dir = narrow_golden(name, 1);
         let (node, prompts) = (Drafting::plain(&open(dir.path())), [13, 30, 47].map(|len| prompt(len as u64, len)));
         let outputs = prompts.each_ref().map(|prompt| node.sample(prompt, 60)).map(tokens);

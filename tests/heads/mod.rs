@@ -39,7 +39,7 @@ const ASSISTED: [&str; 3] = ["gemma4", "gemma4-e", "gemma4-moe"];
 
 /// A golden model whose configuration announces a head.
 pub fn with_head(name: &str) -> GoldenModel {
-    let mut model = GoldenModel::all().into_iter().find(|model| model.name == name).unwrap();
+    let mut model = GoldenModel::named(name);
     model.config["num_nextn_predict_layers"] = 1.into();
     model
 }

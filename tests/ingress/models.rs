@@ -25,7 +25,7 @@ impl Case {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         model(&dir.path().join("large"));
-        let small = GoldenModel::all().into_iter().find(|model| model.name == LLAMA).unwrap();
+        let small = GoldenModel::named(LLAMA);
         synth_to(&dir.path().join("small"), &small.config, 1, DType::F32).unwrap();
         write_tokenizer(&dir.path().join("small"), 320).unwrap();
         Self(dir, name())

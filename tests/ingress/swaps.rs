@@ -33,7 +33,7 @@ impl Case {
     }
 
     pub fn write(&self, model: &str, changes: Value) {
-        let mut config = GoldenModel::all().into_iter().find(|model| model.name == LLAMA).unwrap().config;
+        let mut config = GoldenModel::named(LLAMA).config;
         config["max_position_embeddings"] = 65536.into();
         config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         synth_to(self.path(model).as_ref(), &config, model.as_bytes()[0].into(), DType::F32).unwrap();

@@ -11,7 +11,7 @@ use crate::common::golden::GoldenModel;
 
 /// Writes a golden model. `sizes` overrides fields of its configuration.
 pub(super) fn golden(folder: &Path, name: &str, sizes: Value) -> PathBuf {
-    let mut config = GoldenModel::all().into_iter().find(|model| model.name == name).unwrap().config;
+    let mut config = GoldenModel::named(name).config;
     config.as_object_mut().unwrap().extend(sizes.as_object().unwrap().clone());
     let (file, model) = (folder.join("config.json"), folder.join(name));
     std::fs::write(&file, config.to_string()).unwrap();

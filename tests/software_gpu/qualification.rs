@@ -552,7 +552,7 @@ mod long {
 
 #[test]
 fn routed_experts_are_those_of_transformers_with_and_without_graphs() {
-    let model = GoldenModel::all().into_iter().find(|model| model.name == "granite-moe").unwrap();
+    let model = GoldenModel::named("granite-moe");
     let machine = Machine::new(AMPERE, |folder| {
         let path = folder.join("model");
         distkv_model::synth::synth_to(&path, &model.config, model.seed, distkv_compute::device::tensor::DType::F32)

@@ -29,8 +29,7 @@ struct Mixture(GoldenModel, TempDir);
 
 impl Mixture {
     fn new(name: &str) -> Self {
-        let (golden, dir) =
-            (GoldenModel::all().into_iter().find(|it| it.name == name).unwrap(), tempfile::tempdir().unwrap());
+        let (golden, dir) = (GoldenModel::named(name), tempfile::tempdir().unwrap());
         synth_to(dir.path(), &golden.config, golden.seed, DType::F32).unwrap();
         write_tokenizer(dir.path(), 320).unwrap();
         Self(golden, dir)

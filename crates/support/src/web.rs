@@ -183,7 +183,10 @@ mod tests {
             let result = follow("https://host:1/a/b/c.png?old", 1, |uri| {
                 visited.push(uri.to_string());
                 let status = if visited.len() == 1 { 302 } else { 200 };
-                Ok(Response::builder().status(status).header("location", location.as_bytes()).body(Body::builder().data(""))?)
+                Ok(Response::builder()
+                    .status(status)
+                    .header("location", location.as_bytes())
+                    .body(Body::builder().data(""))?)
             });
             assert_eq!(result.unwrap().status(), 200);
             visited.pop().unwrap()
