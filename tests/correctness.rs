@@ -78,7 +78,7 @@ fn each_kind_of_layer_matches_transformers_in_split_steps() {
 
 #[test]
 fn sliding_window_layers_that_keep_their_kv_match_transformers_with_remote_kv() {
-    for model in GoldenModel::all().iter().filter(|model| model.windows.iter().any(Option::is_some)) {
+    for model in crate::common::kinds_of_models().iter().filter(|model| model.windows.iter().any(Option::is_some)) {
         assert_matches_golden(model, &[64, 64, 128], true, SplitSteps::Never);
     }
 }

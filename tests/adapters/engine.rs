@@ -111,7 +111,7 @@ fn adapters_take_turns_in_one_slot() {
 #[test]
 fn adapters_match_with_borrowed_kv() {
     for_each_model(|model, files| {
-        for split_steps in [SplitSteps::Never, SplitSteps::Always] {
+        for split_steps in crate::common::variants(&[SplitSteps::Always], &[SplitSteps::Never]) {
             let cluster = start(Setup { split_steps, ..setup(&[64, 256, 256]) }, SLOTS, &model.name, files);
             assert_all_match(&cluster, model);
             let rows = |lender: &distkv_engine::node::Instance| {

@@ -269,7 +269,7 @@ fn drafts_after_accepted_and_rejected_ones_equal_those_after_a_prompt() {
 /// last shared block must not be reused, because the head's KV of that block depends on the token that differs.
 #[test]
 fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
-    for name in variants(&KINDS[..4], &KINDS[4..]) {
+    for name in variants(&KINDS[..2], &KINDS[2..]) {
         let dir = narrow_golden(name, 1);
         for tier in Tier::ALL {
             let mut files = open_short(dir.path());
@@ -306,7 +306,7 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
 #[test]
 fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_plain_run() {
     for (name, loses_creditor) in
-        variants(&KINDS[..4], &KINDS[4..]).into_iter().flat_map(|name| [(name, false), (name, true)])
+        variants(&KINDS[..2], &KINDS[2..]).into_iter().flat_map(|name| [(name, false), (name, true)])
     {
         let dir = narrow_golden(name, 1);
         let (mut files, mut length, mut pools) = (open_short(dir.path()), 160, [64, 512, 512]);

@@ -46,12 +46,13 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
 
 #[test]
 fn ranks_draft_what_one_device_does() {
-    for (model, layouts) in [
+    let cases = [
         ("glm4-moe", &[TWO_BY_TWO, DIVIDED][..]),
         ("qwen3.5", &[&["-tp", "2"][..]]),
         ("nemotron3", &[&["-pp", "2"][..]]),
         ("deepseek-v3.2", &[TWO_BY_TWO]),
-    ] {
+    ];
+    for (model, layouts) in crate::common::variants(&cases[..2], &cases[2..]) {
         // The index keys of a sparse model's longer request would not fit into the debtor's pool.
         let (dir, short, request) = (narrow(with_head(model).config, 1), request(1, 150, 80), request(1, 150, 200));
         let expected = run(&node(dir.path(), &[HEAD]), &request);

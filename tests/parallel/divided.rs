@@ -27,7 +27,10 @@ fn windows_sinks_and_stages_match_one_device() {
 
 #[test]
 fn divided_tokens_are_borrowed_from_a_lender_and_from_ranks() {
-    matches_with_a_creditor(MODEL, &[(DIVIDED, None), (EIGHT, None), (DIVIDED, Some(DIVIDED))]);
+    matches_with_a_creditor(
+        MODEL,
+        &crate::common::variants(&[(DIVIDED, None), (DIVIDED, Some(DIVIDED))], &[(EIGHT, None)]),
+    );
     matches_with_a_creditor("gpt-oss", &[(DIVIDED, None), (DIVIDED, Some(&[]))]);
 }
 
@@ -42,7 +45,7 @@ fn a_hybrid_model_borrows_and_continues_from_a_checkpoint_on_the_disk() {
 #[test]
 fn the_disk_cache_keeps_each_layout_apart() {
     let (case, disk) = (Case::new(MODEL), tempfile::tempdir().unwrap());
-    for layout in [&["-tp", "4"], DIVIDED, EIGHT, &["-tp", "8", "-dcp", "2"]] {
+    for layout in crate::common::variants(&[&["-tp", "4"], DIVIDED], &[EIGHT, &["-tp", "8", "-dcp", "2"]]) {
         assert_eq!(case.disk_hits(disk.path(), layout), 0, "{layout:?}");
         assert!(case.disk_hits(disk.path(), layout) >= 192, "{layout:?}");
     }

@@ -122,7 +122,7 @@ fn short_requests_on_a_helper_keep_their_inter_token_latency() {
 /// The seeded stress scenario, with room for every prompt, idle instances, and prefills that last until a fault.
 #[test]
 fn rings_compute_the_right_tokens_under_faults() {
-    let (seeds, mut helped) = (seeds(20, 60), [0; 5]);
+    let (seeds, mut helped) = (seeds(30, 60), [0; 5]);
     for seed in seeds.clone() {
         let mut config = Config::small(seed);
         config.setup.cost.blocks *= 2 + seed as u32 % 2;
