@@ -24,7 +24,7 @@ use super::fields::Fields;
 use super::instance::{Instance, Monitor};
 use super::keys::Caller;
 use super::model::{Model, unknown_model};
-use super::offload::{Checkpoint, for_client};
+use super::offload::{Checkpoint, aside, for_client};
 use super::prometheus;
 use super::reply::{self, Array};
 use super::state::ServerState;
@@ -175,7 +175,7 @@ pub(super) async fn tokenize(
     let special = fields.bool("add_special_tokens")?.or(fields.bool("add_special")?).unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
     let reservation = fields.reservation();
-    let tokens = if fields.has("messages") {
+    let mut tokens = if fields.has("messages") {
         let mut conversation = fields.aside(|| Conversation::read(&fields, &*text, model.policy))?;
         drop(fields);
         conversation.load_images(&state, caller, model, salt).await?;
@@ -189,6 +189,7 @@ pub(super) async fn tokenize(
         .await?
     };
     let text = model.text.clone();
+    aside(size_of_val(&*tokens), || tokens.shrink_to_fit());
     reservation.shrink(size_of::<u32>() * tokens.capacity());
     reply::respond(tokens.len() * if with_strings { 16 } else { 6 }, reservation, move |sink| {
         let token_strs = with_strings.then_some(Array(|| tokens.iter().map(|id| text.token_text(*id))));
