@@ -71,22 +71,16 @@ void load(Lock &lock, Function &function) {
 }
 
 // The driver does not know which arguments are pointers, so any word that is the address of mapped host memory counts.
-// Two 32-bit fields can spell an address that the allocator has only reserved, as a scale of 1.0 and a stride of 768 do.
-// Pointers mostly precede such fields, so after the first of them, only an address in a resident page counts.
 void forbid_pageable_arguments(const Function &function, const std::vector<uint64_t> &arguments) {
     // Structs with tensor maps have padding, which holds whatever was on the stack.
     if (function.kernel && function.kernel->size[0] % sizeof(software_map) == 0)
         return;
-    bool follows_numbers = false;
     for (const uint64_t word : arguments) {
         const char *address = reinterpret_cast<const char *>(word);
-        follows_numbers |= word != 0 && (word >> 40 == 0 || word >> 47 != 0);
         // A pointer to the end of an array is harmless.
         if (word >> 40 == 0 || word >> 47 != 0 || place_of({address - 1, 2}) != Place::PAGEABLE)
             continue;
-        unsigned char page = 0;
-        const bool is_mapped = mincore(reinterpret_cast<void *>(word / getpagesize() * getpagesize()), 1, &page) == 0;
-        if (is_mapped && (!follows_numbers || page & 1))
+        if (msync(reinterpret_cast<void *>(word / getpagesize() * getpagesize()), 1, MS_ASYNC) == 0)
             violation("the kernel %s needs GPU memory or pinned memory, but %p is pageable", function.name, address);
     }
 }
