@@ -276,7 +276,7 @@ pub struct StepInput<'a> {
     /// Every row belongs to exactly one entry, in order. The KV runs are the
     /// *local* ones and include the blocks that this step's rows fill.
     pub seqs: &'a [AttnSeq],
-    /// The sequences' KV runs.
+    /// The sequences' KV runs, each sequence's in the order of their positions.
     pub runs: &'a [KvRun],
     /// The number of leading decode rows; the others are prefill. A sequence may have several: its newest token and
     /// proposed ones, or accepted tokens that its recurrent state lacks. A CPU sums each as in a step of its own.

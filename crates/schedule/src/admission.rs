@@ -15,6 +15,7 @@ use super::lookup::LoadPlan;
 use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::{Pending, SeqId, Sequence, State};
+use super::stem::Stem;
 use super::{claims, oversized, pricing};
 
 /// A prefill of at least this many chunks lasts long enough for other instances to learn of it.
@@ -83,7 +84,8 @@ impl Admission {
 
     /// The first step of `s` has finished, so the main pool has the blocks that were loaded from the host tier.
     pub fn loaded(&self, s: &Sequence) {
-        let local = (0..s.blocks.committed).filter(|&index| s.blocks.full.local_block(index).is_some());
+        let local =
+            (s.lookup.inherited..s.blocks.committed).filter(|&index| s.blocks.full.local_block(index).is_some());
         let hashes = local.map(|index| s.chain.names()[index].hash);
         if let Some(host) = &self.tiers.host {
             host.cache().mark_duplicates(hashes);
@@ -146,8 +148,8 @@ impl Admission {
                     s.precedence.claim_had_share = memory.cluster.hold > 0;
                     if std::mem::replace(&mut reuse, true) {
                         s.name_all();
-                        let mut tiers = self.pin_local_hits(&mut s, memory);
-                        let cached = tiers.iter().take_while(|tier| tier.is_some()).count();
+                        let mut tiers = pin_local_hits(&mut s, admitted, memory);
+                        let cached = s.blocks.full.stem_blocks().len();
                         if let Some((leader, shared)) = Queue::find_leader(&s, cached, admitted) {
                             withdraw(&mut s, memory);
                             if queue.followers() >= memory.config.max_sequences {
@@ -201,32 +203,6 @@ impl Admission {
         if let Some(s) = flow.and_then(|flow| queue.waiting.pop(flow)) {
             queue.waiting.push_front(s);
         }
-    }
-
-    /// Takes references to the blocks that the main pool has, and makes the other reusable blocks gaps.
-    fn pin_local_hits(&self, s: &mut Sequence, memory: &Memory) -> Vec<Option<CacheTier>> {
-        // A sequence that is too long for the pool needs some of it to compute the rest.
-        let limit = match s.footprint() > memory.blocks() {
-            true => memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS + s.local_need()),
-            false => usize::MAX,
-        };
-        let mut tiers = vec![None; s.reusable()];
-        let (mut cache, mut previous) = (memory.pool.cache(), None);
-        for (index, tier) in tiers.iter_mut().enumerate() {
-            let hash = &s.chain.names()[index].hash;
-            previous = (s.blocks.full.local() < limit).then(|| cache.pin_after(previous, hash)).flatten();
-            match previous {
-                Some(block) => {
-                    s.blocks.full.add_local(index, block);
-                    *tier = Some(CacheTier::Main);
-                }
-                None => s.progress.gaps.add(s.tokens_of(index)),
-            }
-        }
-        s.progress.start_after(s.tokens_of(tiers.len()).start);
-        let tokens = s.progress.scheduled() - s.progress.gaps.tokens();
-        s.lookup.count(|hits| &mut hits.local, tokens);
-        tiers
     }
 
     /// Asks the cost model where the gaps come from, and requests the pins.
@@ -285,6 +261,37 @@ impl Admission {
         }
         s.lookup.plan = Some(LoadPlan { sources: load.into(), ..LoadPlan::default() });
     }
+}
+
+/// Takes references to the blocks that the main pool has, and makes the other reusable blocks gaps.
+fn pin_local_hits(s: &mut Sequence, admitted: &[Sequence], memory: &Memory) -> Vec<Option<CacheTier>> {
+    // A sequence that is too long for the pool needs some of it to compute the rest.
+    let limit = match s.footprint() > memory.blocks() {
+        true => memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS + s.local_need()),
+        false => usize::MAX,
+    };
+    let (mut cache, reusable) = (memory.pool.cache(), s.reusable());
+    let leading = &s.chain.names()[..reusable.min(limit)];
+    let mut stems = admitted.iter().rev().filter_map(|other| other.blocks.full.stem());
+    let inherited = stems.find(|stem| stem.is_hit_of(leading, &cache)).cloned();
+    s.lookup.inherited = inherited.as_ref().map_or(0, |stem| stem.blocks().len());
+    if let Some(stem) = inherited.or_else(|| Stem::pin(leading, &memory.pool, &mut cache)) {
+        s.blocks.full.begin_with(stem);
+    }
+    let (mut tiers, mut previous) = (vec![Some(CacheTier::Main); s.blocks.full.local()], None);
+    for index in tiers.len()..reusable {
+        let hash = &s.chain.names()[index].hash;
+        previous = (s.blocks.full.local() < limit).then(|| cache.pin_after(previous, hash)).flatten();
+        tiers.push(previous.map(|_| CacheTier::Main));
+        match previous {
+            Some(block) => s.blocks.full.add_local(index, block),
+            None => s.progress.gaps.add(s.tokens_of(index)),
+        }
+    }
+    s.progress.start_after(s.tokens_of(reusable).start);
+    let tokens = s.progress.scheduled() - s.progress.gaps.tokens();
+    s.lookup.count(|hits| &mut hits.local, tokens);
+    tiers
 }
 
 /// True if a running sequence has no memory for its next token. That is settled first: no sequence is preempted while

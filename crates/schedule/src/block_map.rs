@@ -8,7 +8,7 @@ use distkv_kv::name::BlockName;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::table::BlockRef;
 
-use super::block_table::{BlockTable, HeldLoan};
+use super::block_table::{BlockTable, Cleared, HeldLoan};
 use super::local::LocalTable;
 
 /// Lengths and indices count blocks of group 0.
@@ -48,7 +48,7 @@ impl BlockMap {
         self.full.held() == 0 && self.full.loans().is_empty() && self.local.end() == 0
     }
 
-    /// Every reference that the map holds to a block of the local pool.
+    /// The blocks of the local pool that the map refers to, beginning with those of its stem.
     pub(super) fn references(&self) -> impl Iterator<Item = BlockRef> + '_ {
         self.full.local_blocks().chain(self.local.blocks())
     }
@@ -78,10 +78,11 @@ impl BlockMap {
 
     /// Releases all local blocks, and returns the loans. The blocks that have one of `names` stay as cache.
     pub(super) fn release(&mut self, names: &[BlockName], cache: &mut PrefixCache) -> Vec<HeldLoan> {
-        let (blocks, loans) = self.full.clear();
+        let Cleared { first, blocks, loans } = self.full.clear();
+        let start = if self.local.groups() == 0 { first } else { 0 };
         // The end of a context is the first to be evicted.
-        for index in (0..blocks.len().max(self.local.end())).rev() {
-            for &block in blocks.get(index).into_iter().flatten() {
+        for index in (start..(first + blocks.len()).max(self.local.end())).rev() {
+            if let Some(&Some(block)) = index.checked_sub(first).and_then(|at| blocks.get(at)) {
                 cache.release(block);
             }
             self.local.release(index, names.get(index), cache);

@@ -5,11 +5,14 @@
 //! and reusing a creditor's cache all add or drop locations.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use distkv_error::Problem;
 use distkv_kv::cache::PrefixCache;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvRun, LoanId};
 use distkv_kv::table::BlockRef;
+
+use super::stem::Stem;
 
 /// Consecutive rBlocks that go to one creditor. Lost blocks are recomputed in steps of this size, each of which reads
 /// all weights and all earlier keys.
@@ -88,6 +91,10 @@ struct Slot {
 }
 
 impl Slot {
+    fn of(local: BlockRef) -> Self {
+        Self { local: Some(local), remote: false }
+    }
+
     fn exists(self) -> bool {
         self.local.is_some() || self.remote
     }
@@ -103,11 +110,23 @@ pub(super) struct Dropped {
     pub missing: Vec<usize>,
 }
 
-/// Slot `i` covers tokens `i · block_tokens..(i + 1) · block_tokens`. The caller releases the local blocks and repays
+/// The result of [`BlockTable::clear`].
+pub(super) struct Cleared {
+    /// The references to the blocks before this index stay with other sequences.
+    pub first: usize,
+    /// The local block, if any, of each index from `first` on.
+    pub blocks: Vec<Option<BlockRef>>,
+    pub loans: Vec<HeldLoan>,
+}
+
+/// Block `i` covers tokens `i · block_tokens..(i + 1) · block_tokens`. The caller releases the local blocks and repays
 /// the loans that it takes out.
 #[derive(Debug)]
 pub struct BlockTable {
     block_tokens: usize,
+    /// The first blocks, until the location of one of them changes.
+    stem: Option<Arc<Stem>>,
+    /// The blocks after the stem.
     slots: Vec<Slot>,
     loans: Vec<HeldLoan>,
     local: usize,
@@ -116,7 +135,7 @@ pub struct BlockTable {
 
 impl BlockTable {
     pub(super) fn new(block_tokens: usize) -> Self {
-        Self { block_tokens, slots: Vec::new(), loans: Vec::new(), local: 0, held: 0 }
+        Self { block_tokens, stem: None, slots: Vec::new(), loans: Vec::new(), local: 0, held: 0 }
     }
 
     pub fn block_tokens(&self) -> usize {
@@ -176,7 +195,20 @@ impl BlockTable {
     }
 
     pub fn local_blocks(&self) -> impl Iterator<Item = BlockRef> + '_ {
-        self.slots.iter().filter_map(|slot| slot.local)
+        self.stem_blocks().iter().copied().chain(self.slots.iter().filter_map(|slot| slot.local))
+    }
+
+    pub(super) fn stem(&self) -> Option<&Arc<Stem>> {
+        self.stem.as_ref()
+    }
+
+    pub(super) fn stem_blocks(&self) -> &[BlockRef] {
+        self.stem.as_deref().map_or(&[], Stem::blocks)
+    }
+
+    /// The leading blocks whose references are another sequence's too.
+    pub(super) fn shared(&self) -> usize {
+        self.stem.as_ref().filter(|stem| Arc::strong_count(stem) > 1).map_or(0, |stem| stem.blocks().len())
     }
 
     pub fn is_absent(&self, index: usize) -> bool {
@@ -198,11 +230,12 @@ impl BlockTable {
 
     /// Appends the part of the first `tokens` tokens that the local device attends to, in token order.
     pub fn add_local_runs(&self, tokens: usize, runs: &mut Vec<KvRun>) {
-        let size = self.block_tokens;
-        let slots = self.slots[..self.slots.len().min(tokens.div_ceil(size))].iter().enumerate();
-        let run = |index: usize, block| KvRun { block, position: (index * size) as u32, tokens: size as u32 };
-        let first = runs.len();
-        if self.loans.is_empty() && self.local == self.slots.len() {
+        let (size, stem) = (self.block_tokens, self.stem.as_deref().map_or(&[][..], Stem::runs));
+        let (first, blocks) = (runs.len(), tokens.div_ceil(size));
+        runs.extend_from_slice(&stem[..stem.len().min(blocks)]);
+        let slots = self.slots[..self.slots.len().min(blocks.saturating_sub(stem.len()))].iter().enumerate();
+        let run = |at: usize, block| KvRun { block, position: ((stem.len() + at) * size) as u32, tokens: size as u32 };
+        if self.loans.is_empty() && self.local == stem.len() + self.slots.len() {
             // This runs for every block in every step, and is several times as fast without a filter.
             runs.extend(slots.map(|(index, slot)| run(index, slot.local.map_or(0, |block| block.index))));
         } else {
@@ -223,6 +256,12 @@ impl BlockTable {
     }
 
     // ---- adding locations ---------------------------------------------------------
+
+    pub(super) fn begin_with(&mut self, stem: Arc<Stem>) {
+        assert!(self.stem.is_none() && self.slots.is_empty(), "the sequence has blocks already");
+        (self.local, self.held) = (stem.blocks().len(), stem.blocks().len());
+        self.stem = Some(stem);
+    }
 
     pub(super) fn add_local(&mut self, index: usize, block: BlockRef) {
         let before = self.update(index, |slot| slot.local = Some(block));
@@ -394,15 +433,18 @@ impl BlockTable {
         changed
     }
 
-    /// Takes out everything: the local block of each index, if any, and the loans.
-    pub(super) fn clear(&mut self) -> (Vec<Option<BlockRef>>, Vec<HeldLoan>) {
+    /// Takes out everything.
+    pub(super) fn clear(&mut self) -> Cleared {
+        let (first, loans) = (self.shared(), std::mem::take(&mut self.loans));
+        let stem = self.stem.take().and_then(Stem::leave).unwrap_or_default().into_iter().map(Some);
         (self.local, self.held) = (0, 0);
-        (self.slots.drain(..).map(|slot| slot.local).collect(), std::mem::take(&mut self.loans))
+        Cleared { first, blocks: stem.chain(self.slots.drain(..).map(|slot| slot.local)).collect(), loans }
     }
 
     /// Checks that the counts are right, that replicas mirror their loans, and that no block is attended to twice.
     pub fn check_invariants(&self) -> Result<(), Problem> {
-        let mut attending = vec![0; self.slots.len()];
+        let stem = self.stem_blocks().len();
+        let mut attending = vec![0; stem + self.slots.len()];
         for loan in &self.loans {
             if loan.placed > loan.indices.len() || loan.indices.len() > loan.blocks.len() {
                 return Err(Problem(format!("{loan:?} has placed or assigned too many blocks")));
@@ -418,13 +460,14 @@ impl BlockTable {
             }
             loan.indices[..loan.placed].iter().filter(|_| loan.attends()).for_each(|&i| attending[i as usize] += 1);
         }
-        if let Some(index) = (0..self.slots.len()).find(|&i| attending[i] != u32::from(self.slots[i].remote)) {
+        if let Some(index) = (0..attending.len()).find(|&i| attending[i] != u32::from(self.slot(i).remote)) {
             return Err(Problem(format!(
                 "{} loans attend to block {index}, which is {:?}",
-                attending[index], self.slots[index]
+                attending[index],
+                self.slot(index)
             )));
         }
-        let counts = (self.local_blocks().count(), self.slots.iter().filter(|slot| slot.exists()).count());
+        let counts = (self.local_blocks().count(), stem + self.slots.iter().filter(|slot| slot.exists()).count());
         if counts != (self.local, self.held) {
             return Err(Problem(format!(
                 "{counts:?} blocks are local and held, but {} and {} counted",
@@ -435,11 +478,19 @@ impl BlockTable {
     }
 
     fn slot(&self, index: usize) -> Slot {
-        self.slots.get(index).copied().unwrap_or_default()
+        let stem = self.stem_blocks();
+        match stem.get(index) {
+            Some(block) => Slot::of(*block),
+            None => self.slots.get(index - stem.len()).copied().unwrap_or_default(),
+        }
     }
 
     /// Changes a slot and returns its former value.
     fn update(&mut self, index: usize, change: impl FnOnce(&mut Slot)) -> Slot {
+        if let Some(stem) = self.stem.take_if(|stem| index < stem.blocks().len()) {
+            self.slots.splice(..0, stem.into_own().into_iter().map(Slot::of));
+        }
+        let index = index - self.stem_blocks().len();
         if self.slots.len() <= index {
             self.slots.resize(index + 1, Slot::default());
         }

@@ -141,7 +141,8 @@ fn borrow_for_spills(
 pub(super) fn spillable<'a>(s: &'a Sequence, memory: &'a Memory) -> impl Iterator<Item = usize> + 'a {
     let table = memory.pool.table();
     let is_sole = |block: u32| matches!(table.entry(block).map(|e| e.state), Some(State::Held { refs: 1, .. }));
-    movable(s).filter(move |&index| s.blocks.full.local_block(index).is_some_and(|block| is_sole(block.index)))
+    let own = movable(s).take_while(|&index| index >= s.blocks.full.shared());
+    own.filter(move |&index| s.blocks.full.local_block(index).is_some_and(|block| is_sole(block.index)))
 }
 
 /// The complete blocks that only the local pool has, last first, because other sequences share the first ones.

@@ -8,6 +8,7 @@ use distkv_kv::groups::{LocalGroups, Windows};
 use distkv_kv::name::{BlockHash, BlockName, Chain, Salt};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
+use distkv_kv::table::State;
 use distkv_kv::tiers::{Load, Loaded, Source, Tiers};
 
 use super::interface::{Action, Event, Mode};
@@ -73,6 +74,34 @@ fn simultaneous_requests_compute_and_store_a_common_prefix_once() {
     assert_eq!((world.scheduler.stats().running, world.scheduler.stats().waiting), (4, 0));
     assert_eq!(64 + prefill_rows(&mut world), 405 + 3 * 5);
     assert_eq!(world.scheduler.stats().counters.cached_tokens, 3 * 400);
+}
+
+#[test]
+fn choices_share_their_references_until_the_last_one_ends() {
+    let mut world = World::new(40, 0);
+    world.add_tokens(1, prompt(405), 1);
+    prefill_rows(&mut world);
+    let first = world.pool.cache().get(&names(&prompt(16))[0].hash).unwrap();
+    let state = |world: &World| world.pool.table().entry(first.index).unwrap().state;
+    (2..=4).for_each(|id| world.add_tokens(id, prompt(405), 8));
+    world.step();
+    for id in 2..=4 {
+        assert_eq!(state(&world), State::Held { refs: 1, named: true });
+        world.scheduler.remove(id).unwrap();
+    }
+    assert_eq!(state(&world), State::Cached);
+}
+
+#[test]
+fn the_hits_of_a_running_request_are_no_hits_once_the_cache_is_cleared() {
+    let mut world = World::new(64, 0);
+    world.add_tokens(1, prompt(405), 1);
+    prefill_rows(&mut world);
+    world.add_tokens(2, prompt(405), 8);
+    world.step();
+    world.pool.cache().clear();
+    world.add_tokens(3, prompt(405), 1);
+    assert_eq!(prefill_rows(&mut world), 405);
 }
 
 #[test]

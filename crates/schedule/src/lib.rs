@@ -9,7 +9,7 @@
 //! | [`tokens`], [`naming`], [`ngrams`] | its tokens, and the block names and n-grams that the choices of a request share |
 //! | [`block_map`] | its blocks: in any pool ([`block_table`]), or never lent ([`local`], [`windows`], `state`, `index`) |
 //! | [`progress`], [`gaps`], `flight` | its computed tokens, its missing KV, and its steps that are not committed yet |
-//! | [`lookup`] | what it has found in the prefix cache |
+//! | [`lookup`], `stem` | what it has found in the prefix cache, and the hits that it shares with others |
 //! | `queue`, `waiting`, [`fairness`] | the sequences that are not admitted yet, and their order |
 //! | `memory`, [`capacity`], `exclusions` | the local pool, what the cluster can lend, and the outputs to the driver |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
@@ -84,6 +84,7 @@ pub mod speculation;
 #[cfg(test)]
 mod speculation_tests;
 mod state;
+mod stem;
 pub mod tokens;
 pub mod tuning;
 pub mod turn_blocks;

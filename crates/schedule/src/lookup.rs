@@ -27,6 +27,8 @@ pub struct Lookup {
     pub(super) plan: Option<LoadPlan>,
     /// Tokens expected to be found in the cache, while the sequence is queued.
     pub(super) expected: usize,
+    /// Leading blocks that the lookup of another sequence had found.
+    pub(super) inherited: usize,
     /// The last peer from which blocks of the prefix were loaded.
     pub(super) supplier: Option<Source>,
     /// Cache hits so far; taken when the first step is scheduled.
@@ -46,6 +48,7 @@ impl Lookup {
         Self {
             plan: None,
             expected: 0,
+            inherited: 0,
             supplier: None,
             hits,
             cached_tokens: 0,

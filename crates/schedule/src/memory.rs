@@ -251,10 +251,10 @@ impl Memory {
             // The chunk's blocks go to creditors, which frees them for a later chunk.
             s.blocks.pending_spills += end - tokens.start / size;
         }
-        let complete =
-            (s.blocks.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.blocks.committed);
-        let committed = std::mem::replace(&mut s.blocks.committed, complete);
-        self.name_blocks(s, committed..complete);
+        // The blocks of the stem are complete and named.
+        let first = s.blocks.committed.max(s.blocks.full.stem_blocks().len());
+        s.blocks.committed = (first..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(first);
+        self.name_blocks(s, first..s.blocks.committed);
         if s.blocks.local.groups() > 0 {
             if let Some(last) = end.checked_sub(1) {
                 _ = s.name(last);

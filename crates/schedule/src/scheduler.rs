@@ -15,6 +15,7 @@
 //! pool, blocks of the largest move to a creditor. If no loan is worth its [price](super::pricing), sequences wait or are
 //! preempted instead.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distkv_error::Problem;
@@ -442,13 +443,16 @@ impl Scheduler {
         pricing::remote_wait_ns(&self.admitted, &self.memory)
     }
 
-    /// Checks the block tables, and returns every reference that the scheduler holds to a block of the main pool.
-    pub fn audit(&self) -> Result<Vec<BlockRef>, Problem> {
+    /// Checks the block tables, and returns every reference that the scheduler and its `detached` sequences hold to a
+    /// block of the main pool.
+    pub fn audit<'a>(&'a self, detached: impl Iterator<Item = &'a Sequence>) -> Result<Vec<BlockRef>, Problem> {
         let mut held = Vec::from_iter(self.migrations.fetches.iter().map(|fetch| fetch.local));
         held.extend(self.loads.in_flight().flat_map(|load| &load.blocks).map(|(_, block)| *block));
-        for s in self.admitted.iter().chain(self.helper.sequence()) {
+        let mut stems = BTreeSet::new();
+        for s in self.admitted.iter().chain(self.helper.sequence()).chain(detached) {
             s.blocks.full.check_invariants().map_err(|error| format!("sequence {}: {error}", s.id))?;
-            held.extend(s.references());
+            let stem = s.blocks.full.stem_blocks();
+            held.extend(s.references().skip(if stems.insert(stem.as_ptr()) { 0 } else { stem.len() }));
         }
         Ok(held)
     }

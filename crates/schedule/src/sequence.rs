@@ -501,8 +501,8 @@ impl Sequence {
         destinations[0].is_some()
     }
 
-    /// Every reference that the sequence holds to a block of the local pool.
-    pub fn references(&self) -> impl Iterator<Item = BlockRef> + '_ {
+    /// The blocks of the local pool that the sequence refers to, beginning with those of its stem.
+    pub(super) fn references(&self) -> impl Iterator<Item = BlockRef> + '_ {
         self.blocks.references().chain(self.progress.flight.kept_blocks())
     }
 }

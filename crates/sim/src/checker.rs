@@ -19,8 +19,7 @@ pub fn instance(it: &Instance) -> Result<(), Problem> {
         return Ok(());
     }
     it.steps.in_flight().try_for_each(|step| step.check(it.worker.tiers.main.table()))?;
-    let mut own = it.steps.iteration.scheduler.audit()?;
-    own.extend(it.steps.detached().flat_map(|sequence| sequence.references()));
+    let mut own = it.steps.iteration.scheduler.audit(it.steps.detached())?;
     for (number, (_, manager)) in it.worker.control.controller().rmanagers().enumerate() {
         let (main, name) = (manager.pool().ok_or("there is no pool")?, ["main pool", "host tier"][number]);
         let (transfers, guests) = (&it.worker.driver.transfers, manager.guests());

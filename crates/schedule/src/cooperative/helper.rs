@@ -280,7 +280,7 @@ impl Membership {
         }
         // The runner has all these blocks too.
         let mut cache = memory.pool.cache();
-        s.blocks.full.clear().0.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
+        s.blocks.full.clear().blocks.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
         s.blocks.release(&[], &mut cache);
         drop(cache);
         memory.actions.push(Action::Ring(RingAction::Close));
