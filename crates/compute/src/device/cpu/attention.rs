@@ -110,6 +110,8 @@ pub(super) struct Attention {
     isa: Isa,
     plans: Vec<AttentionPlan>,
     items: Vec<Item>,
+    /// The sequences without the runs that lie behind their window.
+    in_window: Vec<AttnSeq>,
     partials: Aligned,
     scratch: Vec<Aligned>,
     sharing: Sharing,
@@ -122,6 +124,7 @@ impl Attention {
             isa,
             plans: Vec::new(),
             items: Vec::new(),
+            in_window: Vec::new(),
             partials: Aligned::default(),
             scratch,
             sharing: Sharing::default(),
@@ -139,6 +142,21 @@ impl Attention {
 
     /// Like [`run`](Self::run), but each sequence reads all its runs.
     pub fn run_sequences(&mut self, threads: &mut ThreadPool, job: Attend<'_>) {
+        // A creditor's runs may be in any order.
+        let Some(window) = job.window.filter(|_| job.decoding.is_some()) else { return self.attend(threads, job) };
+        let in_window = |seq: &AttnSeq| {
+            let oldest = window.start(seq.position);
+            let behind = runs_of(seq, job.runs).partition_point(|run| run.position + run.tokens <= oldest) as u32;
+            AttnSeq { run: seq.run + behind, runs: seq.runs - behind, ..*seq }
+        };
+        let mut seqs = std::mem::take(&mut self.in_window);
+        seqs.clear();
+        seqs.extend(job.seqs.iter().map(in_window));
+        self.attend(threads, Attend { seqs: &seqs, ..job });
+        self.in_window = seqs;
+    }
+
+    fn attend(&mut self, threads: &mut ThreadPool, job: Attend<'_>) {
         let Attend { shape, window, q, q_stride, seqs, runs, o_stride, lse_stride, .. } = job;
         let kv = KvView::new(job.pool, job.layer, shape);
         let (d, heads) = (shape.head_dim, shape.heads);
