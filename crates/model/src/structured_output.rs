@@ -32,6 +32,7 @@ use self::solidus::Aliases;
 use crate::tokenizer::Tokenizer;
 
 pub use self::bounds::{Bound, MAX_GRAMMAR, MAX_MASK_TIME, MAX_PARENTHESES, excerpt};
+pub use self::compile::compilations;
 pub use self::extent::{Extent, RegexMeter};
 pub use self::matcher::{GrammarMatcher, Interrupt, TokenMask};
 

@@ -96,7 +96,7 @@ pub(super) async fn completions(
         options.check_choices(sources.len())?;
         let (mut prompts, mut echoed) = (Vec::new(), Vec::new());
         for source in sources {
-            checkpoint()?;
+            checkpoint.pass()?;
             let mut prompt = read_prompt(source, &*served.text, options.purpose, special, echo)
                 .map_err(|error| tokenize_error("prompt", &error))?;
             let max_tokens =

@@ -1,10 +1,11 @@
 //! Translates the structured output fields of OpenAI, vLLM and llama-server into one Lark grammar.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
-use distkv_model::structured_output::{ALL_JSON_ESCAPES, Constraint, GrammarSource, excerpt, regex_rule};
+use distkv_model::structured_output::{ALL_JSON_ESCAPES, Constraint, GrammarSource, compilations, excerpt, regex_rule};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
@@ -25,7 +26,9 @@ pub(super) mod schema;
 const MAX_SOURCE: usize = 4 << 20;
 
 /// Further requests that must compile wait here. They hold no thread, and leave when their client does.
-static TURNS: Semaphore = Semaphore::const_new(8);
+static TURNS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(compilations()));
+/// A request gets a 429 if it has to wait for its turn for this long.
+const WAIT: Duration = Duration::from_secs(60);
 
 /// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
@@ -115,7 +118,7 @@ impl Recipe {
         text: Arc<dyn TextModel>,
         salt: Salt,
     ) -> Result<Result<Constraint, Problem>, ApiError> {
-        let look_up = move |_: Checkpoint| {
+        let look_up = move |_: &Checkpoint| {
             let cached = self.with_source(&*text, |source| text.cached_grammar(source, salt).transpose());
             Ok(cached.transpose().ok_or((self, text)))
         };
@@ -123,7 +126,8 @@ impl Recipe {
             Ok(cached) => return Ok(cached),
             Err(missed) => missed,
         };
-        let turn = TURNS.acquire().await;
+        let overloaded = |_| ApiError::overloaded("overloaded: too many grammars are waiting to be compiled");
+        let turn = tokio::time::timeout(WAIT, TURNS.acquire()).await.map_err(overloaded)?;
         for_client(move |_| {
             let _turn = turn;
             Ok(recipe.compile(&*text, salt))

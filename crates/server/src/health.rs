@@ -170,20 +170,23 @@ pub(super) async fn tokenize(
     let model = &Model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let salt = cache::salts(&fields, caller)?.of(model.separation);
-    let (text, purpose, max_model_len) = (model.text.clone(), model.counting(salt), model.max_len);
+    let (served, max_model_len) = (model.clone(), model.max_len);
     unsupported::reject(&fields, unsupported::TOKENIZE)?;
     let special = fields.bool("add_special_tokens")?.or(fields.bool("add_special")?).unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
     let reservation = fields.reservation();
     let mut tokens = if fields.has("messages") {
-        let mut conversation = fields.aside(|| Conversation::read(&fields, &*text, model.policy))?;
+        let mut conversation = fields.aside(|| Conversation::read(&fields, &*model.text, model.policy))?;
         drop(fields);
         conversation.load_images(&state, caller, model, salt).await?;
-        for_client(move |_| conversation.prompt(&*text, purpose)).await?.tokens
+        for_client(move |checkpoint| conversation.prompt(&*served.text, served.counting(salt, checkpoint)))
+            .await?
+            .tokens
     } else {
-        for_client(move |_| {
+        for_client(move |checkpoint| {
             let missing = || ApiError::field("prompt", "`prompt` or `messages` is required");
-            let tokens = text.encode_for(purpose, fields.string("prompt")?.ok_or_else(missing)?, special);
+            let prompt = fields.string("prompt")?.ok_or_else(missing)?;
+            let tokens = served.text.encode_for(served.counting(salt, checkpoint), prompt, special);
             tokens.map_err(|error| tokenize_error("prompt", &error))
         })
         .await?
@@ -233,7 +236,7 @@ pub(super) async fn detokenize(
     let (text, model, reservation) = (model.text.clone(), model.clone(), fields.reservation());
     let skips = fields.bool("skip_special_tokens")?.unwrap_or(false);
     let separately = fields.bool("separately")?.unwrap_or(false);
-    let decode = move |_: Checkpoint| {
+    let decode = move |_: &Checkpoint| {
         let tokens = fields.token_ids("tokens", model.input_vocab)?;
         // A few bytes of a body can name a token of hundreds.
         let bytes: usize = tokens.iter().map(|id| model.text.token_bytes(*id).len()).sum();

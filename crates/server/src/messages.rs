@@ -75,8 +75,9 @@ pub(super) async fn count_tokens(
     drop(request.fields);
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
     conversation.load_images(&state, caller, model, salt).await?;
-    let (text, purpose) = (model.text.clone(), model.counting(salt));
-    let prompt = for_client(move |_| conversation.prompt(&*text, purpose)).await?;
+    let model = model.clone();
+    let prompt =
+        for_client(move |checkpoint| conversation.prompt(&*model.text, model.counting(salt, checkpoint))).await?;
     Ok(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())
 }
 

@@ -1,7 +1,9 @@
 //! Keeps work that grows with a request's size off the threads that carry tokens.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::oneshot;
 
 use super::error::ApiError;
 
@@ -18,17 +20,37 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Fails once nobody waits for the result.
-pub(crate) type Checkpoint<'a> = &'a dyn Fn() -> Result<(), ApiError>;
+/// Tells work whether anybody still waits for its result.
+#[derive(Clone, Default)]
+pub(crate) struct Checkpoint {
+    pub has_gone: Arc<AtomicBool>,
+}
+
+impl Checkpoint {
+    pub fn pass(&self) -> Result<(), ApiError> {
+        if self.has_gone.load(Ordering::Relaxed) { Err(ApiError::invalid("the client has gone")) } else { Ok(()) }
+    }
+
+    /// The client counts as gone once the guard is dropped.
+    pub fn guard(&self) -> impl Drop + use<> {
+        struct Guard(Arc<AtomicBool>);
+        impl Drop for Guard {
+            fn drop(&mut self) {
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+        Guard(self.has_gone.clone())
+    }
+}
 
 /// Like [`blocking`], for work that only serves the client. Once the future is dropped, the work does not begin, or ends
 /// at its next checkpoint.
 pub(crate) async fn for_client<T: Send + 'static>(
-    work: impl FnOnce(Checkpoint) -> Result<T, ApiError> + Send + 'static,
+    work: impl FnOnce(&Checkpoint) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let (client, _waiting) = oneshot::channel::<()>();
-    let checkpoint = move || if client.is_closed() { Err(ApiError::invalid("the client has gone")) } else { Ok(()) };
-    blocking(move || checkpoint().and_then(|()| work(&checkpoint))).await
+    let checkpoint = Checkpoint::default();
+    let _waiting = checkpoint.guard();
+    blocking(move || checkpoint.pass().and_then(|()| work(&checkpoint))).await
 }
 
 /// Runs `work` on this thread. If it handles many `bytes`, another thread takes over this one's tasks meanwhile.
@@ -49,9 +71,9 @@ mod tests {
     async fn work_ends_at_a_checkpoint_once_its_client_has_gone() {
         let ((report, reports), (resume, resumed)) = (channel(), channel::<()>());
         let mut work = Box::pin(for_client(move |checkpoint| {
-            report.send(checkpoint().is_ok()).unwrap();
+            report.send(checkpoint.pass().is_ok()).unwrap();
             _ = resumed.recv();
-            report.send(checkpoint().is_ok()).unwrap();
+            report.send(checkpoint.pass().is_ok()).unwrap();
             Ok(())
         }));
         assert!((&mut work).now_or_never().is_none() && reports.recv().unwrap());

@@ -49,7 +49,7 @@ pub(super) struct Options {
     /// The client's choice for the end of the response's ID.
     pub request_id: Option<String>,
     /// How the prompts are to be tokenized.
-    pub purpose: Purpose,
+    pub purpose: Purpose<'static>,
     /// For the caches of tokens and images.
     pub salt: Salt,
     policy: Policy,

@@ -43,12 +43,21 @@ static SLOTS_TAKEN: Mutex<usize> = Mutex::new(0);
 static SLOT_FREED: Condvar = Condvar::new();
 
 impl Slot {
-    fn take() -> Self {
-        let slots = thread::available_parallelism().map_or(1, usize::from).clamp(2, 8);
-        let taken = SLOTS_TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
-        *SLOT_FREED.wait_while(taken, |taken| *taken >= slots).unwrap_or_else(PoisonError::into_inner) += 1;
-        Self
+    /// `None` if compilations that have exceeded their time keep all slots.
+    fn take() -> Option<Self> {
+        let (slots, taken) = (compilations(), SLOTS_TAKEN.lock().unwrap_or_else(PoisonError::into_inner));
+        let waited = SLOT_FREED.wait_timeout_while(taken, 2 * MAX_COMPILE_TIME, |taken| *taken >= slots);
+        let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        (*taken < slots).then(|| {
+            *taken += 1;
+            Self
+        })
     }
+}
+
+/// The most grammars that a process compiles at a time.
+pub fn compilations() -> usize {
+    thread::available_parallelism().map_or(1, usize::from).clamp(2, 8)
 }
 
 impl Drop for Slot {
@@ -63,7 +72,7 @@ pub(super) fn run(grammar: Arc<str>, vocabulary: Arc<Vocabulary>) -> Result<Resu
     if grammar.len() > MAX_GRAMMAR {
         return Ok(Err(Bound::Bytes.into()));
     }
-    let (slot, (sender, result)) = (Slot::take(), sync_channel(1));
+    let (slot, (sender, result)) = (Slot::take().ok_or(Bound::CompileTime)?, sync_channel(1));
     // After the time limit, the thread keeps its slot until llguidance returns.
     let work = move || {
         let _slot = slot;

@@ -1,7 +1,7 @@
 //! Encodes a text in [pieces](super::pieces). They are the unit of caching and of parallel work, and they bound the memory
 //! that the `tokenizers` crate takes.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use distkv_kv::name::Salt;
@@ -33,11 +33,11 @@ const CACHE_BYTES: usize = 64 << 20;
 /// Why a text is tokenized, which sets its limits. `context` is the model's context length in tokens. Pieces are cached
 /// under `salt`, so that, as with the prefix cache, timing tells nothing to clients with another salt.
 #[derive(Clone, Copy, Debug)]
-pub enum Purpose {
+pub enum Purpose<'a> {
     /// The text is not from a client, so it has no limits.
     Local,
-    /// A client wants the tokens or their number, however many there are.
-    Count { context: usize, salt: Salt },
+    /// A client wants the tokens or their number, however many there are. Tokenizing stops soon after it `has_gone`.
+    Count { context: usize, salt: Salt, has_gone: &'a AtomicBool },
     /// A prompt. Tokenizing stops at twice the context length, so that an error usually has the exact length.
     Prompt { context: usize, salt: Salt },
 }
@@ -102,7 +102,7 @@ impl Encoder {
         }
         let (context, salt, most_tokens) = match purpose {
             Purpose::Local => (usize::MAX, None, usize::MAX),
-            Purpose::Count { context, salt } => (context, Some(salt), usize::MAX),
+            Purpose::Count { context, salt, .. } => (context, Some(salt), usize::MAX),
             Purpose::Prompt { context, salt } => (context, Some(salt), context.saturating_mul(2)),
         };
         let limit = MAX_PIECE.max(context.saturating_mul(MAX_PIECE_PER_TOKEN));
@@ -113,6 +113,9 @@ impl Encoder {
             // Extrapolates from the text before the piece, followed by `tokens` tokens for `bytes` bytes.
             let start = first.end + first.context - first.text.len();
             let estimate = |tokens: usize, bytes: usize| (ids.len() + tokens) * text.len() / (start + bytes);
+            if matches!(purpose, Purpose::Count { has_gone, .. } if has_gone.load(Ordering::Relaxed)) {
+                return Err(ModelError::Tokenizer("the client has gone".into()));
+            }
             if ids.len() > most_tokens {
                 return Err(ModelError::TooManyTokens { estimate: estimate(0, 0), context });
             }

@@ -1,5 +1,7 @@
 //! Encoding in pieces must give the tokens of the whole text, and must bound the work.
 
+use std::sync::atomic::AtomicBool;
+
 use distkv_kv::name::Salt;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -251,7 +253,7 @@ fn a_turn_encodes_only_what_is_new_and_only_with_the_same_salt() {
         assert_eq!(ids.unwrap(), whole(&tokenizer.shared.plain, &text));
         assert!(if turn == 0 { encoded > text.len() / 2 } else { encoded < 5000 }, "turn {turn}: {encoded} bytes");
     }
-    let (count, other) = (|salt| Purpose::Count { context: 10, salt }, Salt::NONE.with(b"other"));
+    let (count, other) = (|salt| counting(10, salt), Salt::NONE.with(b"other"));
     let encoded = |purpose| measure(&tokenizer, purpose, &text).1;
     let all = measure(&plain(), prompt(Salt::NONE), &text).1;
     assert_eq!([prompt(Salt::NONE), count(Salt::NONE), count(other), prompt(other)].map(encoded), [0, 0, all, 0]);
@@ -261,7 +263,7 @@ fn a_turn_encodes_only_what_is_new_and_only_with_the_same_salt() {
 #[test]
 fn threads_encode_the_missing_pieces_of_a_long_text_in_order() {
     let tokenizer = plain().with(|shared| shared.encoder = Encoder::new(4));
-    let (mut rng, purpose) = (ChaCha8Rng::seed_from_u64(3), Purpose::Count { context: 10, salt: Salt::NONE });
+    let (mut rng, purpose) = (ChaCha8Rng::seed_from_u64(3), counting(10, Salt::NONE));
     let parts = Vec::from_iter((0..6).map(|_| "<s>".to_owned() + &random_text(&mut rng, 40_000)));
     for text in [[1, 3].map(|at| &*parts[at]).concat(), parts.concat()] {
         assert_eq!(tokenizer.encode_for(purpose, &text, false).unwrap(), whole(&tokenizer.shared.plain, &text));
@@ -290,8 +292,7 @@ fn a_long_text_is_refused_early_or_counted_in_small_pieces() {
     let tokenizer = plain();
     for unit in ["the 中 ", "中文。", "{\"a\":1},", "QUJD0+/"] {
         let text = unit.repeat(100_000 / unit.len());
-        let (ids, _, largest) =
-            measure(&tokenizer, Purpose::Count { context: 100, salt: Salt::NONE.with(b"count") }, &text);
+        let (ids, _, largest) = measure(&tokenizer, counting(100, Salt::NONE.with(b"count")), &text);
         let ids = ids.unwrap();
         assert!(largest < 4200, "{unit}: a piece of {largest} bytes");
         let prompt = Purpose::Prompt { context: 100, salt: Salt::NONE };
@@ -299,4 +300,17 @@ fn a_long_text_is_refused_early_or_counted_in_small_pieces() {
         let Err(ModelError::TooManyTokens { estimate, .. }) = refused else { panic!("{unit} was not refused") };
         assert!(encoded < 4200 && estimate.abs_diff(ids.len()) < ids.len() / 100, "{unit}: {encoded}, {estimate}");
     }
+}
+
+fn counting(context: usize, salt: Salt) -> Purpose<'static> {
+    static HAS_GONE: AtomicBool = AtomicBool::new(false);
+    Purpose::Count { context, salt, has_gone: &HAS_GONE }
+}
+
+#[test]
+fn nothing_is_counted_for_a_client_that_has_gone() {
+    let (tokenizer, has_gone) = (plain(), &AtomicBool::new(true));
+    let purpose = Purpose::Count { context: 10, salt: Salt::NONE, has_gone };
+    assert!(tokenizer.encode_for(purpose, &"some words ".repeat(1000), false).is_err());
+    assert!(tokenizer.shared.plain.encoded.lock().unwrap().is_empty());
 }

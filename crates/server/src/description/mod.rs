@@ -49,7 +49,7 @@ pub struct Settings {
 
 impl Settings {
     /// The purpose of tokenizing on routes that only count or list tokens.
-    pub(crate) fn counting(&self, salt: Salt) -> Purpose {
-        Purpose::Count { context: self.max_len, salt }
+    pub(crate) fn counting<'a>(&self, salt: Salt, checkpoint: &'a crate::offload::Checkpoint) -> Purpose<'a> {
+        Purpose::Count { context: self.max_len, salt, has_gone: &checkpoint.has_gone }
     }
 }

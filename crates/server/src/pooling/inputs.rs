@@ -24,15 +24,19 @@ pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Res
         (_, false) => "input",
     };
     let tokenizing = Tokenizing::read(&fields, field, model, work)?;
-    let sources = match fields.get(field).filter(|given| field == "messages" || given[0]["role"].is_string()) {
+    let sources: Vec<_> = match fields.get(field).filter(|given| field == "messages" || given[0]["role"].is_string()) {
         Some(messages) => {
             let conversation = fields.aside(|| {
                 let (chat, tools) = (as_chat(&fields, messages), ToolExtensions::default());
                 Conversation::translated(&chat, &*model.text, model.policy, &tools, Attachments::new(false))
             })?;
             drop(fields);
-            let (text, purpose) = (model.text.clone(), tokenizing.purpose());
-            vec![Source::Tokens(for_client(move |_| conversation.prompt(&*text, purpose)).await?.tokens)]
+            let (text, _waiting) = (model.text.clone(), tokenizing.checkpoint.guard());
+            return for_client(move |_| {
+                let tokens = conversation.prompt(&*text, tokenizing.purpose())?.tokens;
+                tokenizing.each(vec![Source::Tokens(tokens)])
+            })
+            .await;
         }
         None => {
             let inputs = fields.aside(|| read_inputs(&fields, field, model))?;

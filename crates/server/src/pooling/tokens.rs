@@ -88,6 +88,7 @@ pub(crate) struct Tokenizing {
     salt: Salt,
     /// For the template of pairs.
     pub variables: Map<String, Value>,
+    pub checkpoint: Checkpoint,
     /// It lasts until the texts are tokenized, even if the client disconnects.
     _reservation: Arc<Reservation>,
 }
@@ -134,6 +135,7 @@ impl Tokenizing {
             add_special: fields.bool("add_special_tokens")?.unwrap_or(true),
             salt: work.salts.of(model.separation),
             variables: Map::new(),
+            checkpoint: Checkpoint::default(),
             _reservation: fields.reservation(),
         })
     }
@@ -144,29 +146,34 @@ impl Tokenizing {
         let bytes: usize = sources.iter().map(Source::bytes).sum();
         let has_template = self.config.chat.is_some() || matches!(self.model.pooler.pairs, PairFormat::Template(_));
         if bytes + sources.len() * (self.config.prompt.len() + 1) <= MAX_INLINE_BYTES && !has_template {
-            return self.each(sources, &|| Ok(()));
+            return self.each(sources);
         }
         let cores = CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS));
         let share = sources.len().div_ceil((bytes / MIN_BYTES_PER_THREAD).clamp(1, *cores));
+        let _waiting = self.checkpoint.guard();
         let (tokenizing, mut sources, mut parts) = (Arc::new(self), sources.into_iter(), Vec::new());
         while sources.len() > 0 {
             let (tokenizing, part) = (tokenizing.clone(), sources.by_ref().take(share).collect());
-            parts.push(for_client(move |checkpoint| tokenizing.each(part, checkpoint)));
+            parts.push(for_client(move |_| tokenizing.each(part)));
         }
         Ok(try_join_all(parts).await?.into_iter().flatten().collect())
     }
 
-    pub fn purpose(&self) -> Purpose {
+    pub fn purpose(&self) -> Purpose<'_> {
         let context = self.model.max_len.min(self.config.max_tokens.unwrap_or(usize::MAX));
         // A text that will be truncated may have any length.
-        if self.keep.is_some() { self.model.counting(self.salt) } else { Purpose::Prompt { context, salt: self.salt } }
+        if self.keep.is_some() {
+            self.model.counting(self.salt, &self.checkpoint)
+        } else {
+            Purpose::Prompt { context, salt: self.salt }
+        }
     }
 
-    fn each(&self, sources: Vec<Source>, checkpoint: Checkpoint) -> Result<Vec<Input>, ApiError> {
+    pub fn each(&self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
         let (field, failed) = (self.field, |error| tokenize_error(self.field, &error));
         let prompt_tokens = self.unpooled_tokens().map_err(failed)?;
         let input = |source| {
-            checkpoint()?;
+            self.checkpoint.pass()?;
             let input = match source {
                 Source::Tokens(tokens) => Ok(self.sliced(Joined { tokens, second_segment: None })),
                 Source::Text(text, limit) => self.single(&text, limit).map(|input| Input { prompt_tokens, ..input }),
@@ -283,7 +290,7 @@ impl Tokenizing {
             let cut = if side == Side::Right { bytes.min(text.len()) } else { text.len().saturating_sub(bytes) };
             let cut = (0..=cut).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
             let part = if side == Side::Right { &text[..cut] } else { &text[cut..] };
-            let tokens = self.text().encode_for(self.model.counting(self.salt), part, false)?;
+            let tokens = self.text().encode_for(self.model.counting(self.salt, &self.checkpoint), part, false)?;
             if part.len() == text.len() || tokens.len() >= keep + MARGIN_TOKENS {
                 return Ok((part, tokens));
             }
