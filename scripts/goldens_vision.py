@@ -139,7 +139,7 @@ def models() -> dict[str, tuple[dict[str, Any], dict[str, Any]]]:
 
 
 def toy_tokenizer(kind: str, **named: str) -> Any:
-    """As crates/model/src/synth/text.rs writes it."""
+    """As crates/text/src/toy.rs writes it."""
     characters = importlib.import_module("transformers.convert_slow_tokenizer").bytes_to_unicode()
     inner = tokenizers.Tokenizer(tokenizers.models.BPE({characters[byte]: byte for byte in range(256)}, []))
     inner.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)

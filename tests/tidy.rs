@@ -16,6 +16,7 @@ const WHOLE_CRATES: &[&str] = &[
     "codec",
     "command",
     "cuda",
+    "hub",
     "kv",
     "lifecycle",
     "model",
@@ -23,6 +24,7 @@ const WHOLE_CRATES: &[&str] = &[
     "server",
     "sim",
     "support",
+    "text",
     "tools",
     "workload",
 ];
@@ -71,7 +73,9 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("device", &["e4m3", "kv", "progress"]),
     ("cuda", &["e4m3", "kv", "progress", "device"]),
     ("attention", &["codec", "kv", "control", "schedule", "lane", "progress", "device", "event", "model"]),
-    ("model", &["support", "e2m1", "e4m3", "kv", "progress", "device", "cuda"]),
+    ("text", &["support", "kv"]),
+    ("model", &["support", "e2m1", "e4m3", "kv", "progress", "device", "cuda", "text"]),
+    ("hub", &["support", "text", "model"]),
     // Also a state machine in `cluster`. The part in `engine` reads the files.
     ("updates", &["codec", "kv", "schedule", "device", "model", "watchdog"]),
     ("qualify", &["support", "kv", "device", "cuda", "model", "parallel"]),
@@ -102,6 +106,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "device",
             "attention",
             "model",
+            "text",
             "parallel",
             "transfer",
             "updates",
@@ -148,6 +153,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "device",
             "attention",
             "model",
+            "text",
             "updates",
             "engine",
             "node",
@@ -157,7 +163,10 @@ const IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("self_test", &["e4m3", "kv", "schedule", "device", "cuda", "attention", "model", "qualify", "engine", "node"]),
-    ("command", &["support", "kv", "workload", "schedule", "device", "cuda", "model", "qualify", "engine", "node"]),
+    (
+        "command",
+        &["support", "kv", "workload", "schedule", "device", "cuda", "model", "hub", "qualify", "engine", "node"],
+    ),
     (
         "lifecycle",
         &[
@@ -167,6 +176,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "device",
             "cuda",
             "model",
+            "hub",
             "parallel",
             "engine",
             "node",

@@ -4,11 +4,11 @@ use std::io::{BufRead, BufReader, Read};
 
 use anyhow::{Context, anyhow, bail};
 use distkv_engine::engine::{EngineHandle, FinishReason, Output, Request};
-use distkv_model::chat::{Chat, ChatTemplate};
 use distkv_model::sampler::SamplingParams;
-use distkv_model::tokenizer::{Purpose, Tokenizer};
 use distkv_support::web::api_base;
 use distkv_support::web::{Trust, hint};
+use distkv_text::chat::{Chat, ChatTemplate};
+use distkv_text::tokenizer::{Purpose, Tokenizer};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
 use distkv_command::args::json_object;
-use distkv_model::chat::ChatTemplate;
 use distkv_model::load::ModelFiles;
 use distkv_server::{Listener, tls_acceptor};
 use distkv_support::Bytes;
+use distkv_text::chat::ChatTemplate;
 use serde_json::{Map, Value};
 
 #[derive(clap::Args, Clone, Debug)]

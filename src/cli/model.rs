@@ -13,8 +13,8 @@ use clap::{Subcommand, ValueEnum};
 use distkv_command::args::model::{self as model_arg, Edition};
 use distkv_compute::device::tensor::DType;
 use distkv_engine::node::memory_plan;
+use distkv_hub as hub;
 use distkv_kv::rblock::KvDtype;
-use distkv_model::hub;
 use distkv_model::load::ModelFiles;
 use distkv_model::rope::RopeScaling;
 use distkv_model::share::Share;
@@ -143,7 +143,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 (None, None) => bail!("no model shape was given; pass --config FILE or --shape NAME"),
             };
             let copied = tokenizer.as_deref().map(read_tokenizer).transpose()?;
-            let names = copied.as_ref().map_or(synth::TOKENIZER_FILES.into(), |it| Vec::from_iter(it.keys().copied()));
+            let names = copied
+                .as_ref()
+                .map_or(distkv_text::toy::TOKENIZER_FILES.into(), |it| Vec::from_iter(it.keys().copied()));
             let written = out_dir::replace(&out, &names, || synthesize(&out, &config, seed, dtype, copied))?;
             let dtype = dtype.to_possible_value();
             let dtype = dtype.as_ref().map_or("", PossibleValue::get_name);

@@ -3,11 +3,11 @@
 use std::sync::{Arc, mpsc};
 
 use distkv_engine::engine::{FinishReason, Output};
-use distkv_model::chat::ChatTemplate;
-use distkv_model::structured_output::GrammarCompiler;
 use distkv_model::synth::write_tokenizer;
-use distkv_model::tokenizer::Tokenizer;
 use distkv_server::ModelText;
+use distkv_text::chat::ChatTemplate;
+use distkv_text::structured_output::GrammarCompiler;
+use distkv_text::tokenizer::Tokenizer;
 use serde_json::{Value, json};
 
 use super::cache::routes;

@@ -14,16 +14,16 @@ use distkv_engine::engine::{
 use distkv_engine::node::ModelIdentity;
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
-use distkv_model::chat::{Chat, Ending, Prompt};
 use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
-use distkv_model::structured_output::{Constraint, GrammarSource};
-use distkv_model::tokenizer::Purpose;
 use distkv_server::peer::Member;
 use distkv_server::{
     Description, Instance, KnownModel, Monitor, Order, Outline, OwnModel, Packed, Residence, ResidenceConfig, Seat,
     ServerState, Settings, Stats, TextModel, TextStream,
 };
+use distkv_text::chat::{Chat, Ending, Prompt};
+use distkv_text::structured_output::{Constraint, GrammarSource};
+use distkv_text::tokenizer::Purpose;
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
 

@@ -1,4 +1,6 @@
-//! The error type for failures that are only shown. An error that a caller acts on is an enum in its own module.
+//! The error types that several crates share. Any other error that a caller acts on is an enum in its own module.
+
+pub mod model;
 
 /// What is wrong, in words for the user.
 ///

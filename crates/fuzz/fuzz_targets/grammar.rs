@@ -3,10 +3,10 @@
 
 use std::sync::LazyLock;
 
-use distkv_model::structured_output::GrammarCompiler;
 use distkv_model::synth::write_tokenizer;
-use distkv_model::tokenizer::Tokenizer;
 use distkv_server::{ModelText, compile_structured_output};
+use distkv_text::structured_output::GrammarCompiler;
+use distkv_text::tokenizer::Tokenizer;
 use libfuzzer_sys::fuzz_target;
 use serde_json::Map;
 

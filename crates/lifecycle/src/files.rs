@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use distkv_model::hub;
+use distkv_hub as hub;
 use distkv_model::load::ModelFiles;
 use distkv_server::{Opening, Order, Residence};
 use tokio::sync::mpsc;

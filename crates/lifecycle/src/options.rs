@@ -12,7 +12,7 @@ use distkv_engine::node::parallel::RankParts;
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::{ModelParts, NodeConfig, Updates};
 use distkv_engine::parallel::Group;
-use distkv_model::hub::HubModel;
+use distkv_hub::HubModel;
 use distkv_model::load::ModelFiles;
 use distkv_model::share::Layout;
 use distkv_server::{DescriptionParts, Listener, ServerState, UpdateApi};

@@ -1,8 +1,9 @@
 //! Typed access to the fields of a JSON object or of GGUF metadata, with errors that name the field as the file has it.
 
+use distkv_support::json::show;
 use serde_json::{Map, Value};
 
-use crate::error::{ModelError, Result};
+use distkv_error::model::{ModelError, Result};
 
 /// A JSON object, with its file name and its path in that file for error messages.
 #[derive(Clone)]
@@ -16,15 +17,6 @@ pub(crate) struct Fields<'a> {
 
 /// A field of `config.json`, and the GGUF key with the same meaning. The field is `""` if there is none.
 pub(crate) type GgufKey = (&'static str, &'static str);
-
-/// Formats a value for an error message, truncated to 80 characters.
-pub(crate) fn show(value: &Value) -> String {
-    let text = value.to_string();
-    match text.char_indices().nth(80) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text,
-    }
-}
 
 /// Reads a non-negative integer. Accepts `32.0` too, because some tools write every number as a float.
 fn as_integer(value: &Value) -> Option<u64> {

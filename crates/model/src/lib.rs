@@ -1,11 +1,9 @@
-//! Models: downloads, configuration, weights, tokenizer, chat template, transformer, sampler and structured output.
+//! Models: their files, configuration and weights, the transformer and the sampler.
 
 pub mod adapter;
 mod buffers;
-pub mod chat;
 pub mod config;
 pub mod encoder;
-pub mod error;
 pub mod families;
 mod feed_forward;
 mod fields;
@@ -14,7 +12,6 @@ mod forward;
 pub mod gguf;
 pub mod hf;
 pub mod hook;
-pub mod hub;
 pub mod kv_scales;
 mod layer;
 mod linear;
@@ -34,9 +31,7 @@ pub mod share;
 mod splitmix;
 pub mod stream;
 mod streams;
-pub mod structured_output;
 pub mod synth;
-pub mod tokenizer;
 pub mod transformer;
 pub mod vision;
 pub mod weights;

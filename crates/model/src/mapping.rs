@@ -9,7 +9,7 @@ use std::sync::Arc;
 use distkv_compute::device::disk::StoredFile;
 use memmap2::{Mmap, MmapOptions, UncheckedAdvice};
 
-use crate::error::{ModelError, Result};
+use distkv_error::model::{ModelError, Result};
 
 /// A read-only mapping of a whole file. Pages are resident only between their first read and
 /// [`release`](Self::release).

@@ -1,7 +1,7 @@
 //! Groups parsed output into consecutive reasoning, text and tool call blocks, as the Responses and Messages APIs
 //! stream them.
 
-use super::parser::Part;
+use distkv_text::parser::Part;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Kind {

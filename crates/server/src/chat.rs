@@ -18,12 +18,12 @@ use super::keys::Caller;
 use super::length::MaxTokens;
 use super::model::Model;
 use super::offload::for_client;
-use super::parser::ParserConfig;
 use super::request::Options;
 use super::state::ServerState;
 use super::token_names::TokenNames;
 use super::tools::ToolExtensions;
 use super::upload::Upload;
+use distkv_text::parser::ParserConfig;
 use response::ChatFormatter;
 pub(super) use response::call_id;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
-use distkv_model::tokenizer::Purpose;
+use distkv_text::tokenizer::Purpose;
 use serde_json::Value;
 
 use super::arrival::Arrival;
@@ -18,12 +18,12 @@ use super::keys::Caller;
 use super::length::MaxTokens;
 use super::model::Model;
 use super::offload::for_client;
-use super::parser::ParserConfig;
 use super::request::{Options, logprob_count};
 use super::state::ServerState;
 use super::text::{TextModel, tokenize_error};
 use super::token_names::TokenNames;
 use super::upload::Upload;
+use distkv_text::parser::ParserConfig;
 use response::CompletionFormatter;
 
 /// OpenAI's default.

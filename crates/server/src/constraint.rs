@@ -1,29 +1,21 @@
-//! Translates the structured output fields of OpenAI, vLLM and llama-server into one Lark grammar.
+//! Reads the structured output fields of OpenAI, vLLM and llama-server, and has their grammar compiled.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
-use distkv_model::structured_output::{ALL_JSON_ESCAPES, Constraint, GrammarSource, compilations, excerpt, regex_rule};
-use serde::Serialize;
+use distkv_text::structured_output::{Constraint, GrammarSource, compilations, excerpt};
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
-use self::gbnf::Chars;
 use super::body::count_values;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::offload::{Checkpoint, for_client};
-use super::parser::{self, ParserConfig, ReasoningMode, Tool};
 use super::text::TextModel;
-
-mod gbnf;
-pub(super) mod quoted;
-pub(super) mod schema;
-
-/// The most bytes that a grammar is derived from. They include descriptions and comments, which the grammar omits.
-const MAX_SOURCE: usize = 4 << 20;
+use distkv_text::constraint::{Form, derive};
+use distkv_text::parser::ParserConfig;
 
 /// Further requests that must compile wait here. They hold no thread, and leave when their client does.
 static TURNS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(compilations()));
@@ -36,16 +28,6 @@ pub(super) struct StructuredOutput {
     /// The request field it came from, for error messages.
     pub field: String,
     form: Form,
-}
-
-/// A constraint as the client has written it.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-enum Form {
-    Json(Value),
-    Regex(String),
-    Choice(Vec<String>),
-    /// GBNF (as for llama-server) or Lark.
-    Grammar(String),
 }
 
 impl StructuredOutput {
@@ -76,31 +58,6 @@ impl StructuredOutput {
 
     fn grammar(field: &str, grammar: &str) -> Self {
         Self::new(field, Form::Grammar(grammar.to_owned()))
-    }
-
-    /// Lark rules in which `form` matches the output.
-    fn rules(&self, config: &ParserConfig) -> Result<String, Problem> {
-        Ok(match &self.form {
-            Form::Json(schema) => format!("form: {}\n", json_rule(schema)),
-            Form::Regex(regex) => format!("form: {}\n", regex_rule(regex)),
-            // As one terminal, the choices form a trie, and the parser sees only one symbol.
-            Form::Choice(choices) => {
-                let choices: Vec<_> = choices.iter().map(|choice| literal(choice)).collect();
-                format!("form: CHOICE\nCHOICE: {}\n", choices.join("|"))
-            }
-            Form::Grammar(grammar) if grammar.contains("::=") => gbnf::to_lark(grammar, rivals(config))?,
-            Form::Grammar(grammar) => format!("form: %lark {{\n{grammar}\n}}\n"),
-        })
-    }
-}
-
-/// The first characters of what the model may write instead of the structured output.
-fn rivals(config: &ParserConfig) -> Chars {
-    match config.reasoning_mode {
-        _ if config.channels => Chars::NONE,
-        _ if config.call_format.is_some() => Chars::ALL,
-        ReasoningMode::Optional((marker, _)) => Chars::of(marker.chars().take(1)),
-        ReasoningMode::Never | ReasoningMode::Open(_) => Chars::NONE,
     }
 }
 
@@ -144,17 +101,11 @@ impl Recipe {
         text: &dyn TextModel,
         work: impl FnOnce(GrammarSource<'_>) -> Result<T, Problem>,
     ) -> Result<T, Problem> {
-        let (output, config) = match self {
-            Self::Parts(output, config) => (output.as_ref(), config),
-            Self::Text(given) => return work(GrammarSource::Text(given.grammar())),
-        };
-        let grammar = || {
-            let rules = output.map(|output| output.rules(config)).transpose()?;
-            Ok(parser::grammar(config, rules.as_deref(), text))
-        };
-        match inputs(output, config) {
-            inputs if inputs.len() > MAX_SOURCE => Err(Problem(format!("its source has more than {MAX_SOURCE} bytes"))),
-            inputs => work(GrammarSource::Derived { inputs: &inputs, text: &grammar }),
+        match self {
+            Self::Parts(output, config) => {
+                derive(output.as_ref().map(|output| &output.form), config, &|marker| text.control_token(marker), work)
+            }
+            Self::Text(given) => work(GrammarSource::Text(given.grammar())),
         }
     }
 }
@@ -163,17 +114,6 @@ impl Recipe {
 pub(super) fn refusal(field: &str, problem: &Problem) -> ApiError {
     let message = format!("cannot compile a grammar for `{field}`: {problem}");
     ApiError { code: "unsupported", ..ApiError::field(field, message) }
-}
-
-/// All that a grammar depends on. Writing this is many times faster than writing the grammar.
-fn inputs(output: Option<&StructuredOutput>, config: &ParserConfig) -> Vec<u8> {
-    let ParserConfig { reasoning_mode, call_format, tools, parallel, strict_auto, channels } = config;
-    let format = format!("{:?}", (reasoning_mode, call_format, parallel, strict_auto, channels));
-    let tools: Vec<_> = tools
-        .iter()
-        .map(|Tool { name, parameters, strict, input }| (name, strict.then_some(parameters), input))
-        .collect();
-    serde_json::to_vec(&(format, output.map(|output| &output.form), tools)).expect("all keys are strings")
 }
 
 /// Compiles the structured output that the `fields` of a completion request ask for, if any. For fuzzing.
@@ -188,27 +128,6 @@ pub fn compile_structured_output(
             .map_err(|it| refusal(&field, &it))
     };
     read(&Fields::from(fields))?.map(compile).transpose()
-}
-
-/// The right-hand side of a rule for JSON that matches `schema`. Whitespace is limited to one space or an indented
-/// newline, because a small model could emit spaces forever.
-pub(super) fn json_rule(schema: &Value) -> String {
-    const SPACE: &str = r"\x20|\x0A[\x20\x09]{0,32}";
-    let mut schema = schema.clone();
-    schema::prepare(&mut schema);
-    if let Value::Object(schema) = &mut schema
-        && let Value::Object(options) =
-            schema.entry("x-guidance").or_insert_with(|| json!({"whitespace_pattern": SPACE}))
-    {
-        // Otherwise `\u00` could only continue as a control character, whichever letter the model meant.
-        options.entry(ALL_JSON_ESCAPES).or_insert(true.into());
-    }
-    format!("%json {schema}")
-}
-
-/// Quotes `text` as a Lark string literal.
-pub(super) fn literal(text: &str) -> String {
-    Value::from(text).to_string()
 }
 
 /// Reads the request's structured output constraint, if any. At most one is allowed.

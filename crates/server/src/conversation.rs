@@ -11,9 +11,9 @@ pub(super) mod verified;
 use std::sync::Arc;
 
 use distkv_kv::name::Salt;
-use distkv_model::chat::{Chat, Ending, Prompt};
-use distkv_model::tokenizer::Purpose;
 use distkv_model::vision::{ImageFile, PromptImage};
+use distkv_text::chat::{Chat, Ending, Prompt};
+use distkv_text::tokenizer::Purpose;
 use serde_json::{Map, Value};
 
 use super::budget::Reservation;
@@ -21,13 +21,13 @@ use super::error::ApiError;
 use super::fields::Fields;
 use super::keys::Caller;
 use super::model::Model;
-use super::parser::{ParserConfig, ToolCallFormat, control_token, has_channels};
 use super::policy::Policy;
 use super::request::Options;
 use super::state::ServerState;
 use super::text::TextModel;
 use super::text::prompt_error;
 use super::tools::{ToolExtensions, Tools};
+use distkv_text::parser::{ParserConfig, ToolCallFormat, has_channels};
 use images::Attachments;
 use probe::Probe;
 
@@ -129,7 +129,7 @@ impl Conversation {
             channels: has_channels(template),
         };
         let parser_config = if options.is_raw { ParserConfig::default() } else { parsed() };
-        options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
+        options.stop.marker_tokens = parser_config.markers().filter_map(|mark| text.control_token(mark)).collect();
         options.stop.reasoning = Some(parser_config.clone());
         Ok((options, prompt.tokens, images.into_iter().map(|image| image.file).collect(), parser_config))
     }

@@ -20,7 +20,6 @@ use super::job::Job;
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::model::Model;
-use super::parser::ParserConfig;
 use super::reply::{Array, Sink};
 use super::request::{Options, logprob_count, logprob_json, top_logprobs};
 use super::state::ServerState;
@@ -29,6 +28,7 @@ use super::token_details::{Both, Generated, Nulls, TokenDetails};
 use super::token_names::TokenNames;
 use super::unsupported;
 use super::upload::Upload;
+use distkv_text::parser::ParserConfig;
 
 const OBJECT: &str = "generate";
 /// The fields outside `sampling_params` that are read as those of a completion are.

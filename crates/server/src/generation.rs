@@ -10,10 +10,10 @@ use serde_json::Value;
 use super::dispatch::Choice;
 use super::dispatch::work::Work;
 use super::error::ApiError;
-use super::parser::{ParserConfig, ReasoningSplitter};
 use super::stop::{StopMatcher, StopResult};
 use super::text::{TextModel, TextStream};
 use super::timings::{Timings, reason_name};
+use distkv_text::parser::{ParserConfig, ReasoningSplitter};
 
 /// One choice (an entry of the response's `choices`) before it is submitted.
 pub(super) struct ChoiceSpec {

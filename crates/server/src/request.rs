@@ -2,8 +2,8 @@
 
 use distkv_kv::name::Salt;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
-use distkv_model::tokenizer::Purpose;
 use distkv_model::vision::ImageFile;
+use distkv_text::tokenizer::Purpose;
 use serde_json::{Map, Value};
 
 use super::cache;
@@ -16,10 +16,10 @@ use super::generation::{ChoiceSpec, StopOptions};
 use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::model::Model;
-use super::parser::ParserConfig;
 use super::policy::Policy;
 use super::token_details::DetailOptions;
 use super::unsupported;
+use distkv_text::parser::ParserConfig;
 
 /// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;

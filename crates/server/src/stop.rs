@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::parser::overlap;
+use distkv_text::parser::overlap;
 
 /// Finds the first stop string in streamed text, holding back any suffix that could still become one. The result does
 /// not depend on how the text is split into pieces.

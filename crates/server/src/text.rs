@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use distkv_error::Problem;
+use distkv_error::model::ModelError;
 use distkv_kv::name::Salt;
-use distkv_model::chat::{Chat, ChatTemplate, Prompt};
-use distkv_model::error::ModelError;
-use distkv_model::structured_output::{Constraint, GrammarCompiler, GrammarSource};
-use distkv_model::tokenizer::{DecodeStream, Purpose, Tokenizer};
 use distkv_model::vision::{ImageFile, ImageLayout, PromptImage};
+use distkv_text::chat::{Chat, ChatTemplate, Prompt};
+use distkv_text::structured_output::{Constraint, GrammarCompiler, GrammarSource};
+use distkv_text::tokenizer::{DecodeStream, Purpose, Tokenizer};
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::length::prompt_too_long;
-use super::parser::Parsers;
+use distkv_text::parser::Parsers;
 
 /// Tokenizer, chat template and grammar compiler: everything the server needs from a model besides the engine.
 pub trait TextModel: Send + Sync {
@@ -32,6 +32,13 @@ pub trait TextModel: Send + Sync {
     fn token_bytes(&self, id: u32) -> Vec<u8>;
     /// Whether `id` is a control token. These are omitted from the output text by default.
     fn is_control(&self, id: u32) -> bool;
+    /// The ID of `marker` if it is a single control token.
+    fn control_token(&self, marker: &str) -> Option<u32> {
+        match self.encode(marker, false).as_deref() {
+            Ok([id]) if self.is_control(*id) => Some(*id),
+            _ => None,
+        }
+    }
     /// Renders and tokenizes a chat; `template` overrides the model's chat template. Errors (an invalid chat, or no
     /// template) are returned to the client.
     fn prompt(

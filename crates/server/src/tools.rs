@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use distkv_model::structured_output::excerpt;
+use distkv_text::structured_output::excerpt;
 use serde_json::{Value, json};
 
-use super::constraint::quoted::TextGrammar;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
-use super::parser::Tool;
+use distkv_text::lark::quoted::TextGrammar;
+use distkv_text::parser::Tool;
 
 /// What the other APIs can say about a tool and chat completions cannot, by the tool's name.
 #[derive(Debug, Default)]

@@ -1,6 +1,7 @@
 //! Input and output that several crates share: the log, progress bars, sizes, files and the HTTP client.
 
 mod bytes;
+pub mod json;
 pub mod log;
 mod own_file;
 pub mod terminal;

@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use distkv_command::args::model::ModelArg;
-use distkv_model::chat::Ending;
 use distkv_model::load::{Conversion, Convert, ModelFiles, PairFormat, Pooler, PoolerConfig, Task};
 use distkv_support::log::status_line;
+use distkv_text::chat::Ending;
 
 use super::Args;
 

@@ -12,7 +12,7 @@ use distkv_model::hf::GenerationDefaults;
 use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
 use distkv_model::weights::{LayerParam, Param};
-use distkv_server::{Parsers, ReasoningParser, ToolParser};
+use distkv_text::parser::{Parsers, ReasoningParser, ToolParser};
 use serde::Deserialize;
 
 /// Data type of the weights.

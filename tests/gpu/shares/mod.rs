@@ -119,7 +119,7 @@ fn compare<T>(
     settings: &Settings,
     kv: KvDtype,
     layouts: &[(usize, usize, usize)],
-    write: impl FnOnce(&Path) -> distkv_model::error::Result<T>,
+    write: impl FnOnce(&Path) -> distkv_error::model::Result<T>,
 ) -> Result<f64, String> {
     let folder = tempfile::tempdir().map_err(text)?;
     write(folder.path()).map_err(text)?;

@@ -6,9 +6,9 @@ use anyhow::{Context, anyhow};
 use clap::error::{Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use distkv_hub::{self as hub, HubModel};
 use distkv_model::config::Family;
 use distkv_model::hf::{GenerationDefaults, Overrides};
-use distkv_model::hub::{self, HubModel};
 use distkv_model::load::{self, Conversion, ModelFiles};
 use distkv_model::sampler::SamplingParams;
 

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use distkv_engine::engine::speculation::{MAX_PROPOSED, SpeculationConfig};
+use distkv_hub::HubModel;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::config::Family;
-use distkv_model::hub::HubModel;
 use distkv_model::load::ModelFiles;
 use distkv_support::Bytes;
 use distkv_support::log::status_line;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use distkv_model::hub;
+use distkv_hub as hub;
 use distkv_model::load::ModelFiles;
 use distkv_model::vision::{self, ImageLayout, ImageOptions, Vision};
 use serde_json::{Map, Value};

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::{DeviceError, StepImages, StepKind};
+use distkv_error::model::{ModelError, Result as ModelResult};
 use distkv_kv::name::Salt;
-use distkv_model::error::{ModelError, Result as ModelResult};
 use distkv_model::vision::{DECODING_BYTES, Encoder, ImageFile, Pixels, PromptImage, Vision, decoding_threads};
 use distkv_schedule::batch::Batch;
 use distkv_schedule::interface::Event;

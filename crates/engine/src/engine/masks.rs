@@ -12,11 +12,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use distkv_error::Problem;
-use distkv_model::structured_output::{Constraint, GrammarMatcher, TokenMask};
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::interface::Event;
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::{SeqId, Sequence};
+use distkv_text::structured_output::{Constraint, GrammarMatcher, TokenMask};
 
 use self::pool::{Job, Task};
 

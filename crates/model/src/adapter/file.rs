@@ -15,11 +15,11 @@ use super::base_copies::BaseCopies;
 use super::peft_config::Config;
 use super::{Adapter, Target, Targets, gguf, is_finite, near_miss, peft};
 use crate::config::{Mixer, ModelConfig};
-use crate::error::{ModelError, Result};
 use crate::families;
 use crate::load::ModelFiles;
 use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
+use distkv_error::model::{ModelError, Result};
 
 /// The configuration and the weights in a PEFT directory.
 pub const PEFT_FILES: [&str; 2] = ["adapter_config.json", "adapter_model.safetensors"];

@@ -6,11 +6,11 @@ use distkv_compute::device::tensor::RawTensor;
 
 use super::file::{AdapterReader, Pair, Pairs, unsupported_tensor};
 use super::{Adapter, Target};
-use crate::error::{ModelError, Result};
 use crate::families;
 use crate::gguf::names::Locator;
 use crate::gguf::{self, Gguf, Tensor};
 use crate::weights::Param;
+use distkv_error::model::{ModelError, Result};
 
 /// The keys below `adapter.` that are read, or do not affect inference.
 const KNOWN_KEYS: [&str; 4] = ["type", "lora.alpha", "lora.task_name", "lora.prompt_prefix"];

@@ -11,10 +11,10 @@ use super::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, Pair, Pairs, Selection
 use super::peft_config::Config;
 use super::{Adapter, Target, pickle};
 use crate::config::Family;
-use crate::error::{ModelError, Result};
 use crate::safetensors::deepseek_v4_module;
 use crate::safetensors::{ExpertTensors, language_model_name, locate, tensor_name};
 use crate::weights::{LayerParam as P, Param};
+use distkv_error::model::{ModelError, Result};
 
 /// How the names of the two halves of an update end. A state dict that PEFT has not saved itself has the adapter's name.
 const HALVES: [[&str; 2]; 3] = [

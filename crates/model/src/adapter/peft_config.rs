@@ -4,8 +4,9 @@ use distkv_error::Problem;
 use fancy_regex::Regex;
 use serde_json::Value;
 
-use crate::error::{ModelError, Result};
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
+use distkv_error::model::{ModelError, Result};
+use distkv_support::json::show;
 
 /// The newest release of PEFT whose fields are all known here.
 const KNOWN_RELEASE: (u32, u32) = (0, 22);

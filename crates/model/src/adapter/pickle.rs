@@ -9,7 +9,7 @@ use pytorch_reader::{DType, PytorchReader};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 
-use crate::error::{ModelError, Result};
+use distkv_error::model::{ModelError, Result};
 
 /// The same tensors as a safetensors file. A pickle's tensors may be views that are far larger than the file, so
 /// `max_bytes` limits their sum.

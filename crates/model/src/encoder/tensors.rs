@@ -9,12 +9,12 @@ use distkv_compute::device::{self, DeviceError, EncoderKernels};
 
 use super::config::EncoderConfig;
 use super::weights::{Inventory, Source, Spec};
-use crate::error::{ModelError, Result};
 use crate::mapping::Mapping;
 use crate::owned::OwnedTensor;
 use crate::params::Extent;
 use crate::safetensors::{check, read_header, weight_files};
 use crate::weights::{Param, WeightSource};
+use distkv_error::model::{ModelError, Result};
 
 /// Empty for a model that was opened without its weights.
 #[derive(Default)]

@@ -6,9 +6,9 @@ use distkv_compute::device::{AttentionShape, IndexShape, MAX_COMPRESSED_DIM, Poo
 use super::rope::Rotary;
 use super::*;
 use crate::config::{Compressed, History, Mixture};
-use crate::fields::show;
 use crate::hf;
 use crate::rope::resolve;
+use distkv_support::json::show;
 
 /// The entries of `layer_types`, and the values of `compress_ratios` that stand for them.
 const KINDS: [(&str, u64); 3] =
@@ -159,7 +159,9 @@ fn histories(reader: &Reader<'_>, rotated: usize, head_dim: usize) -> Result<Vec
     let rate = |kind: usize, flat: &str| {
         let nested =
             fields.object("compress_rates")?.map_or(Ok(None), |rates| rates.count(KINDS[kind].0, MAX_RATIO))?;
-        Ok::<_, crate::error::ModelError>(fields.count(flat, MAX_RATIO)?.or(nested).unwrap_or(KINDS[kind].1 as usize))
+        Ok::<_, distkv_error::model::ModelError>(
+            fields.count(flat, MAX_RATIO)?.or(nested).unwrap_or(KINDS[kind].1 as usize),
+        )
     };
     let index = IndexShape {
         heads: reader.count("index_n_heads", IndexShape::MAX_HEADS)?,

@@ -6,7 +6,8 @@ use distkv_compute::device::experts::Gating;
 use super::gemma3::{GEMMA3, gemma};
 use super::*;
 use crate::config::{Bidirectional, Extras, Mixture, TokenInputs};
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
+use distkv_support::json::show;
 
 pub(super) const GEMMA4: Description = Description {
     family: Family::Gemma4,

@@ -4,7 +4,7 @@ use distkv_compute::device::QueryScaling;
 
 use super::*;
 use crate::config::{FeedForwardKind, Mixture};
-use crate::fields::show;
+use distkv_support::json::show;
 
 pub(super) const LLAMA4: Description = Description {
     family: Family::Llama4,

@@ -3,7 +3,7 @@
 use distkv_compute::device::{DeltaShape, UpdateRule};
 
 use super::*;
-use crate::fields::show;
+use distkv_support::json::show;
 
 /// The parts of the input projection.
 pub(crate) const MAMBA_INPUTS: &[P] = &[P::DeltaZ, P::MambaX, P::MambaB, P::MambaC, P::DeltaA];

@@ -36,13 +36,13 @@ use distkv_compute::device::experts::Scoring;
 use serde_json::{Value, json};
 
 use crate::config::{AttentionKind, Family, Mixer, ModelConfig};
-use crate::error::Result;
 use crate::fields::GgufKey;
 use crate::gguf::names::Naming as GgufNaming;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{ExpertTensors, HeadNaming, Naming};
 use crate::weights::LayerParam as P;
+use distkv_error::model::Result;
 use llama::{BASE, LLAMA};
 pub(crate) use mamba::MAMBA_INPUTS;
 pub(crate) use qwen3_5::tiles_value_heads;

@@ -6,8 +6,8 @@ use serde_json::json;
 use super::reader::Reader;
 use super::{MAX_DIM, MAX_LAYERS};
 use crate::config::Mixture;
-use crate::error::Result;
 use crate::fields::GgufKey;
+use distkv_error::model::Result;
 
 /// Sanity limit on the number of experts per layer.
 const MAX_EXPERTS: usize = 4096;

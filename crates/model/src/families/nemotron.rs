@@ -8,7 +8,7 @@ use super::mamba::{FUSED_INPUTS, MambaFields};
 use super::rope::Rotary;
 use super::*;
 use crate::config::{FeedForwardKind, Mixture, Ungated};
-use crate::fields::show;
+use distkv_support::json::show;
 
 pub(super) const NEMOTRON_H: Description = Description {
     family: Family::NemotronH,

@@ -5,9 +5,10 @@ use serde_json::Value;
 
 use super::{Description, MAX_LAYERS, ParsedConfig};
 use crate::config::{Mixing, Streams};
-use crate::error::Result;
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
 use crate::gguf::Gguf;
+use distkv_error::model::Result;
+use distkv_support::json::show;
 
 /// Reads fields by their names in `config.json`, whichever format the model has.
 pub(crate) struct Reader<'a> {

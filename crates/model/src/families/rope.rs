@@ -3,10 +3,11 @@
 use distkv_compute::device::{QueryScaling, Rope};
 
 use super::{MAX_DIM, Reader};
-use crate::error::Result;
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
 use crate::rope::{self, RopeScaling};
 use crate::{gguf, hf};
+use distkv_error::model::Result;
+use distkv_support::json::show;
 
 /// The RoPE of the full-attention layers.
 pub struct Rotary {

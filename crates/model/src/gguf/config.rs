@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use super::metadata::{Metadata, show};
 use super::parse::Gguf;
 use crate::config::ModelConfig;
-use crate::error::{ModelError, Result};
 use crate::families::{ALL, ParsedConfig, Reader};
-use crate::fields::{self, Fields};
+use crate::fields::Fields;
 use crate::hf::GenerationDefaults;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
+use distkv_error::model::{ModelError, Result};
 
 /// The configuration derived from the metadata and from which tensors are present.
 #[derive(Clone, Debug, PartialEq)]
@@ -96,7 +96,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
         ("attention.sliding_window", !model.windows.is_empty(), no_windows),
     ] {
         if let Some(value) = fields.raw(name).filter(|_| reader.is_set(name) && !is_used) {
-            return Err(fields.error(name, format!("the value is {}, but {why}", fields::show(value))));
+            return Err(fields.error(name, format!("the value is {}, but {why}", distkv_support::json::show(value))));
         }
     }
     model.rope.interleaved |= reader.family.gguf_interleaves_rope;
@@ -119,7 +119,7 @@ fn is_embedding(fields: &Fields<'_>) -> Result<bool> {
         Some(1) => "mean pooling".into(),
         Some(2) => "CLS pooling".into(),
         Some(4) => "reranking".into(),
-        _ => fields::show(value),
+        _ => distkv_support::json::show(value),
     };
     Err(fields.error("pooling_type", format!("{kind} is not supported; an embedding model must pool the last token")))
 }

@@ -3,9 +3,9 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::parse::{Gguf, Value};
-use crate::error::{ModelError, Result};
 use crate::families::{Description, MAX_DIM, MAX_LAYERS, Reader};
-use crate::fields::{self, Fields, GgufKey};
+use crate::fields::{Fields, GgufKey};
+use distkv_error::model::{ModelError, Result};
 
 /// The keys that a file of any architecture may have, without the architecture's prefix.
 const COMMON_KEYS: &[GgufKey] = &[
@@ -140,7 +140,9 @@ impl Reader<'_> {
         let blocks = self.count("block_count", MAX_LAYERS)?;
         let array = value.as_array().filter(|array| array.len() == blocks);
         let flags = array.and_then(|array| array.iter().map(Json::as_bool).collect::<Option<Vec<bool>>>());
-        let error = || self.fields.error(name, format!("expected {blocks} booleans, found {}", fields::show(value)));
+        let error = || {
+            self.fields.error(name, format!("expected {blocks} booleans, found {}", distkv_support::json::show(value)))
+        };
         Ok(Some(flags.ok_or_else(error)?[..self.layers()?].to_vec()))
     }
 }
@@ -164,5 +166,5 @@ pub(crate) fn to_json(value: Value<'_>) -> Json {
 
 /// Formats a value for an error message.
 pub fn show(value: Value<'_>) -> String {
-    fields::show(&to_json(value))
+    distkv_support::json::show(&to_json(value))
 }

@@ -15,15 +15,18 @@ mod source;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+mod tokenizer;
+#[cfg(test)]
+mod tokenizer_tests;
 
 pub use config::{GgufConfig, read_config, read_sampling, supported};
 pub(crate) use config::{id as token_id, token_type};
 pub(crate) use metadata::to_json;
 pub use parse::{Array, Gguf, Tensor, Value, parse};
 pub use source::GgufWeights;
+pub use tokenizer::read_tokenizer;
 
-use crate::error::Result;
-use crate::tokenizer::Tokenizer;
+use distkv_error::model::Result;
 
 /// Validates a file's metadata, tensors and tokenizer, as opening it does. Never panics, whatever the input.
 pub fn check_file(file: &str, bytes: &[u8]) -> Result<GgufConfig> {
@@ -31,6 +34,6 @@ pub fn check_file(file: &str, bytes: &[u8]) -> Result<GgufConfig> {
     let config = read_config(&parsed)?;
     read_sampling(&parsed)?;
     source::check_all(&parsed, &config.model, config.params)?;
-    Tokenizer::from_gguf(&parsed)?;
+    read_tokenizer(&parsed)?;
     Ok(config)
 }

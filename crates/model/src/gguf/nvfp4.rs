@@ -4,9 +4,9 @@
 use distkv_compute::device::tensor::DType;
 use distkv_compute::e4m3;
 
-use crate::error::{ModelError, Result};
 use crate::gguf::parse::{Gguf, Tensor};
 use crate::weights::par_fill_rows;
+use distkv_error::model::{ModelError, Result};
 
 /// ggml type id.
 pub const KIND: u32 = 40;

@@ -86,7 +86,7 @@ fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
 }
 
 /// Opens a model with its prediction head if it `wants_head`, which it must then have.
-fn open(path: &Path, wants_head: bool) -> crate::error::Result<ModelFiles> {
+fn open(path: &Path, wants_head: bool) -> distkv_error::model::Result<ModelFiles> {
     let mut overrides = Overrides::default();
     overrides.wants_head = wants_head;
     load::open_with(path, &overrides).inspect(|files| assert_eq!(files.config.has_head(), wants_head))
@@ -445,7 +445,7 @@ impl Conversion {
         format!("{stem}.weight")
     }
 
-    fn open(&self) -> crate::error::Result<ModelFiles> {
+    fn open(&self) -> distkv_error::model::Result<ModelFiles> {
         let keys: Vec<_> = self.keys.iter().map(|(key, value)| (format!("{}.{key}", self.arch), value)).collect();
         let mut fields = vec![("general.architecture", Field::Str(self.arch))];
         fields.extend(keys.iter().map(|(key, value)| (key.as_str(), (*value).clone())));

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use distkv_compute::device::tensor::DType;
 
-use crate::error::{ModelError, Result};
 use crate::gguf::nvfp4;
+use distkv_error::model::{ModelError, Result};
 
 /// Maximum length of a field or tensor name, in bytes.
 const MAX_NAME: usize = 4096;

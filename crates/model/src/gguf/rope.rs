@@ -3,10 +3,10 @@
 use distkv_compute::device::QueryScaling;
 
 use super::parse::Gguf;
-use crate::error::{ModelError, Result};
 use crate::families::{MAX_DIM, Reader};
 use crate::fields::Fields;
 use crate::rope::{self, RopeScaling};
+use distkv_error::model::{ModelError, Result};
 
 /// The number of rotated elements of a head. Also checks that values have the size of keys.
 pub fn rotary_dims(fields: &Fields<'_>, head_dim: usize, may_be_partial: bool) -> Result<usize> {

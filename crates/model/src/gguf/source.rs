@@ -7,7 +7,6 @@ use std::sync::Arc;
 use distkv_compute::device::tensor::{DType, RawTensor};
 
 use crate::config::{Mixer, ModelConfig};
-use crate::error::{ModelError, Result};
 use crate::families;
 use crate::gguf::names::{Locator, metadata_key};
 use crate::gguf::nvfp4;
@@ -15,6 +14,7 @@ use crate::gguf::parse::{Gguf, Tensor};
 use crate::mapping::Mapping;
 use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param, RepackInput, WeightSource};
+use distkv_error::model::{ModelError, Result};
 
 /// A model's weights in one or more memory-mapped GGUF files.
 pub struct GgufWeights {

@@ -358,7 +358,7 @@ fn tokenizer_file(model: &'static str, has_bytes: bool) -> Vec<u8> {
 
 fn tokenize(bytes: &[u8], text: &str) -> Result<Option<(Vec<u32>, String)>> {
     let parsed = parse("test.gguf", bytes)?;
-    let Some(tokenizer) = Tokenizer::from_gguf(&parsed)? else { return Ok(None) };
+    let Some(tokenizer) = crate::gguf::read_tokenizer(&parsed)? else { return Ok(None) };
     let ids = tokenizer.encode(text, true)?;
     let text = tokenizer.decode(&ids, false)?;
     Ok(Some((ids, text)))

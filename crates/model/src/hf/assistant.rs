@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use crate::config::{Assistant, Family, ModelConfig};
-use crate::error::{ModelError, Result};
 use crate::families::{MAX_DIM, ParsedConfig};
 use crate::fields::Fields;
+use distkv_error::model::{ModelError, Result};
 
 const TYPES: [&str; 2] = ["gemma4_assistant", "gemma4_unified_assistant"];
 

@@ -9,10 +9,10 @@ use memmap2::{MmapMut, MmapOptions};
 use serde_json::Value;
 
 use crate::config::ModelConfig;
-use crate::error::{ModelError, Result};
 use crate::params::OptionalParams;
 use crate::safetensors::locate;
 use crate::weights::{Param, WeightSource};
+use distkv_error::model::{ModelError, Result};
 
 /// The fields in which quantization tools list the modules that they have left alone.
 const IGNORE_LISTS: [&str; 4] = ["ignore", "ignored_layers", "modules_to_not_convert", "exclude_modules"];

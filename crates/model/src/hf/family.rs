@@ -2,10 +2,11 @@
 
 use serde_json::Value;
 
-use crate::error::Result;
 use crate::families::encoders::ENCODERS;
 use crate::families::{ALL, Description};
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
+use distkv_error::model::Result;
+use distkv_support::json::show;
 
 /// `model_type` and class of multimodal models, whose language model is configured in `text_config`.
 const MULTIMODAL: &[(&str, &str)] = &[

@@ -10,10 +10,11 @@ pub(crate) mod rope;
 pub use family::supported;
 use serde_json::Value;
 
-use crate::error::{ModelError, Result};
 use crate::families::{Description, ParsedConfig, Reader};
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
 use crate::safetensors::Packing;
+use distkv_error::model::{ModelError, Result};
+use distkv_support::json::show;
 
 pub(crate) use assistant::{is_assistant, parse_assistant};
 pub(crate) use expected::ExpectedWeights;

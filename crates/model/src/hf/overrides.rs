@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use serde_json::{Map, Value};
 
-use crate::error::ModelError;
 use crate::load::Conversion;
+use distkv_error::model::ModelError;
 
 /// The fields that `--hf-overrides` sets, and what the model is served as.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -22,9 +22,10 @@
 
 use serde_json::Value;
 
-use crate::error::Result;
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
 use crate::safetensors::Packing;
+use distkv_error::model::Result;
+use distkv_support::json::show;
 
 /// Rows and columns per FP8 scale block.
 const BLOCK: u64 = 128;

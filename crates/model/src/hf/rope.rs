@@ -3,10 +3,11 @@
 use serde_json::Value;
 
 use crate::config::Family;
-use crate::error::Result;
 use crate::families::{MAX_DIM, Reader};
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
 use crate::rope::{self, RopeScaling};
+use distkv_error::model::Result;
+use distkv_support::json::show;
 
 pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
     let (Reader { fields, family, .. }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);

@@ -13,10 +13,10 @@ use serde_json::Value;
 use super::head::Combined;
 use super::{Expected, ModelFiles, NoWeights};
 use crate::config::{Family, ModelConfig};
-use crate::error::{ModelError, Result};
 use crate::hf;
 use crate::params::possible_params;
 use crate::weights::{LayerParam, Param, RepackInput, WeightSource};
+use distkv_error::model::{ModelError, Result};
 
 /// True if `dir` has the `config.json` of an assistant.
 pub fn is_assistant(dir: &Path) -> bool {

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use super::encoder::CLASSIFIER_CLASS;
 use super::score_head::HeadSource;
 use super::{Activation, EmbeddingConfig, ModelFiles, PairFormat, Pooling, PoolingMode, read_json};
-use crate::chat::Ending;
-use crate::error::{ModelError, Result};
 use crate::hf;
+use distkv_error::model::{ModelError, Result};
+use distkv_text::chat::Ending;
 
 /// The fields of a decoder's `config.json` that only concern it as a classifier.
 const HEAD_FIELDS: [&str; 9] = [

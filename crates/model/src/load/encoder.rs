@@ -10,12 +10,13 @@ use super::modules::Modules;
 use super::{EmbeddingConfig, ModelFiles, name, sentence_transformers};
 use crate::encoder::config::EncoderConfig;
 use crate::encoder::{EncoderModel, Pooling, PoolingMode, Tensors};
-use crate::error::{ModelError, Result};
 use crate::families::encoders::{ENCODERS, EncoderFamily, Sizes};
 use crate::families::{MAX_DIM, ParsedConfig, Reader};
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
 use crate::hf;
-use crate::tokenizer::Tokenizer;
+use distkv_error::model::{ModelError, Result};
+use distkv_support::json::show;
+use distkv_text::tokenizer::Tokenizer;
 
 const CONFIG: &str = "config.json";
 /// The classes whose checkpoints are used as embedding models. Their heads are ignored, as in sentence-transformers.

@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::ModelFiles;
 use crate::config::{Family, KvScales, ModelConfig};
-use crate::error::Result;
 use crate::params::OptionalParams;
 use crate::safetensors::check_head_files;
 use crate::weights::{Param, RepackInput, WeightSource};
+use distkv_error::model::Result;
 
 /// The fields of `config.json` that count the layers of a head.
 const FIELDS: [&str; 2] = ["num_nextn_predict_layers", "mtp_num_hidden_layers"];

@@ -9,17 +9,15 @@ mod pooler;
 mod score_head;
 mod sentence_transformers;
 
-use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use distkv_compute::device::tensor::RawTensor;
+use distkv_support::json::read_json;
 use serde_json::Value;
 
-use crate::chat::ChatTemplate;
 use crate::config::ModelConfig;
 use crate::encoder::EncoderModel;
-use crate::error::{ModelError, Result};
 use crate::families::ParsedConfig;
 use crate::gguf::{self, GgufWeights};
 use crate::hf::{self, GenerationDefaults, Overrides};
@@ -27,15 +25,17 @@ use crate::mapping::Mapping;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{SafetensorsWeights, has_lm_head};
-use crate::tokenizer::Tokenizer;
 use crate::vision::{PROCESSOR_FILES, Vision, has_tower, is_mmproj};
 use crate::weights::{Param, WeightSource};
+use distkv_error::model::{ModelError, Result};
+use distkv_text::chat::ChatTemplate;
+use distkv_text::tokenizer::Tokenizer;
 
 pub use crate::encoder::{Pooling, PoolingMode};
 pub use assistant::is_assistant;
 pub use conversion::{Conversion, Convert, PoolerConfig, Task};
 pub use encoder::Classifier;
-pub(crate) use modules::is_dense_folder;
+pub use modules::is_dense_folder;
 pub use pooler::{Activation, PairFormat, Pooler};
 pub use score_head::ScoreHead;
 pub use sentence_transformers::EmbeddingConfig;
@@ -56,9 +56,7 @@ pub const METADATA_FILES: [&str; 13] = [
     PROCESSOR_FILES[0],
     PROCESSOR_FILES[1],
 ];
-/// The first of these that exists is the tokenizer.
-pub const TOKENIZER_FILES: [&str; 2] = ["tokenizer.json", "tiktoken.model"];
-pub(crate) const NO_GGUF_ASSISTANT: &str =
+pub const NO_GGUF_ASSISTANT: &str =
     "an assistant must be a directory or a repository with safetensors files, even if its model is a GGUF file";
 
 /// An opened model.
@@ -355,7 +353,7 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
         head::add(&mut config.model, &mut tensors, open)?;
     }
     let weights = if weights { tensors.clone() } else { Arc::new(NoWeights) };
-    let tokenizer = Tokenizer::from_gguf(&parsed)?;
+    let tokenizer = crate::gguf::read_tokenizer(&parsed)?;
     let template = parsed.get("tokenizer.chat_template").and_then(|v| v.as_str());
     let chat = match (template, &tokenizer) {
         (Some(template), Some(tokenizer)) => Some(ChatTemplate::with_tokenizer(mapping.name(), template, tokenizer)?),
@@ -385,47 +383,6 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
     };
     overrides.conversion.apply(&mut files, &Value::Null, None)?;
     Ok(files)
-}
-
-/// Reads a JSON file. Returns `None` if it does not exist.
-pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
-    match distkv_support::text_file::read(path) {
-        Ok(text) => serde_json::from_slice(&quote_infinity(text.as_bytes()))
-            .map(Some)
-            .map_err(|e| ModelError::path(path, format!("the file is not valid JSON: {e}"))),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(ModelError::io(path, e)),
-    }
-}
-
-/// Quotes the `Infinity` and `NaN` that Python writes but JSON forbids, so that they cause an error only in fields that
-/// are actually read.
-fn quote_infinity(json: &[u8]) -> Cow<'_, [u8]> {
-    const WORDS: [&[u8]; 3] = [b"-Infinity", b"Infinity", b"NaN"];
-    if !WORDS.iter().any(|word| json.windows(word.len()).any(|at| at == *word)) {
-        return Cow::Borrowed(json);
-    }
-    let (mut out, mut rest, mut in_string) = (Vec::with_capacity(json.len() + 16), json, false);
-    while let Some(&byte) = rest.first() {
-        let word = WORDS.into_iter().find(|word| !in_string && rest.starts_with(word));
-        let taken = match (word, byte) {
-            (Some(word), _) => {
-                out.extend([b"\"", word, b"\""].concat());
-                word.len()
-            }
-            (None, b'\\') if in_string && rest.len() > 1 => {
-                out.extend(&rest[..2]);
-                2
-            }
-            (None, _) => {
-                in_string ^= byte == b'"';
-                out.push(byte);
-                1
-            }
-        };
-        rest = &rest[taken..];
-    }
-    Cow::Owned(out)
 }
 
 /// One file of a split GGUF: `NAME-00002-of-00003.gguf`.

@@ -10,9 +10,10 @@ use super::read_json;
 use super::sentence_transformers::{reject_others, require};
 use crate::encoder::config::{Function, Linear, Stage};
 use crate::encoder::{Pooling, PoolingMode};
-use crate::error::{ModelError, Result};
 use crate::families::MAX_DIM;
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
+use distkv_error::model::{ModelError, Result};
+use distkv_support::json::show;
 
 pub(super) const MODULES: &str = "modules.json";
 pub(super) const POOLING: &str = "1_Pooling/config.json";
@@ -75,7 +76,7 @@ impl Modules {
 }
 
 /// True for the name that sentence-transformers gives to the folder of a `Dense` module, such as `2_Dense`.
-pub(crate) fn is_dense_folder(name: &str) -> bool {
+pub fn is_dense_folder(name: &str) -> bool {
     name.strip_suffix("_Dense").is_some_and(|index| index.parse::<u8>().is_ok())
 }
 

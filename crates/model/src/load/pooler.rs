@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::Classifier;
-use crate::chat::Ending;
-use crate::error::{ModelError, Result};
+use distkv_error::model::{ModelError, Result};
+use distkv_text::chat::Ending;
 
 /// The default is right for a model that generates text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]

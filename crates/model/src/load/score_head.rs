@@ -9,11 +9,11 @@ use safetensors::{Dtype, SafeTensors};
 use serde_json::Value;
 
 use super::{Classifier, ModelFiles, encoder};
-use crate::error::{ModelError, Result};
 use crate::fields::Fields;
 use crate::mapping::Mapping;
 use crate::safetensors::weight_files;
 use crate::weights::Param;
+use distkv_error::model::{ModelError, Result};
 
 const TOKENS: &str = "classifier_from_token";
 const MAX_LABELS: usize = 1 << 12;

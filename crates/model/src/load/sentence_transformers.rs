@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 
 use super::modules::{MODULES, Modules, POOLING};
 use super::{Classifier, Pooling, PoolingMode, read_json};
-use crate::chat::{Chat, Ending};
-use crate::error::{ModelError, Result};
-use crate::fields::{Fields, show};
-use crate::tokenizer::Tokenizer;
+use crate::fields::Fields;
+use distkv_error::model::{ModelError, Result};
+use distkv_support::json::show;
+use distkv_text::chat::{Chat, Ending};
+use distkv_text::tokenizer::Tokenizer;
 
 const TRANSFORMER: &str = "sentence_bert_config.json";
 const MODEL: &str = "config_sentence_transformers.json";

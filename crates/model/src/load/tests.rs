@@ -137,14 +137,6 @@ fn a_gguf_is_opened_with_its_weights() {
 }
 
 #[test]
-fn infinity_and_nan_are_quoted() {
-    let read = |json: &str| serde_json::from_slice::<Value>(&quote_infinity(json.as_bytes())).unwrap();
-    let json = r#"{"a": [0.0, Infinity], "b": -Infinity, "c": "NaN \" Infinity", "d": NaN}"#;
-    let expected = json!({"a": [0.0, "Infinity"], "b": "-Infinity", "c": "NaN \" Infinity", "d": "NaN"});
-    assert_eq!(read(json), expected);
-}
-
-#[test]
 fn a_snapshot_has_the_name_of_its_repository() {
     let path = Path::new("/hub/models--Qwen--Qwen3-0.6B/snapshots/c1899de289a04d12100db370d81485cdf75e47ca");
     assert_eq!(name(path), "Qwen/Qwen3-0.6B");

@@ -43,7 +43,7 @@ const PARTS: [(&str, &str); 19] = [
 /// True if the model in `dir` takes its weights from [`INDEX`]. Mistral's older models have such files too, with other names
 /// and another order of rows.
 pub(super) fn is_used(dir: &Path) -> bool {
-    let config = crate::load::read_json(&dir.join("config.json")).ok().flatten();
+    let config = distkv_support::json::read_json(&dir.join("config.json")).ok().flatten();
     config.is_some_and(|config: Value| {
         config["transformers_weights"] == INDEX
             || config["model_type"].as_str().is_some_and(|name| name.starts_with("mistral_large4"))

@@ -8,8 +8,8 @@ use safetensors::Dtype;
 
 use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::config::ModelConfig;
-use crate::error::Result;
 use crate::params::Location;
+use distkv_error::model::Result;
 
 /// The name that [`locate`](super::locate) gives to a tensor, from the published one or the one that transformers saves.
 /// `None` if only a vision tower needs the tensor.

@@ -16,9 +16,9 @@ use distkv_compute::{e2m1, e4m3};
 use safetensors::Dtype;
 
 use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors};
-use crate::error::{ModelError, Result};
 use crate::params::Location;
 use crate::weights::par_fill_rows;
+use distkv_error::model::{ModelError, Result};
 
 /// Elements per block in the device layout.
 const BLOCK: usize = 32;

@@ -12,8 +12,8 @@ use safetensors::Dtype;
 use super::names::{ExpertTensors, Naming};
 use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::config::ModelConfig;
-use crate::error::Result;
 use crate::weights::{LayerParam, Param, par_fill_rows};
+use distkv_error::model::Result;
 
 const BLOCK: usize = 32;
 /// The rows that are transposed together, so that whole cache lines are read.

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use super::{TensorInfo, read_header};
 use crate::config::ModelConfig;
-use crate::error::Result;
 use crate::families;
 use crate::mapping::Mapping;
 use crate::params::HEAD_PARAMS;
 use crate::weights::LayerParam;
+use distkv_error::model::Result;
 
 /// Some checkpoints have their head in one of these files, which no index lists.
-pub(crate) const HEAD_FILES: [&str; 2] = ["mtp.safetensors", "model_mtp.safetensors"];
+pub const HEAD_FILES: [&str; 2] = ["mtp.safetensors", "model_mtp.safetensors"];
 
 /// How a family names the tensors of its head.
 #[derive(Clone, Copy, Debug)]

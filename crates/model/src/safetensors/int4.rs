@@ -19,9 +19,9 @@ use rayon::prelude::*;
 use safetensors::Dtype;
 
 use super::repack::{Inputs, Repack, RepackPlan, TensorData, TensorRef, Tensors};
-use crate::error::{ModelError, Result};
 use crate::params::Location;
 use crate::weights::par_fill_rows;
+use distkv_error::model::{ModelError, Result};
 
 /// Packing format of a checkpoint's INT4 weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use half::f16;
 use safetensors::Dtype;
 
 use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors};
-use crate::error::{ModelError, Result};
 use crate::params::Location;
 use crate::weights::par_fill_rows;
+use distkv_error::model::{ModelError, Result};
 
 /// Elements per Q8_0 block.
 const BLOCK: usize = 32;

@@ -21,17 +21,18 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use safetensors::{Dtype, SafeTensors};
 
 use crate::config::{Family, KvScales, ModelConfig};
-use crate::error::{ModelError, Result};
 use crate::mapping::Mapping;
 use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{Param, RepackInput, WeightSource};
+use distkv_error::model::{ModelError, Result};
 use repack::{Inputs, Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
 
 pub(crate) use deepseek_v4::published_module as deepseek_v4_module;
 pub use fused_experts::fused_tensor;
+pub use head::HEAD_FILES;
 pub use head::HeadNaming;
-pub(crate) use head::{HEAD_FILES, check_head_files};
+pub(crate) use head::check_head_files;
 pub use int4::Packing;
 pub(crate) use names::language_model_name;
 pub use names::{ExpertTensors, Naming, locate, tensor_name};

@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use super::names::NGRAM_TABLE;
 use super::{File, TensorInfo};
 use crate::config::ModelConfig;
-use crate::error::{ModelError, Result};
 use crate::weights::{LayerParam, Param};
+use distkv_error::model::{ModelError, Result};
 
 /// The name that the FP8 scale of `param` is derived from. All shards of a table have one scale.
 pub(super) fn scaled_name(param: Param, name: &str) -> Cow<'_, str> {

@@ -11,9 +11,9 @@ use super::names::ExpertTensors;
 use super::{File, RepackSource, TensorInfo};
 use super::{deepseek_v4, fp4, fused_experts, int4, int8};
 use crate::config::ModelConfig;
-use crate::error::{ModelError, Result};
 use crate::params::{Extent, Location, OptionalParams};
 use crate::weights::{LayerParam, Param};
+use distkv_error::model::{ModelError, Result};
 
 /// The dtypes that [`TensorData::float`] reads.
 pub(super) const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];

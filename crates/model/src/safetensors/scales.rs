@@ -14,7 +14,7 @@ use safetensors::Dtype;
 
 use super::{File, TensorInfo};
 use crate::config::KvScales;
-use crate::error::{ModelError, Result};
+use distkv_error::model::{ModelError, Result};
 
 /// Rows and columns per scale block.
 const BLOCK: usize = 128;

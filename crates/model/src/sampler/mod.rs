@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 
-use crate::structured_output::Constraint;
+use distkv_text::structured_output::Constraint;
 use penalties::Penalties;
 
 /// Maximum number of top logprobs that a request may ask for.

@@ -8,11 +8,11 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use serde_json::Value;
 
 use super::Generator;
-use crate::error::Result;
 use crate::hf;
 use crate::load::ModelFiles;
 use crate::safetensors::locate;
 use crate::weights::{LayerParam, Param, WeightSource, par_fill_rows};
+use distkv_error::model::Result;
 
 const DTYPE: DType = DType::Bf16;
 

@@ -40,17 +40,17 @@ use half::bf16;
 use safetensors::Dtype;
 use serde_json::{Map, Value, json};
 
-use crate::error::{ModelError, Result};
 use crate::params::Location;
 use crate::safetensors::{fused_tensor, locate};
 use crate::splitmix::splitmix64;
 use crate::weights::{LayerParam, Param};
 use crate::{hf, load, vision};
+use distkv_error::model::{ModelError, Result};
 
 pub use fp8::Scaling;
 pub use memory::synth_in_memory;
 pub use shapes::{SHAPES, shape};
-pub use text::{TOKENIZER_FILES, TOY_SPECIALS, write_tokenizer};
+pub use text::write_tokenizer;
 
 /// Maximum tensor bytes per shard.
 const SHARD_BYTES: u64 = 4_000_000_000;

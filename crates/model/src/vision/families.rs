@@ -12,7 +12,7 @@ use super::config::{Merge, PositionTable, Projector, Stage, TowerConfig};
 use super::load::Reader;
 use super::processor::{Filter, Geometry, Processor, Size, Sizing};
 use super::tensors::Layout;
-use crate::error::Result;
+use distkv_error::model::Result;
 
 pub(crate) struct Description {
     /// Each `model_type` of `config.json`.

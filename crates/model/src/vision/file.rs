@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::processor::{Size, WHITE};
 use super::{ImageOptions, metadata};
-use crate::error::{ModelError, Result};
+use distkv_error::model::{ModelError, Result};
 
 pub const MAX_FILE_BYTES: usize = 32 << 20;
 /// 134 megapixels.

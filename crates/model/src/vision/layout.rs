@@ -8,9 +8,9 @@ use super::families::{self, Description};
 use super::processor::{Processor, Sizing};
 use super::{Geometry, ImageFile, ImageOptions, MAX_PIXELS, PromptImage};
 use crate::config::Bidirectional;
-use crate::error::{ModelError, Result};
 use crate::fingerprint::Feed;
 use crate::load::ModelFiles;
+use distkv_error::model::{ModelError, Result};
 
 /// Some GGUF files of Gemma 3 lack the placeholder, which has no embedding. This token then stands in.
 const PADDING: &str = "<pad>";

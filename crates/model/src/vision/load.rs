@@ -12,10 +12,12 @@ use super::processor::{Filter, Processor, Sizing, WHITE};
 use super::tensors::{Tensors, stored_tensors};
 use super::{ImageLayout, MAX_PIXELS, Vision, mmproj};
 use crate::config::ModelConfig;
-use crate::error::{ModelError, Result};
-use crate::fields::{Fields, show};
+use crate::fields::Fields;
 use crate::fingerprint::Feed;
-use crate::load::{ModelFiles, read_json};
+use crate::load::ModelFiles;
+use distkv_error::model::{ModelError, Result};
+use distkv_support::json::read_json;
+use distkv_support::json::show;
 
 /// The files of a Hugging Face directory that configure its image processor. The second takes precedence.
 pub const PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_config.json"];

@@ -8,10 +8,10 @@ use super::families::ALL;
 use super::load::{Described, Reader};
 use super::tensors::Tensors;
 use crate::config::ModelConfig;
-use crate::error::{ModelError, Result};
 use crate::fields::{Fields, GgufKey};
 use crate::gguf::{self, Gguf, to_json};
 use crate::mapping::Mapping;
+use distkv_error::model::{ModelError, Result};
 
 const PREFIX: &str = "clip.vision.";
 

@@ -27,7 +27,7 @@ use distkv_kv::name::ImageSpan;
 use distkv_kv::step::StepImages;
 use serde_json::{Map, Value};
 
-use crate::error::Result;
+use distkv_error::model::Result;
 
 pub use config::TowerConfig;
 pub use file::{DECODING_BYTES, ImageFile, MAX_FILE_BYTES, MAX_PIXELS, decoding_threads};

@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 
 use super::MAX_PIXELS;
 use super::processor::{Filter, Processor, Sizing};
-use crate::error::{ModelError, Result};
 use crate::fields::Fields;
+use distkv_error::model::{ModelError, Result};
 
 const PROCESSOR_KWARGS: &str = "mm_processor_kwargs";
 const MEDIA_KWARGS: &str = "media_io_kwargs";

@@ -5,7 +5,7 @@ use fast_image_resize::{FilterType, PixelType, ResizeAlg, ResizeOptions, Resizer
 use image::RgbaImage;
 
 use super::processor::{Filter, Geometry, Size};
-use crate::error::{ModelError, Result};
+use distkv_error::model::{ModelError, Result};
 
 /// Bytes per pixel: red, green, blue, and one that is ignored.
 const PIXEL: usize = 4;

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::ModelError;
 use crate::fingerprint::Feed;
+use distkv_error::model::ModelError;
 
 /// The longer side of an image may be this many times its shorter side, with [`Sizing::Area`].
 const MAX_ASPECT_RATIO: usize = 200;

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::{ImageFile, ImageLayout, PromptImage};
-use crate::chat::{Chat, ChatTemplate, Prompt};
-use crate::error::{ModelError, Result};
-use crate::tokenizer::{MARK, Purpose, Tokenizer};
+use distkv_error::model::{ModelError, Result};
+use distkv_text::chat::{Chat, ChatTemplate, Prompt};
+use distkv_text::tokenizer::{MARK, Purpose, Tokenizer};
 
 /// Encloses the index of an image. A Unicode noncharacter, reserved for internal use.
 const DELIMITER: char = '\u{fdd2}';

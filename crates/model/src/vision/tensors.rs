@@ -10,13 +10,13 @@ use safetensors::{Dtype, SafeTensors};
 
 use super::config::{LIMITS, Shape, TowerConfig};
 use super::families::Description;
-use crate::error::{ModelError, Result};
 use crate::fingerprint::{Feed, crcs, digest};
 use crate::gguf::Gguf;
 use crate::mapping::Mapping;
 use crate::owned::{CowTensor, OwnedTensor};
 use crate::params::Extent;
 use crate::safetensors::weight_files;
+use distkv_error::model::{ModelError, Result};
 
 /// How a file stores a weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use distkv_compute::device::cpu::CpuOptions;
 use distkv_model::encoder::{Pooling, PoolingMode};
 use distkv_model::hf::Overrides;
 use distkv_model::load::{self, ModelFiles};
-use distkv_model::tokenizer::Tokenizer;
+use distkv_text::tokenizer::Tokenizer;
 use serde_json::{Value, json};
 
 use crate::golden::{Case, LIMITS, on_cpu, seeded};

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use distkv_compute::device::EncoderKernels;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions};
+use distkv_hub::{self as hub, HubModel};
 use distkv_model::encoder::{Encoder, Input, Limits};
-use distkv_model::hub::{self, HubModel};
 use distkv_model::load::{self, ModelFiles};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
@@ -82,7 +82,7 @@ impl Case {
     }
 
     /// The files stay mapped after their folder is removed.
-    pub fn open(&self) -> distkv_model::error::Result<ModelFiles> {
+    pub fn open(&self) -> distkv_error::model::Result<ModelFiles> {
         load::open(self.write().path())
     }
 

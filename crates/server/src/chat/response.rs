@@ -12,13 +12,13 @@ use crate::envelope::Envelope;
 use crate::formatter::{ChoiceOutput, Collected, Events, ResponseFormatter, Usage};
 use crate::generation::{Finish, OutputToken};
 use crate::model::Model;
-use crate::parsed::ParsedOutput;
-use crate::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use crate::reply::{Array, Sink};
 use crate::request::{Options, logprob_json, top_logprobs};
 use crate::text::TextModel;
 use crate::token_details::{Both, Generated, Nulls, Optional, TokenDetails};
 use crate::token_names::TokenNames;
+use distkv_text::parser::ParsedOutput;
+use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
 /// The fields that vLLM's replies have even if they are null.

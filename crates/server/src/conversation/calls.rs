@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
-use distkv_model::chat::python_json;
+use distkv_text::chat::python_json;
 use serde_json::{Value, json};
 
-use crate::parser::{ToolCallFormat, kimi_id};
+use distkv_text::parser::{ToolCallFormat, kimi_id};
 
 /// How a template wants an assistant message with tool calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

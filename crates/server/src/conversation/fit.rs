@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 
-use distkv_model::chat::{Chat, Ending, python_json};
+use distkv_text::chat::{Chat, Ending, python_json};
 use serde_json::{Value, json};
 
 use super::calls::{describe_tools, use_kimi_ids};
 use super::message::REASONING_FIELDS;
 use super::probe::{Probe, Reasoning, SHORT_ID_LEN};
-use crate::parser::ToolCallFormat;
+use distkv_text::parser::ToolCallFormat;
 
 /// The content of a message that is there only because roles must alternate.
 const FILLER: &str = "...";

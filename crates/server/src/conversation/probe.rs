@@ -5,7 +5,7 @@
 
 use std::cell::OnceCell;
 
-use distkv_model::chat::Chat;
+use distkv_text::chat::Chat;
 use serde_json::{Value, json};
 
 use super::calls::CallStyle;

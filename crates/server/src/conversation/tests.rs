@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
-use distkv_model::chat::ChatTemplate;
-use distkv_model::structured_output::GrammarCompiler;
 use distkv_model::synth::write_tokenizer;
-use distkv_model::tokenizer::Tokenizer;
+use distkv_text::chat::ChatTemplate;
+use distkv_text::structured_output::GrammarCompiler;
+use distkv_text::tokenizer::Tokenizer;
 use serde_json::json;
 
 use super::*;
@@ -260,7 +260,7 @@ fn kimi_gets_call_ids_that_name_the_tool() {
 
 #[test]
 fn deepseek_v4_gets_a_system_message_where_it_would_discard_a_developer_message() {
-    let template = distkv_model::chat::built_in_template("deepseek_v4").unwrap();
+    let template = distkv_text::chat::built_in_template("deepseek_v4").unwrap();
     let messages = [say("developer", "d"), say("user", "u")];
     for (effort, expected) in
         [("none", "<｜User｜>d<｜User｜>u<｜Assistant｜></think>"), ("low", "d<｜User｜>u<｜Assistant｜><think>")]

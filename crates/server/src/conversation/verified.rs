@@ -3,8 +3,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use distkv_error::model::{ModelError, Result as ModelResult};
 use distkv_kv::name::Salt;
-use distkv_model::error::{ModelError, Result as ModelResult};
 use distkv_model::vision::{DECODING_BYTES, ImageFile};
 use tokio::sync::Semaphore;
 

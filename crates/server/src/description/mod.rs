@@ -11,7 +11,7 @@ use std::sync::Arc;
 use distkv_kv::name::Salt;
 use distkv_model::load::{EmbeddingConfig, Pooler};
 use distkv_model::sampler::SamplingParams;
-use distkv_model::tokenizer::Purpose;
+use distkv_text::tokenizer::Purpose;
 use serde::{Deserialize, Serialize};
 
 use crate::policy::Policy;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use distkv_cluster::updates::state::Hash;
 use distkv_codec::{DecodeError, ensure};
 use distkv_engine::node::host;
-use distkv_model::chat::{ChatTemplate, TemplateData};
-use distkv_model::error::ModelError;
-use distkv_model::structured_output::GrammarCompiler;
-use distkv_model::tokenizer::{Tokenizer, TokenizerData};
+use distkv_error::model::ModelError;
 use distkv_model::vision::ImageLayout;
+use distkv_text::chat::{ChatTemplate, TemplateData};
+use distkv_text::structured_output::GrammarCompiler;
+use distkv_text::tokenizer::{Tokenizer, TokenizerData};
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{Description, Settings};
-use crate::parser::Parsers;
 use crate::text::ModelText;
+use distkv_text::parser::Parsers;
 
 /// The limit with or without compression. The largest tokenizers have a quarter of it.
 pub(crate) const MAX_PACKED_BYTES: usize = 128 << 20;

@@ -1,13 +1,13 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use distkv_model::chat::{Chat, ChatTemplate};
 use distkv_model::synth::write_tokenizer;
-use distkv_model::tokenizer::{Purpose, Tokenizer};
+use distkv_text::chat::{Chat, ChatTemplate};
+use distkv_text::tokenizer::{Purpose, Tokenizer};
 use serde_json::json;
 
 use super::*;
 use crate::description::{Packed, Settings};
-use crate::parser::Parsers;
+use distkv_text::parser::Parsers;
 
 fn parts(max_len: usize) -> DescriptionParts {
     let dir = tempfile::tempdir().unwrap();

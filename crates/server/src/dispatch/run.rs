@@ -8,7 +8,7 @@ use distkv_cluster::dispatch::message::{self, Offer, OfferId, Refusal};
 use distkv_cluster::residency;
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
 use distkv_model::adapter::Adapter;
-use distkv_model::structured_output::Bound;
+use distkv_text::structured_output::Bound;
 use tokio::sync::mpsc;
 
 use super::work::{Detail, Work, split};

@@ -7,8 +7,8 @@ use distkv_cluster::updates::state::{Hash, Mark};
 use distkv_codec::{Result, at_most, ensure};
 use distkv_engine::engine::{self, Flow, InputSpan, PromptTokens};
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
-use distkv_model::structured_output::MAX_GRAMMAR;
 use distkv_model::vision::ImageFile;
+use distkv_text::structured_output::MAX_GRAMMAR;
 use serde::{Deserialize, Serialize};
 
 use crate::conversation::images::MAX_IMAGES;

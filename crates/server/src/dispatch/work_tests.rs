@@ -3,7 +3,7 @@ use std::time::Duration;
 use distkv_cluster::control::residency_row::ModelId;
 use distkv_cluster::dispatch::message::{Offer, OfferId, Reply};
 use distkv_codec::to_vec;
-use distkv_model::structured_output::Constraint;
+use distkv_text::structured_output::Constraint;
 
 use super::*;
 

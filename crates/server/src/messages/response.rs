@@ -13,8 +13,8 @@ use crate::error::ApiError;
 use crate::formatter::{Collected, Events, ResponseFormatter, Usage, item_id};
 use crate::generation::{Finish, OutputToken};
 use crate::model::Model;
-use crate::parser::{OutputParser, ParserConfig, Part};
 use crate::reply::Sink;
+use distkv_text::parser::{OutputParser, ParserConfig, Part};
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "content_block_delta")]

@@ -3,10 +3,10 @@
 use std::sync::{Arc, OnceLock};
 
 use distkv_kv::name::Salt;
-use distkv_model::chat::Chat;
 use distkv_model::encoder::Input;
 use distkv_model::load::{EmbeddingConfig, PairFormat};
-use distkv_model::tokenizer::{Joined, Purpose, Tokenizer};
+use distkv_text::chat::Chat;
+use distkv_text::tokenizer::{Joined, Purpose, Tokenizer};
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value, json};
 

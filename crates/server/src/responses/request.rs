@@ -8,7 +8,7 @@ use crate::conversation::content::{self, Media};
 use crate::conversation::images::Attachments;
 use crate::error::ApiError;
 use crate::fields::{Fields, type_error};
-use crate::parser::Tool;
+use distkv_text::parser::Tool;
 
 const TRANSLATED: [&str; 9] = [
     "input",

@@ -17,8 +17,8 @@ use crate::fields::Fields;
 use crate::formatter::{Collected, Events, ResponseFormatter, Usage};
 use crate::generation::{Finish, OutputToken};
 use crate::model::Model;
-use crate::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use crate::reply::Sink;
+use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 
 /// The request fields that the response echoes.
 pub(super) struct Echo {

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use distkv_model::structured_output::MAX_GRAMMAR;
+use distkv_text::structured_output::MAX_GRAMMAR;
 use serde_json::{Map, Value, json};
 
 use crate::chat::FieldNames;
-use crate::constraint::quoted::TextGrammar;
 use crate::error::ApiError;
 use crate::fields::type_error;
-use crate::parser::Tool;
 use crate::tools::ToolExtensions;
+use distkv_text::lark::quoted::TextGrammar;
+use distkv_text::parser::Tool;
 
 /// The function that stands for a tool of type `tool_search`.
 pub(super) const SEARCH: &str = "tool_search";

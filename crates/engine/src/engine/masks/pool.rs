@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use distkv_error::Problem;
-use distkv_model::structured_output::{Bound, Constraint, GrammarMatcher, Interrupt, MAX_MASK_TIME};
+use distkv_text::structured_output::{Bound, Constraint, GrammarMatcher, Interrupt, MAX_MASK_TIME};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::GrammarState;

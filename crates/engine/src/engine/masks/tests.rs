@@ -7,13 +7,13 @@ use distkv_kv::name::Salt;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_kv::tiers::Tiers;
-use distkv_model::structured_output::{GrammarCompiler, GrammarSource};
 use distkv_model::synth::write_tokenizer;
-use distkv_model::tokenizer::Tokenizer;
 use distkv_schedule::batch::Batch;
 use distkv_schedule::interface::{SchedulerConfig, SharePrompts};
 use distkv_schedule::locate::{Locations, Locator, Query};
 use distkv_schedule::sequence::NewSequence;
+use distkv_text::structured_output::{GrammarCompiler, GrammarSource};
+use distkv_text::tokenizer::Tokenizer;
 
 use super::pool::Work;
 use super::*;

@@ -1,0 +1,96 @@
+//! The tool calls of DeepSeek-V3.2 and V4. Their tags contain a control token, which is left out here:
+//!
+//! ```text
+//! <function_calls>
+//! <invoke name="f">
+//! <parameter name="a" string="false">1</parameter>
+//! </invoke>
+//! </function_calls>
+//! ```
+//!
+//! V4 names the outer element `tool_calls`.
+
+use serde_json::{Map, Value};
+
+use super::rules::{self, Tags};
+use super::{Head, after, argument, element};
+use crate::lark::{literal, schema};
+use crate::parser::Tool;
+
+pub(in super::super) const TOKEN: &str = "｜DSML｜";
+pub(in super::super) const OPENING: &str = "<｜DSML｜function_calls>";
+pub(in super::super) const CLOSING: &str = "</｜DSML｜function_calls>";
+pub(in super::super) const V4_OPENING: &str = "<｜DSML｜tool_calls>";
+pub(in super::super) const V4_CLOSING: &str = "</｜DSML｜tool_calls>";
+
+/// Parses one `invoke` element.
+pub(in super::super) fn parse_call(text: &str, tools: &[Tool]) -> Head {
+    let parse = || {
+        let (name, mut rest) = element(text, "<｜DSML｜invoke name=\"", "\">")?;
+        let (tool, mut arguments) = (tools.iter().find(|tool| tool.name == name), Map::new());
+        loop {
+            match after(rest, "</｜DSML｜invoke>") {
+                Ok(_) if name.is_empty() => return Err(Head::Invalid),
+                Ok(after) => {
+                    return Ok(Head::Complete { call: (name.into(), arguments.into()), len: text.len() - after.len() });
+                }
+                Err(Head::Invalid) => {}
+                Err(incomplete) => return Err(incomplete),
+            }
+            let (parameter, after) = element(rest, "<｜DSML｜parameter name=\"", "</｜DSML｜parameter>")?;
+            let (key, parameter) = parameter.split_once('"').ok_or(Head::Invalid)?;
+            let (attributes, value) = parameter.split_once('>').ok_or(Head::Invalid)?;
+            let is_string = attributes.trim() == "string=\"true\"" && tool.is_none_or(|tool| allows_string(tool, key));
+            arguments.insert(key.into(), if is_string { Value::from(value) } else { argument(tool, key, value) });
+            rest = after;
+        }
+    };
+    parse().unwrap_or_else(|head| head)
+}
+
+fn allows_string(tool: &Tool, key: &str) -> bool {
+    let alternatives =
+        schema::alternatives(&tool.parameters, &rules::arguments_of(&tool.parameters)["properties"][key]);
+    alternatives.into_iter().any(|alternative| schema::allows_type(alternative, "string"))
+}
+
+/// The grammar of DSML, given the terminal of the token.
+pub(in super::super) struct Grammar(pub String);
+
+impl Grammar {
+    /// The fragment that matches `text`, which contains the token once.
+    pub fn tag(&self, text: &str) -> String {
+        let (before, after) = text.split_once(TOKEN).expect("a tag contains the token");
+        format!("{} {} {}", literal(before), self.0, literal(after))
+    }
+
+    /// A rule that matches any text and then `tag`.
+    pub fn until(&self, rule: &str, tag: &str) -> String {
+        let (before, after) = tag.split_once(TOKEN).expect("a tag contains the token");
+        let escaped = |text: &str| text.replace('/', "\\/").replace('\n', "\\n");
+        // A regex never matches a control token, so it need not be lazy.
+        match self.0.starts_with('<') {
+            true => format!("{rule}: /(?s:.*){}/ {} {}\n", escaped(before), self.0, literal(after)),
+            false => format!("{rule}[lazy]: /(?s:.*){}/\n", escaped(tag)),
+        }
+    }
+
+    /// The fragment of a call, and its rules, whose names begin with `rule`.
+    pub fn call(&self, tool: &Tool, rule: &str) -> (String, String) {
+        const END: &str = "</｜DSML｜parameter>\n";
+        let [open, kind, close] = [self.tag("<｜DSML｜parameter name=\""), literal("\" string=\""), literal("\">")];
+        let start = |name: &str| format!("{open} {name} {kind} (\"true\" | \"false\") {close}");
+        let any_value = &|rule: &str| self.until(rule, END);
+        let rules = match tool.strict {
+            true => {
+                rules::tagged(rule, tool, &Tags { start: &|key| start(&literal(key)), end: self.tag(END), any_value })
+            }
+            false => {
+                format!("{rule}: ({} {rule}-value)*\n{}", start("/[^\"<>\\n]+/"), any_value(&format!("{rule}-value")))
+            }
+        };
+        let head = self.tag(&format!("<｜DSML｜invoke name=\"{}\">\n", tool.name));
+        // The models write an empty line in a call without arguments.
+        (format!("{head} {rule} \"\\n\"? {}", self.tag("</｜DSML｜invoke>\n")), rules)
+    }
+}
