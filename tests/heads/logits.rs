@@ -14,7 +14,7 @@ use distkv_engine::node::{Instance, ModelParts};
 use distkv_kv::name::Salt;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::ModelFiles;
-use distkv_model::params::possible_params;
+use distkv_model::order::possible_params;
 use distkv_model::sampler::{self, SamplingParams};
 use distkv_model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
 use distkv_model::weights::{LayerParam, Param, WeightSource};

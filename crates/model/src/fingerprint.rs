@@ -12,7 +12,7 @@ use crate::config::{
     AttentionKind, Compressed, Extras, Family, FeedForwardKind, History, KvScales, Mixer, Mixing, Mixture, ModelConfig,
     Ngrams, Sparse, Streams, TokenInputs,
 };
-use crate::params::possible_params;
+use crate::order::possible_params;
 use crate::share::Share;
 use crate::stream::WeightStream;
 use crate::weights::{Param, WeightSource};

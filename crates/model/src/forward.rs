@@ -11,16 +11,18 @@ use distkv_kv::pool::KvPool;
 use self::head::Head;
 use super::buffers::{BufferPlan, Buffers};
 use super::config::ModelConfig;
-use super::layer::{Input, Layer, Stream, all_reduce};
+use super::layer::{Input, Layer, Residual, Stream, all_reduce};
 use super::loader::{LoadError, Loader, NormWeights};
-use super::mixer::MixerPass;
-use super::per_layer_inputs::PerLayerInputs;
 use super::share::{Collectives, GatheredLogits, StageRanks};
-use super::streams::{ReaderParams, StreamReader};
 use super::weights::Param;
+use crate::blocks::mixer::MixerPass;
+use crate::blocks::per_layer_inputs::PerLayerInputs;
+use crate::blocks::streams::{ReaderParams, StreamReader};
 use crate::hook::LayerHook;
 
 pub(super) use self::head::HeadBuffers;
+
+const STREAMS: &str = "a model with several residual streams has a buffer for a block's output";
 
 /// The weights of a model, or of a rank's share of it, on a device.
 pub(super) struct Weights<D: Device> {
@@ -189,8 +191,9 @@ impl<D: Device> Forward<'_, D> {
     /// Everything before the first layer's mixer. A later stage has already received its residual stream.
     pub fn embed(&mut self, rows: usize, state: &mut RowState<D>) {
         let Self { weights, device, images, scratch, collectives, .. } = self;
+        let has_streams = weights.layers[0].has_streams();
         if let Some(embedding) = weights.embedding.as_ref().filter(|_| weights.is_first_stage) {
-            let residual = scratch.block.as_mut().unwrap_or(&mut state.residual);
+            let residual = if has_streams { scratch.block.as_mut().expect(STREAMS) } else { &mut state.residual };
             match weights.tensor_rank {
                 None => device.embed(embedding, residual),
                 Some(_) => device.embed_part(embedding, weights.first_token, residual),
@@ -206,11 +209,16 @@ impl<D: Device> Forward<'_, D> {
                 let stream = &mut Stream { rows, residual, normed: &mut scratch.normed, ranks: None };
                 inputs.prepare(*device, stream, &mut scratch.layers, &mut state.layers);
             }
-            if let Some(embedded) = &scratch.block {
-                device.write_streams(embedded, rows, StreamWrite::Fill, &mut state.residual);
+            if has_streams {
+                device.write_streams(
+                    scratch.block.as_ref().expect(STREAMS),
+                    rows,
+                    StreamWrite::Fill,
+                    &mut state.residual,
+                );
             }
         }
-        if self.scratch.block.is_none() {
+        if !has_streams {
             self.enter_layer(&self.weights.layers[0], rows, &mut state.residual, &mut state.layers);
         }
     }
@@ -223,9 +231,9 @@ impl<D: Device> Forward<'_, D> {
         if let Some(ngrams) = &layer.ngrams {
             ngrams.run(*device, (pool, *local_groups), stream, &mut scratch.layers);
         }
-        match &layer.connections {
-            Some([connection, _]) => connection.read(*device, stream, &mut scratch.layers, kept),
-            None => layer.mixer_input().read(*device, stream),
+        match &layer.residual {
+            Residual::Streams([connection, _]) => connection.read(*device, stream, &mut scratch.layers, kept),
+            Residual::Single(_) => layer.mixer_input().read(*device, stream),
         }
     }
 
@@ -246,7 +254,7 @@ impl<D: Device> Forward<'_, D> {
         let layer = &self.weights.layers[index];
         hook.layer_begins(index);
         // Only now has the state of its n-grams arrived.
-        if layer.connections.is_some() {
+        if layer.has_streams() {
             self.enter_layer(layer, rows, &mut state.residual, &mut state.layers);
         }
         let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
@@ -261,12 +269,12 @@ impl<D: Device> Forward<'_, D> {
         let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
         let MixerPass { device, .. } = pass;
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
-        if scratch.block.is_none() {
+        if !layer.has_streams() {
             layer.output.add(device, state.layers.get([mixed])[0], stream, layer.feed_forward_input());
         }
         let buffers = [&mut scratch.layers, &mut state.layers];
-        if let Some(block) = &mut scratch.block {
-            layer.finish_on_streams(device, mixed, (stream, block), buffers);
+        if layer.has_streams() {
+            layer.finish_on_streams(device, mixed, (stream, scratch.block.as_mut().expect(STREAMS)), buffers);
         } else if let Some(level) = weights.image_level(index, images) {
             feed_forward(device, layer, stream, buffers, None);
             device.place_images(images, level, stream.residual);

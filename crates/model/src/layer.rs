@@ -3,29 +3,39 @@
 use distkv_compute::device::Device;
 
 use super::buffers::{Buffers, Slot};
-use super::feed_forward::FeedForward;
 use super::linear::Linear;
 use super::loader::{LoadError, Loader, NormWeights};
-use super::mixer::Mixer;
-use super::ngrams::NgramBlock;
-use super::per_layer_inputs::PerLayerInputBlock;
 use super::share::StageRanks;
-use super::streams::{Connection, ConnectionParams};
 use super::weights::{LayerParam as P, Param};
+use crate::blocks::feed_forward::FeedForward;
+use crate::blocks::mixer::Mixer;
+use crate::blocks::per_layer_inputs::PerLayerInputBlock;
+use crate::blocks::streams::ngrams::NgramBlock;
+use crate::blocks::streams::{Connection, ConnectionParams};
 
 pub(super) struct Layer<D: Device> {
-    pub mixer_norm: Option<NormWeights<D>>,
+    pub residual: Residual<D>,
     pub mixer: Mixer<D>,
     /// Projects the mixer's output to the residual stream.
     pub output: Projection<D>,
-    pub feed_forward_norm: Option<NormWeights<D>>,
     pub feed_forward: FeedForward<D>,
     pub per_layer_input: Option<PerLayerInputBlock<D>>,
     /// Multiplier of the layer's output.
     pub scale: Option<f32>,
-    /// With several residual streams, these take the place of the norms of the mixer and of the feed-forward block.
-    pub connections: Option<[Connection<D>; 2]>,
     pub ngrams: Option<NgramBlock<D>>,
+}
+
+/// How the mixer and the feed-forward block read the residual stream and write to it.
+pub(super) enum Residual<D: Device> {
+    /// Each reads it through its norm, if it has one, and adds its output.
+    Single([Option<NormWeights<D>>; 2]),
+    Streams([Connection<D>; 2]),
+}
+
+impl<D: Device> Residual<D> {
+    fn norm(&self, block: usize) -> Option<&NormWeights<D>> {
+        if let Self::Single(norms) = self { norms[block].as_ref() } else { None }
+    }
 }
 
 impl<D: Device> Layer<D> {
@@ -40,16 +50,17 @@ impl<D: Device> Layer<D> {
             Some(_) => Ok(None),
             None => loader.optional_norm(at(param)),
         };
+        let (mixer_norm, mixer) = (norm(loader, P::AttentionNorm)?, Mixer::load(loader, index, rope)?);
+        let output = Projection::load(loader, [output, P::OBias].map(at), Some(at(P::AttentionPostNorm)))?;
+        let norms = [mixer_norm, norm(loader, P::MlpNorm)?];
         Ok(Self {
-            mixer_norm: norm(loader, P::AttentionNorm)?,
-            mixer: Mixer::load(loader, index, rope)?,
-            output: Projection::load(loader, [output, P::OBias].map(at), Some(at(P::AttentionPostNorm)))?,
-            feed_forward_norm: norm(loader, P::MlpNorm)?,
+            residual: connections.map_or(Residual::Single(norms), Residual::Streams),
+            mixer,
+            output,
             feed_forward: FeedForward::load(loader, index)?,
             per_layer_input: PerLayerInputBlock::load(loader, index)?,
             scale: loader.has(at(P::Scale)).then(|| loader.scalar(at(P::Scale))).transpose()?,
             ngrams: NgramBlock::load(loader, index)?,
-            connections,
         })
     }
 
@@ -62,7 +73,7 @@ impl<D: Device> Layer<D> {
         (streams, output): (&mut Stream<'_, D>, &mut D::Buffer),
         [scratch, kept]: [&mut Buffers<D>; 2],
     ) {
-        let [of_mixer, of_mlp] = self.connections.as_ref().expect("the model has several streams");
+        let Residual::Streams([of_mixer, of_mlp]) = &self.residual else { unreachable!("the layer has one stream") };
         streams.run_block(device, output, |device, block| self.output.add(device, kept.get([mixed])[0], block, None));
         of_mixer.write(device, output, streams, kept);
         of_mlp.read(device, streams, scratch, kept);
@@ -70,13 +81,17 @@ impl<D: Device> Layer<D> {
         of_mlp.write(device, output, streams, kept);
     }
 
+    pub fn has_streams(&self) -> bool {
+        matches!(self.residual, Residual::Streams(_))
+    }
+
     pub fn mixer_input(&self) -> Input<'_, D> {
-        Input { norm: self.mixer_norm.as_ref(), may_fuse: self.mixer.accepts_fused_norm() }
+        Input { norm: self.residual.norm(0), may_fuse: self.mixer.accepts_fused_norm() }
     }
 
     /// `None` if the layer has no feed-forward block.
     pub fn feed_forward_input(&self) -> Option<Input<'_, D>> {
-        let input = Input { norm: self.feed_forward_norm.as_ref(), may_fuse: self.feed_forward.accepts_fused_norm() };
+        let input = Input { norm: self.residual.norm(1), may_fuse: self.feed_forward.accepts_fused_norm() };
         (!matches!(self.feed_forward, FeedForward::Absent)).then_some(input)
     }
 }

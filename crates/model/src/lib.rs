@@ -1,11 +1,11 @@
 //! Models: their files, configuration and weights, the transformer and the sampler.
 
 pub mod adapter;
+pub mod blocks;
 mod buffers;
 pub mod config;
 pub mod encoder;
 pub mod families;
-mod feed_forward;
 mod fields;
 pub mod fingerprint;
 mod forward;
@@ -18,11 +18,9 @@ mod linear;
 pub mod load;
 mod loader;
 pub mod mapping;
-mod mixer;
-mod ngrams;
+pub mod order;
 mod owned;
 pub mod params;
-mod per_layer_inputs;
 pub mod rope;
 pub mod routing;
 pub mod safetensors;
@@ -30,7 +28,6 @@ pub mod sampler;
 pub mod share;
 mod splitmix;
 pub mod stream;
-mod streams;
 pub mod synth;
 pub mod transformer;
 pub mod vision;

@@ -274,39 +274,6 @@ impl Param {
     pub fn is_in_host_memory(self) -> bool {
         matches!(self, Self::Layer(_, LayerParam::NgramShard(_)))
     }
-
-    /// Returns true for the weight matrix of a linear layer. Embeddings (tied or not) and routers do not count.
-    pub fn is_linear(self) -> bool {
-        use LayerParam as P;
-        match self {
-            Self::LmHead | Self::ContextInputs => true,
-            Self::Embedding
-            | Self::FinalNorm
-            | Self::TokenInputs
-            | Self::InputsNorm
-            | Self::RopeLogFactors
-            | Self::FinalReadDown
-            | Self::FinalReadUp
-            | Self::FinalScores
-            | Self::FinalScoreBias
-            | Self::FinalScoreFactor => false,
-            Self::Layer(_, param) => {
-                matches!(param, P::Q | P::K | P::V | P::O | P::Gate | P::Up | P::Down)
-                    || matches!(param, P::QDown | P::KvDown | P::KvUp | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
-                    || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
-                    || matches!(param, P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown)
-                    || matches!(param, P::MambaC | P::MambaB | P::MambaX | P::ExpertsIn | P::ExpertsOut)
-                    || matches!(param, P::IndexQ | P::IndexK | P::IndexWeights)
-                    || matches!(
-                        param,
-                        P::OutputDown | P::CompressorValues | P::CompressorGates | P::IndexCompressorGates
-                    )
-                    || matches!(param, P::InputGate | P::InputProjection | P::NgramKeys | P::NgramValue)
-                    || matches!(param, P::HeadProjection | P::HeadOutput | P::HeadStreamProjection)
-                    || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
-            }
-        }
-    }
 }
 
 /// A stored tensor from which a parameter is repacked.

@@ -14,7 +14,7 @@ use distkv_cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, matrix_bytes, memory_rese
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
 use distkv_model::config::{Mixer, Mixing, ModelConfig, Ngrams};
-use distkv_model::params::possible_params;
+use distkv_model::order::possible_params;
 use distkv_model::share::Share;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
 use distkv_schedule::head::SAVED_PER_SEQUENCE;

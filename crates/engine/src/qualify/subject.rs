@@ -5,7 +5,7 @@ use distkv_compute::device::cpu::Math;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::rblock::KvDtype;
 use distkv_model::config::ModelConfig;
-use distkv_model::params::possible_params;
+use distkv_model::order::possible_params;
 use distkv_model::share::{Division, Layout, LayoutError, Partition};
 use distkv_model::vision::TowerConfig;
 use distkv_model::weights::{Param, WeightSource};
@@ -70,7 +70,7 @@ impl Subject {
     pub fn of_shape(name: &str, linear: Format) -> Self {
         let parsed = synth::shape(name).and_then(|shape| hf::parse(&shape, None).ok()).expect("a built-in shape");
         let params = parsed.params.all(&parsed.model).map(|(param, _)| param).filter(|param| is_listed(*param));
-        let formats = params.map(|param| (param, if param.is_linear() { linear } else { Format::BF16 }));
+        let formats = params.map(|param| (param, if parsed.model.is_linear(param) { linear } else { Format::BF16 }));
         Self::new(&parsed.model, formats.collect())
     }
 

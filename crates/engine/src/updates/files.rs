@@ -7,7 +7,7 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_model::config::ModelConfig;
 use distkv_model::fingerprint::hash_config;
 use distkv_model::load::{self, ModelFiles};
-use distkv_model::params::possible_params;
+use distkv_model::order::possible_params;
 use distkv_model::weights::WeightSource;
 
 use super::{Checkpoint, Result, UpdateConfig, UpdateError};

@@ -24,7 +24,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::config::ModelConfig;
-use crate::params::possible_params;
+use crate::order::possible_params;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 pub use self::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, peft_weights};

@@ -140,7 +140,9 @@ fn without_wrapper(name: &str) -> &str {
 fn copied_param(reader: &AdapterReader, name: &str) -> Option<Param> {
     let module = without_wrapper(name).strip_suffix(".weight")?.trim_end_matches(".base_layer");
     let tensor = usual_name(reader, module) + ".weight";
-    [Param::Embedding, Param::LmHead].into_iter().find(|param| tensor_name(reader.params.naming, *param) == tensor)
+    [Param::Embedding, Param::LmHead]
+        .into_iter()
+        .find(|param| tensor_name(reader.params.naming, &reader.config, *param) == tensor)
 }
 
 fn matrix<'a>(tensor: &TensorView<'a>) -> std::result::Result<RawTensor<'a>, Problem> {

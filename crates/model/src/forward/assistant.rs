@@ -8,10 +8,10 @@ use distkv_compute::device::{Device, StepKind};
 
 use super::head::{HeadBuffers, RESERVED};
 use super::{Forward, RowState, Scratch, feed_forward};
+use crate::blocks::mixer::MixerPass;
 use crate::hook::LayerHook;
 use crate::layer::{Layer, Stream};
 use crate::loader::{LoadError, Loader, NormWeights};
-use crate::mixer::MixerPass;
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) struct Assistant<D: Device> {

@@ -16,14 +16,14 @@ use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{self, Device, StepKind, StreamWrite};
 
 use super::assistant::Assistant;
-use super::{Forward, RowState, Scratch, Weights};
+use super::{Forward, RowState, STREAMS, Scratch, Weights};
+use crate::blocks::mixer::MixerPass;
+use crate::blocks::streams::{ReaderParams, StreamReader};
 use crate::config::ModelConfig;
 use crate::hook::LayerHook;
-use crate::layer::{Layer, Stream, all_reduce};
+use crate::layer::{Layer, Residual, Stream, all_reduce};
 use crate::loader::{LoadError, Loader, NormWeights};
-use crate::mixer::MixerPass;
 use crate::share::Collectives;
-use crate::streams::{ReaderParams, StreamReader};
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) enum Head<D: Device> {
@@ -164,8 +164,13 @@ impl<D: Device> Forward<'_, D> {
         layer.mixer.start(&mut pass, ranks.as_mut(), normed, layers, &mut state.layers);
         let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
         let (MixerPass { device, .. }, stream) = (pass, &mut Stream { rows, residual, normed, ranks });
-        if let Some(((_, reader), block)) = head.streams.as_ref().zip(block.as_mut()) {
-            layer.finish_on_streams(device, mixed, (stream, block), [layers, &mut state.layers]);
+        if let Some((_, reader)) = &head.streams {
+            layer.finish_on_streams(
+                device,
+                mixed,
+                (stream, block.as_mut().expect(STREAMS)),
+                [layers, &mut state.layers],
+            );
             device.save_rows(stream.residual, saved);
             reader.read(device, &head.norm, stream, layers);
         } else {
@@ -203,7 +208,8 @@ impl<D: Device> Forward<'_, D> {
             weights, device, scratch: Scratch { normed, block, layers, head: buffers, .. }, collectives, ..
         } = self;
         let HeadBuffers { hidden, residual, joined, .. } = buffers.as_mut().expect(RESERVED);
-        let (block, [connection, _]) = block.as_mut().zip(head.layer.connections.as_ref()).expect("there are streams");
+        let Residual::Streams([connection, _]) = &head.layer.residual else { unreachable!("the head has one stream") };
+        let block = block.as_mut().expect(STREAMS);
         let count = D::row_bytes(residual) / D::row_bytes(block);
         match head.streams {
             Some((_, StreamReader::Weighed(..))) => {

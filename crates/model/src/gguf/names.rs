@@ -42,27 +42,16 @@ pub struct Locator<'a> {
     pub has_tensor: &'a dyn Fn(&str) -> bool,
 }
 
-const NOT_LARGE_4: &str = "Mistral Large 4 is never read from GGUF";
-const NO_STREAMS: &str = "a model with several residual streams is never read from GGUF";
-
 impl Locator<'_> {
     /// Locates `param`, which has `rows` rows.
     pub fn locate(&self, param: Param, rows: usize) -> Location {
         let name = match param {
-            Param::Embedding => "token_embd.weight",
-            Param::FinalNorm => "output_norm.weight",
-            Param::LmHead => "output.weight",
-            Param::TokenInputs => "per_layer_token_embd.weight",
-            Param::ContextInputs => "per_layer_model_proj.weight",
-            Param::InputsNorm => "per_layer_proj_norm.weight",
-            Param::RopeLogFactors => unreachable!("{NOT_LARGE_4}"),
-            Param::FinalReadDown | Param::FinalReadUp => unreachable!("{NO_STREAMS}"),
-            Param::FinalScores | Param::FinalScoreBias | Param::FinalScoreFactor => unreachable!("{NO_STREAMS}"),
             Param::Layer(layer, P::HeadNorm) if !(self.has_tensor)(&self.in_layer(layer, P::HeadNorm, rows).tensor) => {
-                "output_norm.weight"
+                self.usual_name(Param::FinalNorm)
             }
             Param::Layer(layer, P::V) if self.config.values_are_keys(layer) => return self.in_layer(layer, P::K, rows),
             Param::Layer(layer, param) => return self.in_layer(layer, param, rows),
+            _ => self.usual_name(param),
         };
         Location { tensor: name.into(), first: 0, rows }
     }
@@ -105,91 +94,12 @@ impl Locator<'_> {
     fn name(&self, layer: usize, param: P) -> &'static str {
         let is_joined = self.config.head_layer() == Some(layer) && self.config.extras.numbers_blocks;
         let naming = if is_joined { Naming::POST_ATTENTION_NORM } else { self.naming };
-        if let Some((_, name)) = naming.renamed.iter().find(|(of, _)| *of == param) {
-            return name;
-        }
-        let shared = self.config.experts(layer).is_some_and(|mixture| !mixture.parallel);
-        match param {
-            P::Gate if shared => "ffn_gate_shexp.weight",
-            P::Up if shared => "ffn_up_shexp.weight",
-            P::Down if shared => "ffn_down_shexp.weight",
-            P::Q if self.params.shape(self.config, Param::Layer(layer, P::QDown)).is_some() => "attn_q_b.weight",
-            P::AttentionNorm => "attn_norm.weight",
-            P::Q => "attn_q.weight",
-            P::K => "attn_k.weight",
-            P::V => "attn_v.weight",
-            P::QBias => "attn_q.bias",
-            P::KBias => "attn_k.bias",
-            P::VBias => "attn_v.bias",
-            P::QNorm => "attn_q_norm.weight",
-            P::KNorm => "attn_k_norm.weight",
-            P::O => "attn_output.weight",
-            P::OBias => "attn_output.bias",
-            P::AttentionPostNorm => "post_attention_norm.weight",
-            P::MlpNorm => "ffn_norm.weight",
-            P::Gate => "ffn_gate.weight",
-            P::Up => "ffn_up.weight",
-            P::Down => "ffn_down.weight",
-            P::GateBias => "ffn_gate.bias",
-            P::UpBias => "ffn_up.bias",
-            P::DownBias => "ffn_down.bias",
-            P::MlpPostNorm => "post_ffw_norm.weight",
-            P::Router => "ffn_gate_inp.weight",
-            P::RouterCorrection => "exp_probs_b.bias",
-            P::RouterBias => "ffn_gate_inp.bias",
-            P::ExpertGate(_) => "ffn_gate_exps.weight",
-            P::ExpertUp(_) => "ffn_up_exps.weight",
-            P::ExpertDown(_) => "ffn_down_exps.weight",
-            P::ExpertGateBias(_) => "ffn_gate_exps.bias",
-            P::ExpertUpBias(_) => "ffn_up_exps.bias",
-            P::ExpertDownBias(_) => "ffn_down_exps.bias",
-            P::Sinks => "attn_sinks.weight",
-            P::Scale => "layer_output_scale.weight",
-            P::PlainPostNorm => "post_ffw_norm_1.weight",
-            P::ExpertsNorm => "pre_ffw_norm_2.weight",
-            P::ExpertsPostNorm => "post_ffw_norm_2.weight",
-            P::RouterNorm => "ffn_gate_inp.scale",
-            P::ExpertScales => "ffn_down_exps.scale",
-            P::InputGate => "inp_gate.weight",
-            P::InputProjection => "proj.weight",
-            P::InputPostNorm => "post_norm.weight",
-            P::SharedGate => "ffn_gate_inp_shexp.weight",
-            P::QDown => "attn_q_a.weight",
-            P::QDownNorm => "attn_q_a_norm.weight",
-            P::KvDown => "attn_kv_a_mqa.weight",
-            P::KvDownNorm => "attn_kv_a_norm.weight",
-            P::KvUp => "attn_kv_b.weight",
-            P::KeyUp => "attn_k_b.weight",
-            P::ValueUp => "attn_v_b.weight",
-            P::DeltaQkv => "attn_qkv.weight",
-            P::DeltaZ => "attn_gate.weight",
-            P::DeltaB => "ssm_beta.weight",
-            P::DeltaA => "ssm_alpha.weight",
-            P::DeltaQkvz | P::MambaC | P::MambaB | P::MambaX => "ssm_in.weight",
-            P::MambaConvBias => "ssm_conv1d.bias",
-            P::MambaSkip => "ssm_d",
-            P::IndexQ => "indexer.attn_q_b.weight",
-            P::IndexK => "indexer.attn_k.weight",
-            P::IndexWeights => "indexer.proj.weight",
-            P::IndexNorm => "indexer.k_norm.weight",
-            P::IndexNormBias => "indexer.k_norm.bias",
-            P::ExpertsIn => "ffn_latent_down.weight",
-            P::ExpertsOut => "ffn_latent_up.weight",
-            P::XieluPositive | P::XieluNegative | P::XieluBeta | P::XieluEps => {
-                unreachable!("{param:?} is in the metadata")
-            }
-            P::HeadEmbeddingNorm => "nextn.enorm.weight",
-            P::HeadHiddenNorm => "nextn.hnorm.weight",
-            P::HeadProjection => "nextn.eh_proj.weight",
-            P::HeadNorm => "nextn.shared_head_norm.weight",
-            P::HeadOutput | P::HeadLogits => unreachable!("an assistant is never read from GGUF"),
-            P::DeltaBa => "ssm_ba.weight",
-            P::DeltaConv => "ssm_conv1d.weight",
-            P::DeltaRate | P::DeltaLogRate => "ssm_a",
-            P::DeltaTimeBias => "ssm_dt.bias",
-            P::DeltaNorm => "ssm_norm.weight",
-            P::DeltaOut => "ssm_out.weight",
-            _ => unreachable!("{param:?} belongs to a family that is never read from GGUF"),
-        }
+        let renamed = naming.renamed.iter().find(|(of, _)| *of == param);
+        renamed.map_or_else(|| self.usual_name(Param::Layer(layer, param)), |(_, name)| name)
+    }
+
+    fn usual_name(&self, param: Param) -> &'static str {
+        let name = self.config.tensor(param).map(|tensor| tensor.gguf_name).filter(|name| !name.is_empty());
+        name.unwrap_or_else(|| unreachable!("{param:?} belongs to a family that is never read from GGUF"))
     }
 }

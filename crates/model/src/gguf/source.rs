@@ -99,7 +99,8 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         let Some(tensor) = gguf.tensor(&name) else {
             return Err(ModelError::tensor(gguf.file, name, "the tensor is missing"));
         };
-        let extent = check(gguf.file, tensor, (rows, shape.1), param)?.slice_rows(first, shape.0);
+        let extent =
+            check(gguf.file, tensor, (rows, shape.1), param, config.is_linear(param))?.slice_rows(first, shape.0);
         total += extent.len as u64;
         used.insert(tensor.name);
         if tensor.kind == nvfp4::KIND {
@@ -155,8 +156,14 @@ fn scalar(gguf: &Gguf<'_>, key: &str, layer: usize) -> Result<f32> {
     number.ok_or_else(|| ModelError::field(gguf.file, key, format!("expected a finite number for layer {layer}")))
 }
 
-fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), param: Param) -> Result<Extent> {
-    let repacked = (param.is_linear() && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
+fn check(
+    file: &str,
+    tensor: &Tensor<'_>,
+    (rows, cols): (usize, usize),
+    param: Param,
+    is_linear: bool,
+) -> Result<Extent> {
+    let repacked = (is_linear && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
     let (Some(dtype), Some(len)) = (repacked.or(tensor.dtype()), tensor.len) else {
         let problem = format!(
             "type {} is not supported; supported: F32, F16, BF16, MXFP4, Q1_0, Q4_0 to Q8_0, Q2_K to Q6_K, \

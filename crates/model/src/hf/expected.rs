@@ -159,7 +159,7 @@ impl ExpectedWeights {
             };
             let known = tensors.get(&first).map(|(format, ..)| *format);
             let format = known
-                .or_else(|| (param.is_linear() || param.is_in_host_memory()).then(by_name).flatten())
+                .or_else(|| (model.is_linear(param) || param.is_in_host_memory()).then(by_name).flatten())
                 .unwrap_or(BF16);
             tensors.insert(param, (format, (rows, cols), format.0.bytes(cols).unwrap_or(0) * rows));
         }

@@ -14,7 +14,7 @@ use super::head::Combined;
 use super::{Expected, ModelFiles, NoWeights};
 use crate::config::{Family, ModelConfig};
 use crate::hf;
-use crate::params::possible_params;
+use crate::order::possible_params;
 use crate::weights::{LayerParam, Param, RepackInput, WeightSource};
 use distkv_error::model::{ModelError, Result};
 

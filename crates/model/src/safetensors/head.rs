@@ -7,7 +7,7 @@ use super::{TensorInfo, read_header};
 use crate::config::ModelConfig;
 use crate::families;
 use crate::mapping::Mapping;
-use crate::params::HEAD_PARAMS;
+use crate::order::HEAD_PARAMS;
 use crate::weights::LayerParam;
 use distkv_error::model::Result;
 
@@ -19,7 +19,7 @@ pub const HEAD_FILES: [&str; 2] = ["mtp.safetensors", "model_mtp.safetensors"];
 pub struct HeadNaming {
     /// The module of the head's blocks, which are numbered from 0. Without it, they follow the model's layers.
     pub blocks: Option<&'static str>,
-    /// The modules of the [head's parameters](crate::params::head_params). Without `blocks`, they are relative to the head's layer.
+    /// The modules of the [head's parameters](crate::order::head_params). Without `blocks`, they are relative to the head's layer.
     pub params: &'static [&'static str],
 }
 

@@ -290,8 +290,9 @@ fn assign(
             return Err(ModelError::tensor(at, name, "the tensor is missing"));
         };
         let (file, full_shape) = (tensor.file, (rows, shape.1));
-        let extent = check(files[file].0, &name, tensor, full_shape, param.is_linear() || param.is_in_host_memory())?
-            .slice_rows(first, shape.0);
+        let extent =
+            check(files[file].0, &name, tensor, full_shape, config.is_linear(param) || param.is_in_host_memory())?
+                .slice_rows(first, shape.0);
         if extent.dtype == DType::F8E4m3 {
             let (scale, scales) = scales::load(files, &found, &ngrams::scaled_name(param, &name), file, full_shape)?;
             let Some(scales) = scales.slice_rows(first, shape.0) else {

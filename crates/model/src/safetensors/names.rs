@@ -2,7 +2,8 @@
 
 use super::HeadNaming;
 use crate::config::ModelConfig;
-use crate::params::{Location, OptionalParams, head_params};
+use crate::order::head_params;
+use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
 
 /// The module of a layer's table of n-grams.
@@ -67,179 +68,23 @@ impl Default for Naming {
 }
 
 /// Returns the tensor name of a parameter that is not fused with others.
-pub fn tensor_name(naming: Naming, param: Param) -> String {
-    let (layer, param) = match param {
+pub fn tensor_name(naming: Naming, config: &ModelConfig, param: Param) -> String {
+    let usual = || config.tensor(param).expect("the model has the parameter").name;
+    let (block, of) = match param {
         Param::Embedding => return format!("model.{}", naming.ends[0]),
         Param::FinalNorm => return format!("model.{}", naming.ends[1]),
         Param::LmHead => return "lm_head.weight".into(),
-        Param::TokenInputs => return "model.embed_tokens_per_layer.weight".into(),
-        Param::ContextInputs => return "model.per_layer_model_projection.weight".into(),
-        Param::InputsNorm => return "model.per_layer_projection_norm.weight".into(),
-        Param::FinalReadDown => return "model.hyper_connection_mixer.input_mix_weight_down.weight".into(),
-        Param::FinalReadUp => return "model.hyper_connection_mixer.input_mix_weight_up.weight".into(),
-        Param::FinalScores => return "model.hc_head_fn".into(),
-        Param::FinalScoreBias => return "model.hc_head_base".into(),
-        Param::FinalScoreFactor => return "model.hc_head_scale".into(),
-        Param::RopeLogFactors => return "model.rotary_emb.alpha".into(),
-        Param::Layer(layer, param) => (layer, param),
+        Param::Layer(layer, of) => (config.stored_block_of(layer, of), of),
+        _ => return format!("model.{}", usual()),
     };
-    match naming.renamed.iter().find(|(of, _)| *of == param) {
-        Some((_, name)) => format!("model.layers.{layer}.{name}"),
-        None => usual_name(naming, layer, param),
+    match (of, naming.renamed.iter().find(|(renamed, _)| *renamed == of)) {
+        (_, Some((_, name))) => format!("model.layers.{block}.{name}"),
+        (P::ExpertGate(expert), _) => expert_name(naming, block, expert, 0),
+        (P::ExpertUp(expert), _) => expert_name(naming, block, expert, 1),
+        (P::ExpertDown(expert), _) => expert_name(naming, block, expert, 2),
+        (P::NgramShard(shard), _) => format!("model.layers.{block}.{NGRAM_TABLE}.shard_{shard}.weight"),
+        _ => format!("model.layers.{block}.{}", usual()),
     }
-}
-
-fn usual_name(naming: Naming, layer: usize, param: P) -> String {
-    let name = match param {
-        P::AttentionNorm => "input_layernorm.weight",
-        P::Q => "self_attn.q_proj.weight",
-        P::K => "self_attn.k_proj.weight",
-        P::V => "self_attn.v_proj.weight",
-        P::QBias => "self_attn.q_proj.bias",
-        P::KBias => "self_attn.k_proj.bias",
-        P::VBias => "self_attn.v_proj.bias",
-        P::QNorm => "self_attn.q_norm.weight",
-        P::KNorm => "self_attn.k_norm.weight",
-        P::O => "self_attn.o_proj.weight",
-        P::OBias => "self_attn.o_proj.bias",
-        P::AttentionPostNorm => "post_self_attn_layernorm.weight",
-        P::MlpNorm => "post_attention_layernorm.weight",
-        P::Gate => "mlp.gate_proj.weight",
-        P::Up => "mlp.up_proj.weight",
-        P::Down => "mlp.down_proj.weight",
-        P::GateBias => "mlp.gate_proj.bias",
-        P::UpBias => "mlp.up_proj.bias",
-        P::DownBias => "mlp.down_proj.bias",
-        P::MlpPostNorm => "post_mlp_layernorm.weight",
-        P::Router => "mlp.gate.weight",
-        P::RouterBias => "mlp.router.bias",
-        P::Sinks => "self_attn.sinks",
-        P::RouterCorrection => "mlp.gate.e_score_correction_bias",
-        P::ExpertGate(e) => return expert_name(naming, layer, e, 0),
-        P::ExpertUp(e) => return expert_name(naming, layer, e, 1),
-        P::ExpertDown(e) => return expert_name(naming, layer, e, 2),
-        P::ExpertGateBias(_) | P::ExpertUpBias(_) => "mlp.experts.gate_up_proj_bias",
-        P::ExpertDownBias(_) => "mlp.experts.down_proj_bias",
-        P::SharedGate => "mlp.shared_expert_gate.weight",
-        P::QDown => "self_attn.q_a_proj.weight",
-        P::QDownNorm => "self_attn.q_a_layernorm.weight",
-        P::KvDown => "self_attn.kv_a_proj_with_mqa.weight",
-        P::KvDownNorm => "self_attn.kv_a_layernorm.weight",
-        P::KvUp | P::KeyUp | P::ValueUp => "self_attn.kv_b_proj.weight",
-        P::OutputDown | P::CompressorValues | P::CompressorGates => of_compressed(param),
-        P::CompressorBias | P::CompressorNorm | P::IndexCompressorGates => of_compressed(param),
-        P::ExpertTable => "mlp.gate.tid2eid",
-        P::DeltaQkv => "linear_attn.in_proj_qkv.weight",
-        P::DeltaZ => "linear_attn.in_proj_z.weight",
-        P::DeltaB => "linear_attn.in_proj_b.weight",
-        P::DeltaA => "linear_attn.in_proj_a.weight",
-        P::DeltaQkvz => "linear_attn.in_proj_qkvz.weight",
-        P::DeltaBa => "linear_attn.in_proj_ba.weight",
-        P::DeltaConv => "linear_attn.conv1d.weight",
-        P::DeltaLogRate | P::DeltaRate => "linear_attn.A_log",
-        P::DeltaTimeBias => "linear_attn.dt_bias",
-        P::DeltaNorm => "linear_attn.norm.weight",
-        P::DeltaOut => "linear_attn.out_proj.weight",
-        P::DeltaQ => "linear_attn.q_proj.weight",
-        P::DeltaK => "linear_attn.k_proj.weight",
-        P::DeltaV => "linear_attn.v_proj.weight",
-        P::DeltaQConv => "linear_attn.q_conv1d.weight",
-        P::DeltaKConv => "linear_attn.k_conv1d.weight",
-        P::DeltaVConv => "linear_attn.v_conv1d.weight",
-        P::DeltaADown => "linear_attn.f_a_proj.weight",
-        P::DeltaZDown => "linear_attn.g_a_proj.weight",
-        P::MambaC | P::MambaB | P::MambaX => "linear_attn.in_proj.weight",
-        P::MambaConvBias => "linear_attn.conv1d.bias",
-        P::MambaSkip => "linear_attn.D",
-        P::IndexQ | P::IndexK | P::IndexWeights | P::IndexNorm | P::IndexNormBias => of_indexer(param),
-        P::IndexQueryNorm | P::IndexGates | P::IndexGateBias | P::IndexQuerySlopes => of_indexer(param),
-        P::IndexQueryOffsets | P::IndexInputNorm | P::IndexInputNormBias => of_indexer(param),
-        P::QuerySlopes => "self_attn.softmax_scaling.scale",
-        P::QueryOffsets => "self_attn.softmax_scaling.bias",
-        P::MixerScores | P::MixerScoreBias | P::MixerScoreFactors | P::MixerWrite => of_streams(param),
-        P::MlpScores | P::MlpScoreBias | P::MlpScoreFactors | P::MlpWrite => of_streams(param),
-        P::MixerReadDown | P::MixerReadUp | P::MlpReadDown | P::MlpReadUp => of_streams(param),
-        P::NgramKeys | P::NgramValue | P::NgramConv => of_streams(param),
-        P::NgramKeyNorm | P::NgramStreamNorm | P::NgramConvNorm => of_streams(param),
-        P::NgramShard(shard) => return format!("model.layers.{layer}.{NGRAM_TABLE}.shard_{shard}.weight"),
-        P::ExpertsIn => "mlp.fc1_latent_proj.weight",
-        P::ExpertsOut => "mlp.fc2_latent_proj.weight",
-        P::XieluPositive => "mlp.act_fn.alpha_p",
-        P::XieluNegative => "mlp.act_fn.alpha_n",
-        P::XieluBeta => "mlp.act_fn.beta",
-        P::XieluEps => "mlp.act_fn.eps",
-        P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadProjection | P::HeadNorm | P::HeadOutput => of_head(param),
-        P::HeadLogits | P::HeadStreamProjection | P::HeadReadDown | P::HeadReadUp => of_head(param),
-        P::HeadScores | P::HeadScoreBias | P::HeadScoreFactor => of_head(param),
-        P::Scale => "layer_scalar",
-        P::PlainPostNorm => "post_feedforward_layernorm_1.weight",
-        P::ExpertsNorm => "pre_feedforward_layernorm_2.weight",
-        P::ExpertsPostNorm => "post_feedforward_layernorm_2.weight",
-        P::RouterNorm => "router.scale",
-        P::ExpertScales => "router.per_expert_scale",
-        P::InputGate => "per_layer_input_gate.weight",
-        P::InputProjection => "per_layer_projection.weight",
-        P::InputPostNorm => "post_per_layer_input_norm.weight",
-    };
-    format!("model.layers.{layer}.{name}")
-}
-
-fn of_indexer(param: P) -> &'static str {
-    match param {
-        P::IndexQ => "self_attn.indexer.wq_b.weight",
-        P::IndexK => "self_attn.indexer.wk.weight",
-        P::IndexWeights => "self_attn.indexer.weights_proj.weight",
-        P::IndexNorm => "self_attn.indexer.k_norm.weight",
-        P::IndexNormBias => "self_attn.indexer.k_norm.bias",
-        P::IndexQueryNorm => "self_attn.indexer.q_layernorm.weight",
-        P::IndexGates => "self_attn.indexer.index_kpool_compress_gate",
-        P::IndexGateBias => "self_attn.indexer.index_kpool_compress_ape",
-        P::IndexQuerySlopes => "self_attn.indexer.softmax_scaling.scale",
-        P::IndexQueryOffsets => "self_attn.indexer.softmax_scaling.bias",
-        P::IndexInputNorm => "self_attn.indexer.q_input_norm.weight",
-        P::IndexInputNormBias => "self_attn.indexer.q_input_norm.bias",
-        _ => unreachable!("{param:?} does not belong to an indexer"),
-    }
-}
-
-fn of_compressed(param: P) -> &'static str {
-    match param {
-        P::OutputDown => "self_attn.wo_a.weight",
-        P::CompressorValues => "self_attn.compressor.wkv.weight",
-        P::CompressorGates => "self_attn.compressor.wgate.weight",
-        P::CompressorBias => "self_attn.compressor.ape",
-        P::CompressorNorm => "self_attn.compressor.norm.weight",
-        P::IndexCompressorGates => "self_attn.indexer.compressor.wgate.weight",
-        _ => unreachable!("{param:?} does not belong to compressed attention"),
-    }
-}
-
-fn of_streams(param: P) -> &'static str {
-    match param {
-        P::MixerScores => "hc_attn_fn",
-        P::MixerScoreBias => "hc_attn_base",
-        P::MixerScoreFactors => "hc_attn_scale",
-        P::MlpScores => "hc_ffn_fn",
-        P::MlpScoreBias => "hc_ffn_base",
-        P::MlpScoreFactors => "hc_ffn_scale",
-        P::MixerReadDown => "attn_hyper_connection.input_mix_weight_down.weight",
-        P::MixerReadUp => "attn_hyper_connection.input_mix_weight_up.weight",
-        P::MixerWrite => "attn_hyper_connection.block_inject_weight.weight",
-        P::MlpReadDown => "mlp_hyper_connection.input_mix_weight_down.weight",
-        P::MlpReadUp => "mlp_hyper_connection.input_mix_weight_up.weight",
-        P::MlpWrite => "mlp_hyper_connection.block_inject_weight.weight",
-        P::NgramKeys => "ple.key_proj.weight",
-        P::NgramValue => "ple.value_proj.weight",
-        P::NgramKeyNorm => "ple.norm_key.weight",
-        P::NgramStreamNorm => "ple.norm_query.weight",
-        P::NgramConvNorm => "ple.norm_conv.weight",
-        P::NgramConv => "ple.conv1d.weight",
-        _ => unreachable!("{param:?} does not belong to residual streams"),
-    }
-}
-
-fn of_head(param: P) -> ! {
-    unreachable!("each family names {param:?} in its own way")
 }
 
 /// Returns the tensor with an expert's gate (0), up (1) or down (2) projection.
@@ -258,7 +103,7 @@ fn expert_name(naming: Naming, layer: usize, expert: u32, projection: usize) -> 
 /// Locates `param`, which has `rows` rows.
 pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows: usize) -> Location {
     let Param::Layer(layer, param) = param else {
-        return Location { tensor: tensor_name(params.naming, param), first: 0, rows };
+        return Location { tensor: tensor_name(params.naming, config, param), first: 0, rows };
     };
     let head = HeadNaming::of_layer(config, layer);
     if let Some(tensor) = head.and_then(|(naming, first)| naming.own_tensor(first, head_params(config), param)) {
@@ -281,7 +126,7 @@ pub(super) fn in_layer(config: &ModelConfig, layer: usize, name: String) -> Stri
 
 fn locate_in_layer(params: &OptionalParams, config: &ModelConfig, layer: usize, of: P, rows: usize) -> Location {
     let (naming, block) = (params.naming, config.stored_block_of(layer, of));
-    let name = |param| tensor_name(naming, Param::Layer(block, param));
+    let name = |param| tensor_name(naming, config, Param::Layer(layer, param));
     let whole = |tensor| Location { tensor, first: 0, rows };
     if let Some((tensor, parts)) = naming.fused.iter().find(|(_, parts)| parts.contains(&of)) {
         let rows_of = |part: &P| params.shape(config, Param::Layer(layer, *part)).map_or(0, |(rows, _)| rows);
@@ -304,9 +149,6 @@ fn locate_in_layer(params: &OptionalParams, config: &ModelConfig, layer: usize, 
         (P::ExpertDown(e), ExpertTensors::Stacked(..)) => stacked(e, 0, 1),
         (P::Gate | P::Up | P::Down, _) if experts > 0 => whole(name(of).replace("mlp", naming.shared_expert)),
         (P::V, _) if config.values_are_keys(layer) => whole(name(P::K)),
-        (P::Q, _) if params.shape(config, Param::Layer(layer, P::QDown)).is_some() => {
-            whole(name(of).replace("q_proj", "q_b_proj"))
-        }
         _ => whole(name(of)),
     }
 }

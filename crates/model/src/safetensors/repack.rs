@@ -163,7 +163,7 @@ pub(super) fn find(
     if matches!(param, Param::Layer(_, LayerParam::ExpertTable)) {
         return deepseek_v4::find_table(tensors, location, shape).map(Some);
     }
-    if !param.is_linear() {
+    if !config.is_linear(param) {
         return Ok(None);
     }
     if let Some(plan) = fp4::find(tensors, location, shape)? {

@@ -24,8 +24,9 @@ use std::sync::Arc;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::step::TokenPart;
 
+use super::blocks::Split;
 use super::config::{ModelConfig, Ngrams};
-use super::params::possible_params;
+use super::order::possible_params;
 use super::weights::{LayerParam as P, Param, WeightSource};
 use tensor::TensorSplit;
 
@@ -190,10 +191,11 @@ impl Share {
             Param::FinalScores | Param::FinalScoreBias | Param::FinalScoreFactor => self.is_last_stage(),
             Param::RopeLogFactors => true,
             Param::Layer(layer, _) if !self.layers.contains(&layer) => false,
-            // The all-reduce would add a bias once per rank.
-            Param::Layer(_, P::OBias | P::DownBias) => self.tensor_rank == 0,
             Param::Layer(layer, P::NgramShard(shard)) => self.shards(layer).contains(&(shard as usize)),
-            Param::Layer(_, param) => param.expert().is_none_or(|expert| self.experts().contains(&expert)),
+            Param::Layer(_, of) => match of.expert() {
+                Some(expert) => self.experts().contains(&expert),
+                None => self.tensor_rank == 0 || self.model.tensor(param).is_none_or(|it| it.split != Split::FirstRank),
+            },
         }
     }
 }

@@ -13,7 +13,7 @@ use super::stages::{self, StageWeights};
 use super::tensor::TensorSplit;
 use super::{Layout, LayoutError, Share, max_stages, tensor_sizes};
 use crate::config::{Mixer, ModelConfig};
-use crate::params::possible_params;
+use crate::order::possible_params;
 use crate::weights::{LayerParam, Param, WeightSource};
 
 /// How the tensor-parallel ranks of a stage divide attention, where there is a choice.

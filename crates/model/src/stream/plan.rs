@@ -8,7 +8,7 @@ use std::sync::Arc;
 use distkv_compute::device::disk::{Stored, StoredFile};
 
 use crate::config::ModelConfig;
-use crate::params::possible_params;
+use crate::order::possible_params;
 use crate::weights::{LayerParam, Param, WeightSource};
 
 /// The most bytes of one request.

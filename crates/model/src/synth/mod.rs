@@ -40,6 +40,7 @@ use half::bf16;
 use safetensors::Dtype;
 use serde_json::{Map, Value, json};
 
+use crate::blocks::TensorKind;
 use crate::params::Location;
 use crate::safetensors::{fused_tensor, locate};
 use crate::splitmix::splitmix64;
@@ -262,6 +263,7 @@ fn write_model(
             && cols.is_multiple_of(fp4::GROUP)
     };
     for (param, (rows, cols)) in config.params.stored(&config.model) {
+        let kind = config.model.tensor(param).expect("the model has it").kind;
         let (name, shape) = match fused_tensor(config.params.naming, &config.model, param) {
             Some(Some(fused)) => fused,
             // A fused expert tensor is planned once, with the first parameter that it holds.
@@ -272,7 +274,7 @@ fn write_model(
                 if first > 0 || !names.insert(tensor.clone()) {
                     continue;
                 }
-                (tensor, stored_shape(param, rows, cols))
+                (tensor, stored_shape(kind, rows, cols))
             }
         };
         let generator = Generator::new(seed, &name, shape.get(1).copied().unwrap_or(cols));
@@ -282,7 +284,7 @@ fn write_model(
             param,
             Param::LmHead | Param::Layer(_, LayerParam::HeadProjection | LayerParam::HeadStreamProjection)
         );
-        let tensors = match quantization.filter(|_| param.is_linear() && !is_kept && shape.len() == 2) {
+        let tensors = match quantization.filter(|_| kind == TensorKind::Linear && !is_kept && shape.len() == 2) {
             None if matches!(param, Param::Layer(_, LayerParam::ExpertTable)) => {
                 vec![Planned::expert_table(name, (rows, cols), experts, generator)]
             }
@@ -347,20 +349,12 @@ fn write_tensors(dir: &Path, tensors: Vec<Planned>, is_hollow: bool) -> Result<u
     Ok(shards.len())
 }
 
-fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {
-    match param {
-        Param::Layer(_, LayerParam::DeltaConv | LayerParam::NgramConv) => vec![rows, 1, cols],
-        Param::Layer(_, LayerParam::DeltaQConv | LayerParam::DeltaKConv | LayerParam::DeltaVConv) => {
-            vec![rows, 1, cols]
-        }
-        Param::Layer(_, LayerParam::XieluBeta | LayerParam::XieluEps) => Vec::new(),
-        Param::Embedding
-        | Param::TokenInputs
-        | Param::Layer(_, LayerParam::Router | LayerParam::SharedGate | LayerParam::HeadLogits) => {
-            vec![rows, cols]
-        }
-        _ if param.is_linear() || rows > 1 => vec![rows, cols],
-        _ => vec![cols],
+fn stored_shape(kind: TensorKind, rows: usize, cols: usize) -> Vec<usize> {
+    match kind {
+        TensorKind::Linear | TensorKind::Matrix => vec![rows, cols],
+        TensorKind::Convolution => vec![rows, 1, cols],
+        TensorKind::Vector => vec![cols],
+        TensorKind::Scalar => Vec::new(),
     }
 }
 

@@ -268,7 +268,7 @@ fn flops(ModelFiles { config, params, .. }: &ModelFiles, tokens: usize) -> f64 {
             param,
             Param::Layer(_, P::Gate | P::Up | P::Down | P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
         );
-        matches!(param, Param::Layer(..)) && param.is_linear() && !is_mlp
+        matches!(param, Param::Layer(..)) && config.is_linear(param) && !is_mlp
     };
     let mixers: usize =
         params.all(config).filter(|(param, _)| is_mixer(*param)).map(|(_, (rows, cols))| rows * cols).sum();

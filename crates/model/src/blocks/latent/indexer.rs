@@ -9,8 +9,8 @@ use distkv_compute::device::{Device, IndexShape, Norm, Pooling};
 use distkv_kv::index::{IndexKeys, IndexLayer};
 use distkv_kv::step::TokenPart;
 
-use super::MixerPass;
-use super::divided::Exchange;
+use crate::blocks::divided::Exchange;
+use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::hook::LayerHook;
 use crate::loader::{LoadError, Loader, NormWeights};
@@ -21,7 +21,7 @@ use crate::weights::{LayerParam as P, Param};
 const NORM_EPS: f32 = 1e-6;
 
 /// Where an indexer's keys are.
-pub(super) struct KeyPlace {
+pub(crate) struct KeyPlace {
     keys: IndexKeys,
     /// Its number among the indexers of the share.
     index: usize,
@@ -79,7 +79,7 @@ pub struct Indexer<D: Device> {
 }
 
 impl<D: Device> Indexer<D> {
-    pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
+    pub(crate) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
         let (at, part) = (|param| Param::Layer(layer, param), loader.share.token_part());
         loader.device.reserve_index(loader.rows, &shape)?;
         let (place, plan) = (KeyPlace::new(loader, layer), &mut loader.scratch);
@@ -109,7 +109,7 @@ impl<D: Device> Indexer<D> {
     }
 
     /// Appends the index keys of the layer's input `x`, and selects nothing.
-    pub(super) fn store(
+    pub(crate) fn store(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         rope: usize,
@@ -140,7 +140,7 @@ impl<D: Device> Indexer<D> {
 
     /// Appends the index keys of the layer's input `x`, and selects with the queries of the normalized `bottleneck`, if the
     /// layer has one.
-    pub(super) fn select(
+    pub(crate) fn select(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         ranks: Option<&mut StageRanks<'_, D>>,

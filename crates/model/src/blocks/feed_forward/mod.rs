@@ -1,22 +1,24 @@
 //! The feed-forward block of a layer: a dense MLP or a mixture of experts (MoE).
 
+pub(super) mod tensors;
+
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::experts::{Expert, Experts, Gating};
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{Device, DeviceError};
 
-use super::buffers::{Buffers, Slot};
-use super::config::{Mixture, Ungated};
-use super::layer::{Input, Projection, Stream, all_reduce};
-use super::linear::Linear;
-use super::loader::{LoadError, Loader, NormWeights};
-use super::owned::OwnedTensor;
-use super::weights::{LayerParam as P, Param};
+use crate::buffers::{Buffers, Slot};
+use crate::config::{Mixture, Ungated};
+use crate::layer::{Input, Projection, Stream, all_reduce};
+use crate::linear::Linear;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::owned::OwnedTensor;
+use crate::weights::{LayerParam as P, Param};
 
 /// A shared expert's gate has one output. It is repeated up to this many times, because GEMMs need aligned rows.
 const GATE_COPIES: usize = 32;
 
-pub(super) enum FeedForward<D: Device> {
+pub(crate) enum FeedForward<D: Device> {
     /// The next layer's mixer follows directly.
     Absent,
     Dense(DenseMlp<D>),
@@ -81,7 +83,7 @@ impl<D: Device> FeedForward<D> {
 }
 
 /// Routed experts, and optionally a shared one.
-pub(super) struct Moe<D: Device> {
+pub(crate) struct Moe<D: Device> {
     experts: Experts<D::Matrix, D::Vector>,
     /// The projections to and from the experts' latent space, and the experts' input and output.
     latent: Option<([Linear<D>; 2], [Slot; 2])>,
@@ -133,7 +135,7 @@ impl<D: Device> Moe<D> {
     }
 }
 
-pub(super) struct DenseMlp<D: Device> {
+pub(crate) struct DenseMlp<D: Device> {
     gate_up: Linear<D>,
     gate_up_bias: Option<D::Vector>,
     gating: Gating,
@@ -259,7 +261,7 @@ fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, experts: usiz
 }
 
 /// A dense MLP in parallel with routed experts; each branch has its own norms.
-pub(super) struct ParallelMoe<D: Device> {
+pub(crate) struct ParallelMoe<D: Device> {
     dense: DenseMlp<D>,
     dense_post_norm: NormWeights<D>,
     experts: Experts<D::Matrix, D::Vector>,

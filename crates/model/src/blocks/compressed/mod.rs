@@ -6,12 +6,15 @@
 //!
 //! Tensor-parallel ranks divide the heads by whole groups of the output projection. Each has all keys.
 
+mod compressor;
+pub(super) mod tensors;
+
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{AttentionShape, Device, EndRotation, KvLayer, SelectedSlots, WindowAttention};
 use distkv_kv::entries::{EntryLayer, LocalEntries};
 
-use super::MixerPass;
-use super::compressor::{EntryIndexer, ProjectedCompressor, StatePlace};
+use self::compressor::{EntryIndexer, ProjectedCompressor, StatePlace};
+use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::config::{Compressed, History};
 use crate::hook::LayerHook;
@@ -75,7 +78,7 @@ pub struct CompressedAttention<D: Device> {
 }
 
 impl<D: Device> CompressedAttention<D> {
-    pub(super) fn load(
+    pub(crate) fn load(
         loader: &mut Loader<'_, D>,
         layer: usize,
         shape: Compressed,
@@ -134,7 +137,7 @@ impl<D: Device> CompressedAttention<D> {
     }
 
     /// Computes each row's key, and stores the entries that the rows complete.
-    pub(super) fn store(
+    pub(crate) fn store(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         x: &D::Buffer,
@@ -151,7 +154,7 @@ impl<D: Device> CompressedAttention<D> {
         pass.device.store_entries(&layer, pass.pool, entries);
     }
 
-    pub(super) fn start(
+    pub(crate) fn start(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         x: &D::Buffer,
@@ -192,11 +195,11 @@ impl<D: Device> CompressedAttention<D> {
     }
 
     /// The layer's index among the pooled ones, and the buffers of its queries and of its partial.
-    pub(super) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
+    pub(crate) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
         (self.pooled, self.inputs[2], self.partial)
     }
 
-    pub(super) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {
+    pub(crate) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {
         let [o, lse] = kept.get(self.partial);
         pass.merge(self.pooled, o, lse);
         let (device, rows) = (&mut *pass.device, pass.rows);

@@ -1,30 +1,21 @@
 //! The part of a layer that mixes tokens. It runs in two phases, between which its queries are at creditors.
 
-mod attention;
-mod compressed;
-mod compressor;
-mod divided;
-mod indexer;
-mod latent;
-mod pooled_indexer;
-mod recurrent;
-
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{Device, StepImages};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
-use super::buffers::{Buffers, Slot};
-use super::config;
-use super::loader::{LoadError, Loader};
-use super::share::StageRanks;
+use super::attention::Attention;
+use super::compressed::CompressedAttention;
+use super::latent::LatentAttention;
+use super::recurrent::Recurrent;
+use crate::buffers::{Buffers, Slot};
+use crate::config;
 use crate::hook::LayerHook;
-use attention::Attention;
-use compressed::CompressedAttention;
-use latent::LatentAttention;
-use recurrent::Recurrent;
+use crate::loader::{LoadError, Loader};
+use crate::share::StageRanks;
 
-pub(super) enum Mixer<D: Device> {
+pub(crate) enum Mixer<D: Device> {
     Attention(Attention<D>),
     Latent(LatentAttention<D>),
     Recurrent(Recurrent<D>),
@@ -32,7 +23,7 @@ pub(super) enum Mixer<D: Device> {
 }
 
 /// The context of a mixer during a step.
-pub(super) struct MixerPass<'a, D: Device, H> {
+pub(crate) struct MixerPass<'a, D: Device, H> {
     pub device: &'a mut D,
     pub pool: &'a KvPool,
     pub local_groups: LocalGroups,
@@ -45,14 +36,14 @@ pub(super) struct MixerPass<'a, D: Device, H> {
 
 impl<D: Device, H: LayerHook<D>> MixerPass<'_, D, H> {
     /// Call this once a layer's KV is in the pool. `pooled` is its index among the layers whose KV can be lent.
-    fn send(&mut self, pooled: Option<usize>, queries: &D::Buffer) {
+    pub fn send(&mut self, pooled: Option<usize>, queries: &D::Buffer) {
         if let Some(pooled) = pooled {
             let _sending = (!self.is_local).then(|| range(c"exchange"));
             self.hook.queries_ready(pooled, self.device, queries);
         }
     }
 
-    fn merge(&mut self, pooled: Option<usize>, o: &mut D::Buffer, lse: &mut D::Buffer) {
+    pub fn merge(&mut self, pooled: Option<usize>, o: &mut D::Buffer, lse: &mut D::Buffer) {
         if let Some(pooled) = pooled {
             let _merging = (!self.is_local).then(|| range(c"exchange"));
             self.hook.local_done(pooled, self.device, o, lse);

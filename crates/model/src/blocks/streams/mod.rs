@@ -1,16 +1,19 @@
 //! How blocks read and write several residual streams; see [`StreamKernels`](distkv_compute::device::StreamKernels).
 
+pub(crate) mod ngrams;
+pub(super) mod tensors;
+
 use distkv_compute::device::{Balancing, Device, StreamWrite, stream_weights};
 
-use super::buffers::{Buffers, Slot};
-use super::config::{Mixing, Streams};
-use super::layer::Stream;
-use super::loader::{LoadError, Loader, NormWeights};
-use super::owned::OwnedTensor;
-use super::weights::{LayerParam as P, Param};
+use crate::buffers::{Buffers, Slot};
+use crate::config::{Mixing, Streams};
+use crate::layer::Stream;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::owned::OwnedTensor;
+use crate::weights::{LayerParam as P, Param};
 
 /// Turns the streams into one normalized input.
-pub(super) enum StreamReader<D: Device> {
+pub(crate) enum StreamReader<D: Device> {
     /// See [`Mixing::Gated`]. The slots are for the normalized streams, the bottleneck, and the gates.
     Gated { count: usize, down: D::Matrix, up: D::Matrix, slots: [Slot; 3] },
     /// Their sum, which is the mean unless they have weights, and its buffer.
@@ -20,7 +23,7 @@ pub(super) enum StreamReader<D: Device> {
 }
 
 /// The parameters through which an LM head reads gated streams, or balanced ones.
-pub(super) struct ReaderParams {
+pub(crate) struct ReaderParams {
     pub gated: [Param; 2],
     pub balanced: [Param; 3],
 }
@@ -41,7 +44,7 @@ impl ReaderParams {
 }
 
 /// Computes the weights of balanced streams.
-pub(super) struct Scorer<D: Device> {
+pub(crate) struct Scorer<D: Device> {
     /// It spans all streams, and leaves them in `normed`.
     norm: NormWeights<D>,
     normed: Slot,
@@ -145,7 +148,7 @@ impl<D: Device> StreamReader<D> {
 }
 
 /// The parameters that connect a block.
-pub(super) struct ConnectionParams {
+pub(crate) struct ConnectionParams {
     norm: P,
     /// Of gated streams: the bottleneck's projections, and that to the gates of the block's output.
     gated: [P; 3],
@@ -167,7 +170,7 @@ impl ConnectionParams {
 }
 
 /// Connects one block to the streams.
-pub(super) struct Connection<D: Device> {
+pub(crate) struct Connection<D: Device> {
     norm: NormWeights<D>,
     reader: StreamReader<D>,
     source: Weighing<D>,

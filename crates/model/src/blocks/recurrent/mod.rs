@@ -1,12 +1,14 @@
 //! The recurrent mixers, the gated delta net and Mamba-2; see [`DeltaNet`].
 
+pub(super) mod tensors;
+
 use std::ops::Range;
 
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer, UpdateRule};
 
-use super::MixerPass;
+use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::hook::LayerHook;
 use crate::linear::Linear;
@@ -25,11 +27,11 @@ pub struct Recurrent<D: Device> {
     net: DeltaNet<D::Vector>,
     /// The outputs of `qkvz`, of `gates` and of the convolution.
     slots: [Slot; 3],
-    pub(super) out: Slot,
+    pub(crate) out: Slot,
 }
 
 impl<D: Device> Recurrent<D> {
-    pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: DeltaShape) -> Result<Self, LoadError> {
+    pub(crate) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: DeltaShape) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(layer, param);
         let (qkvz, gates) = match shape.rule {
             UpdateRule::Delta => delta_projections(loader, layer, &shape)?,
@@ -92,7 +94,7 @@ impl<D: Device> Recurrent<D> {
         })
     }
 
-    pub(super) fn run(
+    pub(crate) fn run(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         x: &D::Buffer,

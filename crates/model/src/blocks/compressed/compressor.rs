@@ -5,8 +5,8 @@ use distkv_compute::device::{
     Compressor, CompressorShape, Device, EndRotation, IndexShape, Pooling, StateLayer, StateRows,
 };
 
-use super::MixerPass;
-use super::indexer::KeyPlace;
+use crate::blocks::latent::indexer::KeyPlace;
+use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::hook::LayerHook;
 use crate::loader::{LoadError, Loader};
@@ -14,7 +14,7 @@ use crate::weights::{LayerParam as P, Param};
 
 /// Where a part of a layer has its rows of the recurrent state.
 #[derive(Clone, Copy)]
-pub(super) struct StatePlace {
+pub(crate) struct StatePlace {
     pub first_row: usize,
     pub row_len: usize,
 }
@@ -27,7 +27,7 @@ impl StatePlace {
 }
 
 /// A [`Compressor`] with the projection of its input.
-pub(super) struct ProjectedCompressor<D: Device> {
+pub(crate) struct ProjectedCompressor<D: Device> {
     projection: D::Matrix,
     compressor: Compressor<D::Vector>,
     state: StatePlace,
@@ -68,7 +68,7 @@ impl<D: Device> ProjectedCompressor<D> {
 }
 
 /// Selects among a layer's entries. Every tensor-parallel rank has all of it.
-pub(super) struct EntryIndexer<D: Device> {
+pub(crate) struct EntryIndexer<D: Device> {
     shape: IndexShape,
     place: KeyPlace,
     keys: ProjectedCompressor<D>,

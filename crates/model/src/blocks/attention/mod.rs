@@ -1,11 +1,14 @@
 //! Attention with keys and values per head: MHA and GQA, over the whole context, a window, or selected tokens.
 
+mod pooled_indexer;
+pub(super) mod tensors;
+
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention, Window};
 
-use super::MixerPass;
-use super::divided::RankMerge;
-use super::pooled_indexer::PooledIndexer;
+use self::pooled_indexer::PooledIndexer;
+use crate::blocks::divided::RankMerge;
+use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::config::AttentionKind;
 use crate::hook::LayerHook;
@@ -47,7 +50,7 @@ pub struct Attention<D: Device> {
 }
 
 impl<D: Device> Attention<D> {
-    pub(super) fn load(
+    pub(crate) fn load(
         loader: &mut Loader<'_, D>,
         layer: usize,
         kind: AttentionKind,
@@ -95,7 +98,7 @@ impl<D: Device> Attention<D> {
     }
 
     /// True if only the QKV projection reads the layer's input.
-    pub(super) fn has_one_reader(&self) -> bool {
+    pub(crate) fn has_one_reader(&self) -> bool {
         self.gate.is_none() && self.indexer.is_none()
     }
 
@@ -128,7 +131,7 @@ impl<D: Device> Attention<D> {
         device.qk_norm(&self.row, rows, norms, Some(mean_squares), qkv);
     }
 
-    pub(super) fn start(
+    pub(crate) fn start(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         ranks: Option<&mut StageRanks<'_, D>>,
@@ -156,7 +159,7 @@ impl<D: Device> Attention<D> {
         }
     }
 
-    pub(super) fn store(
+    pub(crate) fn store(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         ranks: Option<&mut StageRanks<'_, D>>,
@@ -192,11 +195,11 @@ impl<D: Device> Attention<D> {
     }
 
     /// The layer's index among the pooled ones, and the buffers of its queries and of its partial.
-    pub(super) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
+    pub(crate) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
         (self.pooled, self.qkv_slot, self.partial)
     }
 
-    pub(super) fn finish(
+    pub(crate) fn finish(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         ranks: Option<&mut StageRanks<'_, D>>,

@@ -5,8 +5,8 @@
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{AttentionShape, Device, HeadNorms, IndexShape, KvLayer, Pooling};
 
-use super::MixerPass;
-use super::indexer::KeyPlace;
+use crate::blocks::latent::indexer::KeyPlace;
+use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::hook::LayerHook;
 use crate::loader::{LoadError, Loader, NormWeights};
@@ -22,11 +22,11 @@ pub struct PooledIndexer<D: Device> {
     /// The queries, the key, and the selected groups.
     slots: [Slot; 3],
     /// The selected tokens, among the scratch buffers.
-    pub(super) selection: Slot,
+    pub(crate) selection: Slot,
 }
 
 impl<D: Device> PooledIndexer<D> {
-    pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
+    pub(crate) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
         let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
         loader.device.reserve_index(loader.rows, &shape)?;
         let plan = &mut loader.scratch;
@@ -47,7 +47,7 @@ impl<D: Device> PooledIndexer<D> {
     }
 
     /// Appends the index keys of the layer's input `x`.
-    pub(super) fn store(
+    pub(crate) fn store(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         rope: usize,
@@ -60,7 +60,7 @@ impl<D: Device> PooledIndexer<D> {
     }
 
     /// Also fills the [selection](Self::selection).
-    pub(super) fn select(
+    pub(crate) fn select(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         rope: usize,

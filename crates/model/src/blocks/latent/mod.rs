@@ -8,14 +8,17 @@
 //! partials after the projection to values, which has a quarter of the elements of the latent space. For the
 //! same reason they exchange queries, if they divide that projection, before these are absorbed.
 
+pub(super) mod indexer;
+pub(super) mod tensors;
+
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{Device, KvLayer, Latent, LatentBuffers, LatentOf, LatentShape};
 
-use super::MixerPass;
-use super::divided::{Exchange, RankMerge};
-use super::indexer::Indexer;
+use self::indexer::Indexer;
+use crate::blocks::divided::{Exchange, RankMerge};
+use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::config::Sparse;
 use crate::hook::LayerHook;
@@ -51,7 +54,7 @@ pub struct LatentAttention<D: Device> {
 }
 
 impl<D: Device> LatentAttention<D> {
-    pub(super) fn load(
+    pub(crate) fn load(
         loader: &mut Loader<'_, D>,
         layer: usize,
         shape: LatentShape,
@@ -119,7 +122,7 @@ impl<D: Device> LatentAttention<D> {
         !is_local || self.selection.is_some()
     }
 
-    pub(super) fn start(
+    pub(crate) fn start(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         mut ranks: Option<&mut StageRanks<'_, D>>,
@@ -176,7 +179,7 @@ impl<D: Device> LatentAttention<D> {
     }
 
     /// The kernels also rotate whatever the buffers of the queries hold.
-    pub(super) fn store(
+    pub(crate) fn store(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         x: &D::Buffer,
@@ -190,11 +193,11 @@ impl<D: Device> LatentAttention<D> {
     }
 
     /// The layer's index among the pooled ones, and the buffers of its queries and of its partial.
-    pub(super) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
+    pub(crate) fn exchanged(&self) -> (Option<usize>, Slot, [Slot; 2]) {
         (self.pooled, self.inputs[2], [self.outputs[0], self.outputs[1]])
     }
 
-    pub(super) fn finish(
+    pub(crate) fn finish(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
         ranks: Option<&mut StageRanks<'_, D>>,

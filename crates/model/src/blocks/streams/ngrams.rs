@@ -9,13 +9,13 @@ use distkv_fabric::Memory;
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
-use super::buffers::{Buffers, Slot};
-use super::config::Ngrams;
-use super::layer::Stream;
-use super::loader::{LoadError, Loader, NormWeights};
-use super::weights::{LayerParam as P, Param};
+use crate::buffers::{Buffers, Slot};
+use crate::config::Ngrams;
+use crate::layer::Stream;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::weights::{LayerParam as P, Param};
 
-pub(super) struct NgramBlock<D: Device> {
+pub(crate) struct NgramBlock<D: Device> {
     table: D::Table,
     state: NgramState,
     keys: D::Matrix,

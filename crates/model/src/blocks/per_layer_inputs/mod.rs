@@ -1,13 +1,15 @@
 //! Per-layer input embeddings (Gemma 3n and 4). Besides the residual stream, each layer gets an input per token: a row
 //! of a separate embedding table plus a projection of the token embedding.
 
+pub(super) mod tensors;
+
 use distkv_compute::device::Device;
 
-use super::buffers::{Buffers, Slot};
-use super::config::TokenInputs;
-use super::layer::Stream;
-use super::loader::{LoadError, Loader, NormWeights};
-use super::weights::{LayerParam as P, Param};
+use crate::buffers::{Buffers, Slot};
+use crate::config::TokenInputs;
+use crate::layer::Stream;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::weights::{LayerParam as P, Param};
 
 /// The buffer with the input embeddings of all layers, `[rows, layers · width]`.
 fn inputs_slot<D: Device>(loader: &mut Loader<'_, D>, width: usize) -> Slot {
@@ -15,7 +17,7 @@ fn inputs_slot<D: Device>(loader: &mut Loader<'_, D>, width: usize) -> Slot {
 }
 
 /// Model-wide weights that compute the per-layer input embeddings of all layers.
-pub(super) struct PerLayerInputs<D: Device> {
+pub(crate) struct PerLayerInputs<D: Device> {
     /// Embedding size per layer.
     width: usize,
     /// Embedding table, `[vocab, layers · width]`.
@@ -54,7 +56,7 @@ impl<D: Device> PerLayerInputs<D> {
 }
 
 /// A layer's weights for adding its per-layer input embedding to the residual stream.
-pub(super) struct PerLayerInputBlock<D: Device> {
+pub(crate) struct PerLayerInputBlock<D: Device> {
     layer: usize,
     gate: D::Matrix,
     projection: D::Matrix,

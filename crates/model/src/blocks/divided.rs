@@ -9,7 +9,7 @@ use crate::share::{Parts, StageRanks};
 
 /// The buffers of a collective among these ranks, besides the one that holds its input or receives its output.
 #[derive(Clone, Copy)]
-pub(super) struct Exchange {
+pub(crate) struct Exchange {
     place: TokenPart,
     /// The width of one rank's part.
     cols: usize,
@@ -45,7 +45,7 @@ impl Exchange {
 }
 
 /// Merges the ranks' partials with an all-gather of their log-sum-exps and a reduce-scatter of their weighted outputs.
-pub(super) struct RankMerge {
+pub(crate) struct RankMerge {
     lse: Exchange,
     all_lse: Slot,
     values: Exchange,

@@ -1,0 +1,59 @@
+//! The tensors of attention with keys and values per head.
+
+use crate::blocks::spec::{Axis, TensorSpec, linear, vector};
+use crate::config::{AttentionKind, ModelConfig};
+use crate::weights::LayerParam as P;
+
+pub fn declare(config: &ModelConfig, layer: usize, kind: AttentionKind, param: P) -> Option<TensorSpec> {
+    let (heads, hidden) = (config.layer_attention(layer).heads, config.layer_hidden(layer));
+    let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
+    let bias = |name, len, axis| vector(name, len).columns(axis).when(|has| has.qkv_bias);
+    let norm = |name, width, axis| match kind.norm_spans_heads {
+        true => vector(name, width).columns(axis).when(|has| has.qk_norm),
+        false => vector(name, heads.head_dim).when(|has| has.qk_norm),
+    };
+    Some(match param {
+        P::Q => {
+            let outputs = if kind.gated { 2 * q } else { q };
+            linear("self_attn.q_proj.weight", outputs, hidden).gguf("attn_q.weight").rows(Axis::QueryHeads)
+        }
+        P::K if has_kv => linear("self_attn.k_proj.weight", kv, hidden).gguf("attn_k.weight").rows(Axis::KvHeads),
+        P::V if has_kv => linear("self_attn.v_proj.weight", kv, hidden).gguf("attn_v.weight").rows(Axis::KvHeads),
+        P::QBias => bias("self_attn.q_proj.bias", q, Axis::QueryHeads).gguf("attn_q.bias"),
+        P::KBias if has_kv => bias("self_attn.k_proj.bias", kv, Axis::KvHeads).gguf("attn_k.bias"),
+        P::VBias if has_kv => bias("self_attn.v_proj.bias", kv, Axis::KvHeads).gguf("attn_v.bias"),
+        P::QNorm => norm("self_attn.q_norm.weight", q, Axis::QueryHeads).gguf("attn_q_norm.weight"),
+        P::KNorm if has_kv => norm("self_attn.k_norm.weight", kv, Axis::KvHeads).gguf("attn_k_norm.weight"),
+        P::O => output(hidden, q),
+        P::OBias => {
+            vector("self_attn.o_proj.bias", hidden).gguf("attn_output.bias").on_first_rank().when(|has| has.o_bias)
+        }
+        P::Sinks => sinks(heads.heads).when(|has| has.sinks),
+        _ => {
+            let index = kind.index?;
+            match param {
+                P::IndexQueryNorm => vector("self_attn.indexer.q_layernorm.weight", index.dim),
+                _ => indexer(param, index.heads, index.dim, [hidden; 2])?,
+            }
+        }
+    })
+}
+
+/// The output projection of any kind of attention.
+pub fn output(hidden: usize, inputs: usize) -> TensorSpec {
+    linear("self_attn.o_proj.weight", hidden, inputs).gguf("attn_output.weight").columns(Axis::HEADS)
+}
+
+pub fn sinks(heads: usize) -> TensorSpec {
+    vector("self_attn.sinks", heads).gguf("attn_sinks.weight").columns(Axis::QueryHeads)
+}
+
+/// What every indexer has. Its queries and its key are projected from inputs of these sizes.
+pub fn indexer(param: P, heads: usize, dim: usize, [of_queries, of_key]: [usize; 2]) -> Option<TensorSpec> {
+    Some(match param {
+        P::IndexQ => linear("self_attn.indexer.wq_b.weight", heads * dim, of_queries).gguf("indexer.attn_q_b.weight"),
+        P::IndexK => linear("self_attn.indexer.wk.weight", dim, of_key).gguf("indexer.attn_k.weight"),
+        P::IndexNorm => vector("self_attn.indexer.k_norm.weight", dim).gguf("indexer.k_norm.weight"),
+        _ => return None,
+    })
+}

@@ -1,0 +1,32 @@
+//! The tensors of compressed attention. It has most of those of latent attention, under the same names.
+
+use crate::blocks::attention::tensors::{indexer, output, sinks};
+use crate::blocks::latent::tensors::{bottleneck, gate_bias, of_indexer, queries};
+use crate::blocks::spec::{Axis, TensorSpec, linear, matrix, vector};
+use crate::config::{Compressed, ModelConfig};
+use crate::weights::LayerParam as P;
+
+pub fn declare(config: &ModelConfig, layer: Compressed, param: P) -> Option<TensorSpec> {
+    let (hidden, heads, outputs) = (config.hidden, config.attention, layer.output_groups * layer.output_rank);
+    let (of_keys, of_index, query_rank) =
+        (layer.compressor(heads.head_dim), layer.index_compressor(), layer.query_rank);
+    Some(match param {
+        P::QDown | P::QDownNorm => bottleneck(param, query_rank, query_rank, hidden)?,
+        P::Q => queries(heads.q_width(), query_rank).rows(Axis::QueryHeads),
+        P::KvDown | P::KvDownNorm => bottleneck(param, heads.head_dim, heads.head_dim, hidden)?,
+        P::Sinks => sinks(heads.heads),
+        P::OutputDown => {
+            linear("self_attn.wo_a.weight", outputs, heads.q_width() / layer.output_groups).rows(Axis::QueryHeads)
+        }
+        P::O => output(hidden, outputs),
+        P::CompressorValues => linear("self_attn.compressor.wkv.weight", of_keys?.width(), hidden),
+        P::CompressorGates => linear("self_attn.compressor.wgate.weight", of_keys?.width(), hidden),
+        P::CompressorBias => matrix("self_attn.compressor.ape", of_keys?.ratio, of_keys?.width()),
+        P::CompressorNorm => vector("self_attn.compressor.norm.weight", of_keys?.dim),
+        P::IndexK => indexer(param, 1, of_index?.width(), [hidden; 2])?,
+        P::IndexCompressorGates => linear("self_attn.indexer.compressor.wgate.weight", of_index?.width(), hidden),
+        P::IndexGateBias => gate_bias(of_index?.ratio, of_index?.width()),
+        P::IndexQ | P::IndexNorm | P::IndexWeights => of_indexer(layer.indexer()?, Some(query_rank), hidden, param)?,
+        _ => return None,
+    })
+}

@@ -1,0 +1,71 @@
+//! The kinds of block that a layer consists of, each in its folder.
+//!
+//! A folder's `tensors.rs` declares the block's tensors: their shapes, their names in both file formats, and how ranks
+//! divide them. Checking a file, cutting it for ranks and writing synthetic weights follow from that. The other files load
+//! the block onto a device and run it.
+
+mod attention;
+mod compressed;
+mod divided;
+pub(crate) mod feed_forward;
+mod latent;
+pub(crate) mod mixer;
+mod outer;
+pub(crate) mod per_layer_inputs;
+mod recurrent;
+mod spec;
+pub(crate) mod streams;
+
+pub use spec::{Axis, Split, TensorKind, TensorSpec};
+
+use crate::config::{Mixer, ModelConfig};
+use crate::order::possible_params;
+use crate::params::OptionalParams;
+use crate::weights::Param;
+
+impl ModelConfig {
+    /// `None` if no checkpoint of this model can have `param`.
+    pub fn tensor(&self, param: Param) -> Option<TensorSpec> {
+        let Param::Layer(layer, param) = param else {
+            return (outer::of_model(self, param).or_else(|| streams::tensors::of_model(self, param)))
+                .or_else(|| per_layer_inputs::tensors::of_model(self, param));
+        };
+        let mixer = *self.mixers.get(layer)?;
+        let of_mixer = || match mixer {
+            Mixer::Attention(kind) => attention::tensors::declare(self, layer, kind, param),
+            Mixer::Latent { shape, query_rank, .. } => latent::tensors::declare(self, layer, shape, query_rank, param),
+            Mixer::Recurrent(shape) => recurrent::tensors::declare(self.hidden, shape, param),
+            Mixer::Compressed(shape) => compressed::tensors::declare(self, shape, param),
+        };
+        // Several residual streams widen the norms of a layer and of a prediction head, so they come first.
+        streams::tensors::declare(self, layer, param)
+            .or_else(|| feed_forward::tensors::declare(self, layer, param))
+            .or_else(|| outer::of_layer(self, layer, param))
+            .or_else(|| outer::of_head(self, layer, param))
+            .or_else(|| per_layer_inputs::tensors::declare(self, layer, param))
+            .or_else(of_mixer)
+    }
+
+    pub fn is_linear(&self, param: Param) -> bool {
+        self.tensor(param).is_some_and(|tensor| tensor.kind == TensorKind::Linear)
+    }
+}
+
+impl OptionalParams {
+    /// Returns `(rows, cols)` of `param`, or `None` if the model has no such parameter. A vector has one row.
+    pub fn shape(&self, config: &ModelConfig, param: Param) -> Option<(usize, usize)> {
+        config.tensor(param).filter(|tensor| (tensor.exists)(self)).map(|tensor| tensor.shape)
+    }
+
+    /// Lists the model's parameters with their shapes, in load order. The largest come first, while little else is
+    /// loaded, because a tensor is in memory twice during loading: in the file mapping and in the device's layout.
+    pub fn all<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
+        possible_params(config).filter_map(|param| Some((param, self.shape(config, param)?)))
+    }
+
+    /// Like [`all`](Self::all), for one checkpoint. That of an assistant has nothing of its model.
+    pub(crate) fn stored<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
+        let is_assistant = |param| matches!(param, Param::Layer(layer, _) if layer >= config.model_layers());
+        self.all(config).filter(move |(param, _)| config.assistant().is_none() || is_assistant(*param))
+    }
+}

@@ -1,0 +1,106 @@
+//! What a block declares about each of its tensors.
+
+use crate::params::OptionalParams;
+
+#[derive(Clone, Copy, Debug)]
+pub struct TensorSpec {
+    pub kind: TensorKind,
+    /// Rows and columns. A vector has one row.
+    pub shape: (usize, usize),
+    /// The usual name in Hugging Face checkpoints, relative to the layer or to the model. It is empty if the family or the
+    /// arrangement of the experts decides it.
+    pub name: &'static str,
+    /// The same in GGUF files. It is empty if they have no such tensor.
+    pub gguf_name: &'static str,
+    pub split: Split,
+    /// Whether a checkpoint has the tensor.
+    pub exists: fn(&OptionalParams) -> bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TensorKind {
+    /// The `[outputs, inputs]` of a linear layer, which checkpoints may quantize.
+    Linear,
+    /// Any other matrix, such as an embedding or a router.
+    Matrix,
+    /// `[channels, taps]`.
+    Convolution,
+    Vector,
+    Scalar,
+}
+
+/// What each tensor-parallel rank has of a tensor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Split {
+    Whole,
+    /// Only the first rank has it, because the all-reduce would add it once for each rank.
+    FirstRank,
+    Rows(Axis),
+    Columns(Axis),
+}
+
+/// What the rows or the columns of a tensor stand for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Axis {
+    InputTokens,
+    OutputTokens,
+    /// The columns of the dense MLP or of the shared expert.
+    FeedForward,
+    /// Ranks that divide the tokens have the same query heads.
+    QueryHeads,
+    KvHeads,
+    /// Like [`Axis::HEADS`] if the ranks [divide the queries](crate::share::Share::divides_queries), and otherwise whole.
+    LatentQueries,
+    /// Sections that each have their heads in order, and are divided among all ranks: the `leading` ones that are not
+    /// empty, and then `tiles` of equal length.
+    Sections {
+        leading: [usize; 2],
+        tiles: usize,
+    },
+}
+
+impl Axis {
+    pub const HEADS: Self = Self::Sections { leading: [0; 2], tiles: 1 };
+}
+
+impl TensorSpec {
+    pub(super) fn new(kind: TensorKind, name: &'static str, shape: (usize, usize)) -> Self {
+        Self { kind, shape, name, gguf_name: "", split: Split::Whole, exists: |_| true }
+    }
+
+    pub(super) fn gguf(self, gguf_name: &'static str) -> Self {
+        Self { gguf_name, ..self }
+    }
+
+    pub(super) fn rows(self, axis: Axis) -> Self {
+        Self { split: Split::Rows(axis), ..self }
+    }
+
+    pub(super) fn columns(self, axis: Axis) -> Self {
+        Self { split: Split::Columns(axis), ..self }
+    }
+
+    pub(super) fn on_first_rank(self) -> Self {
+        Self { split: Split::FirstRank, ..self }
+    }
+
+    pub(super) fn when(self, exists: fn(&OptionalParams) -> bool) -> Self {
+        Self { exists, ..self }
+    }
+}
+
+pub(super) fn linear(name: &'static str, outputs: usize, inputs: usize) -> TensorSpec {
+    TensorSpec::new(TensorKind::Linear, name, (outputs, inputs))
+}
+
+pub(super) fn matrix(name: &'static str, rows: usize, columns: usize) -> TensorSpec {
+    TensorSpec::new(TensorKind::Matrix, name, (rows, columns))
+}
+
+pub(super) fn convolution(name: &'static str, channels: usize, taps: usize) -> TensorSpec {
+    TensorSpec::new(TensorKind::Convolution, name, (channels, taps))
+}
+
+pub(super) fn vector(name: &'static str, len: usize) -> TensorSpec {
+    TensorSpec::new(TensorKind::Vector, name, (1, len))
+}
