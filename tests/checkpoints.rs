@@ -8,6 +8,9 @@ use distkv_compute::device::tensor::DType;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
+use distkv_model::params::OptionalParams;
+use distkv_model::safetensors::{ExpertTensors, Naming, locate};
+use distkv_model::weights::Param;
 use distkv_model::{hf, kv_scales, synth, vision};
 use safetensors::Dtype;
 use serde_json::{Value, json};
@@ -103,6 +106,68 @@ fn stacked_experts_match_transformers() {
         let difference = difference_to_golden(&model, &logits(&model, &files, KvDtype::F32));
         assert!(difference <= 1e-3, "{}: {difference}", model.name);
     }
+}
+
+/// Stores the experts of `files` as `arrangement` says, and returns the values of each of their matrices.
+fn rearrange(files: &ModelFiles, arrangement: ExpertTensors, tensors: &mut Tensors) -> Vec<(Param, Vec<f32>)> {
+    let ModelFiles { config, params, .. } = files;
+    let changed = OptionalParams { naming: Naming { experts: arrangement, ..params.naming }, ..*params };
+    let in_file = |name: String| name.replacen("model.", params.naming.root.unwrap_or("model."), 1);
+    let (mut expected, mut stored) = (Vec::new(), Tensors::new());
+    for (param, (rows, cols)) in params.all(config) {
+        let Param::Layer(layer, of) = param else { continue };
+        let Some(mixture) = config.experts(layer).filter(|_| of.expert().is_some()) else { continue };
+        tensors.remove(&in_file(locate(params, config, param, rows).tensor));
+        let values = Vec::from_iter((0..rows * cols).map(|at| (expected.len() * rows * cols + at) as f32));
+        // Parameters come in the order in which a stacked tensor has them.
+        let (shape, all) = stored.entry(in_file(locate(&changed, config, param, rows).tensor)).or_default();
+        all.extend(&values);
+        *shape = match arrangement {
+            ExpertTensors::Separate(..) => vec![rows, cols],
+            _ => vec![mixture.experts, all.len() / cols / mixture.experts, cols],
+        };
+        expected.push((param, values));
+    }
+    if matches!(arrangement, ExpertTensors::Transposed(_)) {
+        transpose_experts(&mut stored);
+    }
+    tensors.append(&mut stored);
+    expected
+}
+
+#[test]
+fn each_family_loads_each_arrangement_of_its_experts() {
+    let mut families = Vec::new();
+    for model in GoldenModel::all() {
+        let parsed = hf::parse(&model.config, None).unwrap();
+        let (Some(mixture), ExpertTensors::Separate(module, _) | ExpertTensors::Stacked(module, _)) =
+            (&parsed.model.mixture, parsed.params.naming.experts)
+        else {
+            continue;
+        };
+        if families.contains(&parsed.model.family) {
+            continue;
+        }
+        families.push(parsed.model.family);
+        let separate = [["gate_proj", "up_proj", "down_proj"], ["w1", "w3", "w2"]];
+        let joined = match mixture.gating.has_gate() {
+            true => vec![ExpertTensors::stacked(module), ExpertTensors::Transposed(module)],
+            false => vec![ExpertTensors::Stacked(module, ["up_proj", "down_proj"])],
+        };
+        for arrangement in separate.map(|names| ExpertTensors::Separate(module, names)).into_iter().chain(joined) {
+            let (dir, mut expected) = (tempfile::tempdir().unwrap(), Vec::new());
+            let usual = model.open(dir.path(), DType::F32);
+            tensors::edit(dir.path(), |tensors| expected = rearrange(&usual, arrangement, tensors));
+            let files =
+                load::open(dir.path()).unwrap_or_else(|error| panic!("{}, {arrangement:?}: {error}", model.name));
+            for (param, values) in expected {
+                let repacked = files.weights.repacked(param).map(|(_, bytes)| bytes);
+                let bytes = repacked.as_deref().unwrap_or_else(|| files.weights.get(param).unwrap().bytes);
+                assert!(bytes == bytemuck::cast_slice::<_, u8>(&values), "{}, {arrangement:?}: {param:?}", model.name);
+            }
+        }
+    }
+    assert!(families.len() > 10, "{families:?}");
 }
 
 /// Turns each of `[experts, out, in]` into `[experts, in, out]`.

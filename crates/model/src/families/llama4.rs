@@ -32,7 +32,6 @@ pub(super) const LLAMA4: Description = Description {
     naming: Naming {
         renamed: &[(P::Router, "mlp.router.weight")],
         shared_expert: "mlp.shared_expert",
-        // Quantized checkpoints have this form. The others are recognized by their tensors.
         experts: ExpertTensors::Separate("feed_forward.experts", ["gate_proj", "up_proj", "down_proj"]),
         modules: &[("mlp", "feed_forward")],
         ..Naming::LLAMA

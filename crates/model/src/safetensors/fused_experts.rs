@@ -12,6 +12,7 @@ use safetensors::Dtype;
 use super::names::{ExpertTensors, Naming};
 use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::config::ModelConfig;
+use crate::params::Location;
 use crate::weights::{LayerParam, Param, par_fill_rows};
 use distkv_error::model::Result;
 
@@ -65,30 +66,28 @@ pub(super) fn find(
     tensors: &Tensors<'_>,
     layout: ExpertTensors,
     config: &ModelConfig,
-    param: Param,
+    (param, location): (Param, &Location),
     (rows, ins): (usize, usize),
 ) -> Result<Option<RepackPlan>> {
     use LayerParam as P;
     let Param::Layer(layer, param) = param else { return Ok(None) };
-    let (expert, tensor, part, parts, bias) = match param {
-        P::ExpertGate(e) => (e, "gate_up_proj", 0, 2, false),
-        P::ExpertUp(e) => (e, "gate_up_proj", 1, 2, false),
-        P::ExpertDown(e) => (e, "down_proj", 0, 1, false),
-        P::ExpertGateBias(e) => (e, "gate_up_proj", 0, 2, true),
-        P::ExpertUpBias(e) => (e, "gate_up_proj", 1, 2, true),
-        P::ExpertDownBias(e) => (e, "down_proj", 0, 1, true),
+    let (expert, part, parts, bias) = match param {
+        P::ExpertGate(e) => (e, 0, 2, false),
+        P::ExpertUp(e) => (e, 1, 2, false),
+        P::ExpertDown(e) => (e, 0, 1, false),
+        P::ExpertGateBias(e) => (e, 0, 2, true),
+        P::ExpertUpBias(e) => (e, 1, 2, true),
+        P::ExpertDownBias(e) => (e, 0, 1, true),
         _ => return Ok(None),
     };
     let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
-    let module = if let ExpertTensors::Transposed(module) = layout { module } else { "mlp.experts" };
-    let name =
-        |end: &str| super::names::in_layer(config, layer, format!("model.layers.{layer}.{module}.{tensor}{end}"));
+    let name = |end: &str| format!("{}{end}", location.tensor);
     // Treat a bias as a matrix with one column.
     let (rows, ins) = if bias { (ins, 1) } else { (rows, ins) };
     let outs = rows * parts;
     let (first, step) = if layout == ExpertTensors::Interleaved { (part, parts) } else { (part * rows, 1) };
     let (values, exponents, used) = if bias {
-        (tensors.required(&name("_bias"), &FLOATS, &[experts, outs])?, None, vec![name("_bias")])
+        (tensors.required(&name(""), &FLOATS, &[experts, outs])?, None, vec![name("")])
     } else if let Some(values) = tensors.optional(&name(""), &FLOATS, &[experts, ins, outs])? {
         (values, None, vec![name("")])
     } else {

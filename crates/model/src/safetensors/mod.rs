@@ -1,5 +1,6 @@
 //! Weights in Hugging Face safetensors format, in one file or sharded.
 
+mod arrangement;
 mod consolidated;
 mod deepseek_v4;
 mod fp4;
@@ -262,16 +263,13 @@ fn assign(
         let usual = |name: String| name.strip_prefix(root).map(|rest| format!("model.{rest}")).unwrap_or(name);
         found = found.into_iter().map(|(name, tensor)| (usual(name), tensor)).collect();
     }
-    // A prediction head may store its experts in another way than the model's layers do.
-    let [params, of_head] =
-        [config.model_layers(), config.layers].map(|end| with_experts(params, &found, config, end - 1));
+    let of_layers = Vec::from_iter((0..config.layers).map(|layer| arrangement::detect(params, &found, config, layer)));
     let kv_scales = |layer| scales::of_kv(files, &found, layer);
     assigned.kv_scales = (0..config.model_layers()).map(kv_scales).collect();
     // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
     let mut used = BTreeSet::new();
     for (param, shape) in params.stored(config) {
-        let is_in_head = matches!(param, Param::Layer(layer, _) if config.head_layer() == Some(layer));
-        let params = if is_in_head { of_head } else { params };
+        let params = if let Param::Layer(layer, _) = param { of_layers[layer] } else { params };
         let location = locate(&params, config, param, shape.0);
         let tensors = Tensors { files, found: &found };
         if let Some(RepackPlan { repack, file, extent, used: sources }) =
@@ -314,26 +312,6 @@ fn assign(
         scales::reject_unused(files[tensor.file].0, name, &found)?;
     }
     Ok(assigned)
-}
-
-/// `params` with the way in which the checkpoint stores the experts of `layer`.
-fn with_experts(
-    mut params: OptionalParams,
-    found: &HashMap<String, TensorInfo>,
-    config: &ModelConfig,
-    layer: usize,
-) -> OptionalParams {
-    let ExpertTensors::Separate(module, _) = params.naming.experts else { return params };
-    let stacked = |name| found.get(&names::in_layer(config, layer, format!("model.layers.{layer}.{module}.{name}")));
-    if let Some(down) = stacked("down_proj") {
-        // This is how transformers holds the experts of every family, and how some checkpoints store them. Either
-        // matrix may be square.
-        let differs = |tensor: &TensorInfo, axis: usize| tensor.shape.get(axis).is_some_and(|&n| n != config.hidden);
-        let is_transposed = differs(down, 1) || stacked("gate_up_proj").is_some_and(|gate_up| differs(gate_up, 2));
-        params.naming.experts =
-            if is_transposed { ExpertTensors::Transposed(module) } else { ExpertTensors::stacked(module) };
-    }
-    params
 }
 
 pub(crate) fn check(

@@ -46,6 +46,14 @@ impl ExpertTensors {
     pub const fn stacked(module: &'static str) -> Self {
         Self::Stacked(module, ["gate_up_proj", "down_proj"])
     }
+
+    /// `None` for gpt-oss, whose biases exist in no other arrangement.
+    pub(super) fn module(self) -> Option<&'static str> {
+        match self {
+            Self::Separate(module, _) | Self::Stacked(module, _) | Self::Transposed(module) => Some(module),
+            Self::Interleaved => None,
+        }
+    }
 }
 
 impl Naming {
@@ -137,15 +145,15 @@ fn locate_in_layer(params: &OptionalParams, config: &ModelConfig, layer: usize, 
             rows: parts.iter().map(rows_of).sum(),
         };
     }
-    let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
+    let (experts, inputs) = config.experts(layer).map_or((0, 0), |mixture| (mixture.experts, mixture.gating.inputs()));
     let stacked = |expert: u32, part: usize, parts: usize| Location {
         tensor: name(of),
         first: (expert as usize * parts + part) * rows,
         rows: experts * parts * rows,
     };
     match (of, naming.experts) {
-        (P::ExpertGate(e), ExpertTensors::Stacked(..)) => stacked(e, 0, 2),
-        (P::ExpertUp(e), ExpertTensors::Stacked(..)) => stacked(e, 1, 2),
+        (P::ExpertGate(e), ExpertTensors::Stacked(..)) => stacked(e, 0, inputs),
+        (P::ExpertUp(e), ExpertTensors::Stacked(..)) => stacked(e, inputs - 1, inputs),
         (P::ExpertDown(e), ExpertTensors::Stacked(..)) => stacked(e, 0, 1),
         (P::Gate | P::Up | P::Down, _) if experts > 0 => whole(name(of).replace("mlp", naming.shared_expert)),
         (P::V, _) if config.values_are_keys(layer) => whole(name(P::K)),

@@ -156,7 +156,7 @@ pub(super) fn find(
     shape: (usize, usize),
 ) -> Result<Option<RepackPlan>> {
     if let layout @ (ExpertTensors::Transposed(_) | ExpertTensors::Interleaved) = params.naming.experts
-        && let Some(plan) = fused_experts::find(tensors, layout, config, param, shape)?
+        && let Some(plan) = fused_experts::find(tensors, layout, config, (param, location), shape)?
     {
         return Ok(Some(plan));
     }
