@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
-use distkv_text::structured_output::{Constraint, GrammarSource, compilations, excerpt};
+use distkv_text::structured_output::{Bound, Constraint, GrammarSource, compilations, excerpt};
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
@@ -83,11 +83,14 @@ impl Recipe {
             Ok(cached) => return Ok(cached),
             Err(missed) => missed,
         };
-        let overloaded = |_| ApiError::overloaded("overloaded: too many grammars are waiting to be compiled");
-        let turn = tokio::time::timeout(WAIT, TURNS.acquire()).await.map_err(overloaded)?;
+        let overloaded = || ApiError::overloaded("overloaded: too many grammars are being compiled");
+        let turn = tokio::time::timeout(WAIT, TURNS.acquire()).await.map_err(|_| overloaded())?;
         for_client(move |_| {
             let _turn = turn;
-            Ok(recipe.compile(&*text, salt))
+            match recipe.compile(&*text, salt) {
+                Err(problem) if problem == Bound::Busy.into() => Err(overloaded()),
+                compiled => Ok(compiled),
+            }
         })
         .await
     }

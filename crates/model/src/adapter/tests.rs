@@ -57,6 +57,17 @@ fn assert_refused(reader: &AdapterReader, path: &Path, expected: &str) {
 }
 
 #[test]
+fn a_gguf_adapter_fits_a_model_with_tied_embeddings() {
+    let (dir, mut config) =
+        (tempfile::tempdir().unwrap(), json_in(&golden(&format!("models/{LLAMA}.json")))["config"].take());
+    config["tie_word_embeddings"] = true.into();
+    synth_to(dir.path(), &config, 1, DType::F32).unwrap();
+    let reader = AdapterReader::new(&load::open(dir.path()).unwrap(), LIMITS);
+    let read = |name: &str| reader.read(&golden(&format!("adapters/{LLAMA}/{name}"))).unwrap().id();
+    assert_eq!(read("a"), read("a.gguf"));
+}
+
+#[test]
 fn the_id_depends_only_on_the_updates() {
     for model in [LLAMA, "qwen3.5-moe"] {
         let reader = reader(model, LIMITS);

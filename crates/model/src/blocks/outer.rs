@@ -13,9 +13,7 @@ pub(super) fn of_model(config: &ModelConfig, param: Param) -> Option<TensorSpec>
             let is_gated = config.final_streams().is_some_and(|streams| streams.rank().is_some());
             vector("", if is_gated { config.stream_width() } else { hidden }).gguf("output_norm.weight")
         }
-        Param::LmHead if !config.tied_embeddings => {
-            linear("", config.vocab, hidden).gguf("output.weight").rows(Axis::OutputTokens)
-        }
+        Param::LmHead if !config.tied_embeddings => linear("", config.vocab, hidden).rows(Axis::OutputTokens),
         Param::RopeLogFactors => {
             vector("rotary_emb.alpha", config.rope.inv_freq.len()).when(|has| has.learned_positions)
         }

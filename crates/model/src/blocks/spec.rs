@@ -10,7 +10,7 @@ pub struct TensorSpec {
     /// The usual name in Hugging Face checkpoints, relative to the layer or to the model. It is empty if the family or the
     /// arrangement of the experts decides it.
     pub name: &'static str,
-    /// The same in GGUF files. It is empty if they have no such tensor.
+    /// The same in GGUF files. It is empty for the LM head, and if they have no such tensor.
     pub gguf_name: &'static str,
     pub split: Split,
     /// Whether a checkpoint has the tensor.

@@ -46,6 +46,8 @@ impl Locator<'_> {
     /// Locates `param`, which has `rows` rows.
     pub fn locate(&self, param: Param, rows: usize) -> Location {
         let name = match param {
+            // An adapter may update it even if it is tied.
+            Param::LmHead => "output.weight",
             Param::Layer(layer, P::HeadNorm) if !(self.has_tensor)(&self.in_layer(layer, P::HeadNorm, rows).tensor) => {
                 self.usual_name(Param::FinalNorm)
             }

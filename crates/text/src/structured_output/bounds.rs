@@ -75,6 +75,9 @@ pub enum Bound {
     Items,
     #[error("the grammar takes more than {} s to compile", MAX_COMPILE_TIME.as_secs())]
     CompileTime,
+    /// Not a fault of this grammar.
+    #[error("too many grammars are being compiled")]
+    Busy,
     #[error("the grammar takes more than {} s for one token; make it less ambiguous", MAX_MASK_TIME.as_secs())]
     MaskTime,
 }

@@ -72,7 +72,7 @@ pub(super) fn run(grammar: Arc<str>, vocabulary: Arc<Vocabulary>) -> Result<Resu
     if grammar.len() > MAX_GRAMMAR {
         return Ok(Err(Bound::Bytes.into()));
     }
-    let (slot, (sender, result)) = (Slot::take().ok_or(Bound::CompileTime)?, sync_channel(1));
+    let (slot, (sender, result)) = (Slot::take().ok_or(Bound::Busy)?, sync_channel(1));
     // After the time limit, the thread keeps its slot until llguidance returns.
     let work = move || {
         let _slot = slot;
