@@ -9,6 +9,7 @@ mod common;
 mod correctness;
 mod cuda_kernels;
 mod cuda_on_cpu;
+mod derived_costs;
 mod dist;
 mod doctor;
 mod doctor_cluster;

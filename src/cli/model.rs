@@ -1,6 +1,8 @@
 //! `distkv model`: downloads and inspects models, and creates models with random weights.
 
+pub mod costs;
 mod encoder;
+mod gpus;
 mod out_dir;
 mod plan;
 

@@ -25,6 +25,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
+use super::model::costs::ModelCosts;
 use super::output::outln;
 
 /// Each line begins with a time, such as `1.5ms`.
@@ -96,6 +97,7 @@ fn routers(text: &str) -> Result<Vec<Policy>, String> {
                         --baseline router-host,shared-store --router all\n  \
                         distkv sim --instances 32 --requests 500 --prompt 1K-60K --long 60K-2M --long-share 0.02 \\\n      \
                         --baseline static --json\n  \
+                        distkv sim --model Qwen/Qwen3-32B --gpu h100 --tensor-parallel-size 2 --instances 4\n  \
                         distkv sim --instances 32 --cost a100 --longest")]
 pub struct Args {
     /// Number of instances.
@@ -167,6 +169,8 @@ pub struct Args {
     /// instance), h200-235b-dcp2 (the same, with KV divided by tokens), or a JSON file.
     #[arg(long, value_name = "NAME|FILE", default_value = "a100")]
     cost: String,
+    #[command(flatten)]
+    model: ModelCosts,
     /// Size of each instance's host tier, in tokens.
     #[arg(long, value_name = "TOKENS", default_value = "0", value_parser = token_count)]
     host_kv_tokens: u32,
@@ -253,7 +257,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     if args.never_worse {
         return never_worse(&args);
     }
-    let mut cost = cost(&args.cost)?;
+    let mut cost = args.model.derive()?.map_or_else(|| cost(&args.cost), Ok)?;
     if let Some(stages) = args.stages {
         cost = cost.with_stages(stages).map_err(|error| anyhow!("--stages {stages}: {error}"))?;
     }

@@ -32,3 +32,4 @@ pub mod synth;
 pub mod transformer;
 pub mod vision;
 pub mod weights;
+pub mod work;

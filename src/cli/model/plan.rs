@@ -16,9 +16,7 @@ use distkv_schedule::interface::SchedulerConfig;
 use distkv_support::Bytes;
 use serde::Serialize;
 
-/// The memory that CUDA reports for each GPU, in MiB. It differs a little between drivers.
-const GPUS: [(&str, usize); 5] =
-    [("h200", 143_000), ("h100", 81_000), ("a100", 81_000), ("a100-40gb", 40_400), ("l40s", 45_500)];
+use super::gpus::{self, HOST_GPUS};
 
 #[derive(Debug, clap::Args)]
 pub struct PlanOptions {
@@ -46,14 +44,10 @@ pub struct PlanOptions {
 }
 
 fn gpu_memory(text: &str) -> Result<usize, String> {
-    let named = GPUS.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)).map(|(_, mib)| mib << 20);
-    let names = GPUS.map(|(name, _)| name).join(", ");
     let size = || text.parse::<Bytes>().ok().map(|size| size.0).filter(|size| *size >= 1 << 30);
-    named.or_else(size).ok_or_else(|| format!("name one of {names}, or give the GPU's memory, such as 96GiB"))
+    let named = gpus::named(text).map(|gpu| gpu.memory);
+    named.or_else(|unknown| size().ok_or(format!("{unknown}, or give the GPU's memory, such as 96GiB")))
 }
-
-/// The GPUs of a host, unless `--gpus` says otherwise. Recommended layouts keep tensor parallelism within a host.
-const HOST_GPUS: usize = 8;
 
 /// The sizes of an instance.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -118,7 +112,7 @@ impl Plan {
     }
 }
 
-struct Planner<'a> {
+pub struct Planner<'a> {
     config: ModelConfig,
     weights: &'a dyn WeightSource,
     gpu: usize,
@@ -126,13 +120,25 @@ struct Planner<'a> {
     host: HostMemory,
 }
 
-impl Planner<'_> {
-    fn partition(&self, layout: Layout) -> Result<Partition, LayoutError> {
+impl<'a> Planner<'a> {
+    /// For a host with this many `gpus`, each of which has `gpu` bytes.
+    pub fn new(
+        config: &ModelConfig,
+        weights: &'a dyn WeightSource,
+        (gpu, gpus): (usize, Option<usize>),
+        host: HostMemory,
+    ) -> Self {
+        let mut config = config.clone();
+        config.extras.keeps_all_kv = !config.windows.is_empty();
+        Self { config, weights, gpu, gpus, host }
+    }
+
+    pub fn partition(&self, layout: Layout) -> Result<Partition, LayoutError> {
         Partition::new(&self.config, self.weights, layout, &vec![self.gpu as u64; layout.pipeline])
     }
 
     /// The plan of the rank that holds the fewest tokens, and the longest context that fits.
-    fn plan(&self, partition: Partition, token_ranks: usize) -> Result<(MemoryPlan, usize), LayoutError> {
+    pub fn plan(&self, partition: Partition, token_ranks: usize) -> Result<(MemoryPlan, usize), LayoutError> {
         let partition = partition.divide(self.weights, Division { token_ranks, ..Division::GPU })?;
         let (layout, first) = (partition.layout(), partition.share(0));
         let (ranks, gpus) = (layout.ranks(), self.gpus.unwrap_or(layout.ranks()));
@@ -158,7 +164,8 @@ impl Planner<'_> {
         Ok((plan, groups.longest(plan.pool_tokens / block_tokens, block_tokens) * block_tokens))
     }
 
-    /// The layouts with the fewest GPUs that hold a context of `tokens`. They divide tokens only as far as they must.
+    /// The layouts with the fewest GPUs that hold a context of `tokens`. They keep tensor parallelism within a host, and
+    /// divide tokens only as far as they must.
     fn smallest(&self, tokens: usize) -> Vec<Recommended> {
         let mut tensor_sizes = tensor_sizes(&self.config, self.weights);
         tensor_sizes.retain(|size| *size <= self.gpus.unwrap_or(HOST_GPUS));
@@ -197,12 +204,11 @@ impl PlanOptions {
         anyhow::ensure!(model.encoder.is_none(), "--gpu plans KV memory, and an encoder has none; omit the option");
         let given = self.host_memory.map(|bytes| HostMemory { available: bytes.0, cgroup: None });
         let host = given.or_else(HostMemory::now).context("cannot determine the free memory; set --host-memory")?;
-        let (mut config, weights) = (model.config.clone(), model.expected_weights()?);
-        config.extras.keeps_all_kv = !config.windows.is_empty();
+        let (config, weights) = (&model.config, model.expected_weights()?);
         let context =
             self.max_model_len.filter(|tokens| *tokens > 0).map_or(config.max_positions, |tokens| tokens as usize);
-        let (host_weights, host_memory) = (Share::whole(&config).host_bytes(&*weights) as usize, host.usable());
-        let planner = Planner { config, weights: &*weights, gpu, gpus: self.gpus.map(usize::from), host };
+        let (host_weights, host_memory) = (Share::whole(config).host_bytes(&*weights) as usize, host.usable());
+        let planner = Planner::new(config, &*weights, (gpu, self.gpus.map(usize::from)), host);
         let [tensor, pipeline, token_ranks] =
             [self.tensor_parallel_size, self.pipeline_parallel_size, self.decode_context_parallel_size]
                 .map(|size| size.map_or(1, usize::from));

@@ -227,7 +227,7 @@ fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
 }
 
 /// Roughly, in a decode step.
-fn launches_per_layer(share: &Share) -> usize {
+pub fn launches_per_layer(share: &Share) -> usize {
     let further = [
         (share.config.mixture.is_some(), 3),
         (share.config.attention.latent.is_some(), 7),

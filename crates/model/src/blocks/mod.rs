@@ -1,8 +1,8 @@
 //! The kinds of block that a layer consists of, each in its folder.
 //!
 //! A folder's `tensors.rs` declares the block's tensors: their shapes, their names in both file formats, and how ranks
-//! divide them. Checking a file, cutting it for ranks and writing synthetic weights follow from that. The other files load
-//! the block onto a device and run it.
+//! divide them. A mixer also declares its work there. Checking a file, cutting it for ranks, writing synthetic weights and
+//! the simulator's step times follow from that. The other files load the block onto a device and run it.
 
 mod attention;
 mod compressed;
@@ -16,7 +16,7 @@ mod recurrent;
 mod spec;
 pub(crate) mod streams;
 
-pub use spec::{Axis, Split, TensorKind, TensorSpec};
+pub use spec::{Axis, MixerWork, Split, TensorKind, TensorSpec};
 
 use crate::config::{Mixer, ModelConfig};
 use crate::order::possible_params;
@@ -44,6 +44,15 @@ impl ModelConfig {
             .or_else(|| outer::of_head(self, layer, param))
             .or_else(|| per_layer_inputs::tensors::declare(self, layer, param))
             .or_else(of_mixer)
+    }
+
+    pub(crate) fn mixer_work(&self, layer: usize) -> MixerWork {
+        match self.mixers[layer] {
+            Mixer::Attention(kind) => attention::tensors::work(self, layer, kind),
+            mixer @ Mixer::Latent { shape, .. } => latent::tensors::work(shape, mixer.indexer()),
+            Mixer::Recurrent(shape) => recurrent::tensors::work(shape),
+            Mixer::Compressed(shape) => compressed::tensors::work(self, shape),
+        }
     }
 
     pub fn is_linear(&self, param: Param) -> bool {

@@ -1,6 +1,28 @@
-//! What a block declares about each of its tensors.
+//! What a block declares about each of its tensors, and a mixer about its work.
+
+use distkv_compute::device::IndexShape;
 
 use crate::params::OptionalParams;
+use crate::work::Work;
+
+/// What a mixer does besides its linear layers. A sequence reads the bytes once in a step, and each row does the FLOPs.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MixerWork {
+    /// For each token of the context that it attends to.
+    pub key: Work,
+    /// For each token of the context, to select those.
+    pub index_key: Work,
+    /// Whatever the context: a window or a recurrent state.
+    pub sequence: Work,
+}
+
+impl MixerWork {
+    pub(super) fn attending(key: Work, index: Option<IndexShape>) -> Self {
+        let index_key =
+            |it: IndexShape| Work::new(2 * it.dim, 2 * it.heads * it.dim).times((it.pooling as f64).recip());
+        Self { key, index_key: index.map(index_key).unwrap_or_default(), ..Self::default() }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 pub struct TensorSpec {

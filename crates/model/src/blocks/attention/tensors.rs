@@ -1,8 +1,9 @@
-//! The tensors of attention with keys and values per head.
+//! The tensors and the work of attention with keys and values per head.
 
-use crate::blocks::spec::{Axis, TensorSpec, linear, vector};
+use crate::blocks::spec::{Axis, MixerWork, TensorSpec, linear, vector};
 use crate::config::{AttentionKind, ModelConfig};
 use crate::weights::LayerParam as P;
+use crate::work::Work;
 
 pub fn declare(config: &ModelConfig, layer: usize, kind: AttentionKind, param: P) -> Option<TensorSpec> {
     let (heads, hidden) = (config.layer_attention(layer).heads, config.layer_hidden(layer));
@@ -56,4 +57,13 @@ pub fn indexer(param: P, heads: usize, dim: usize, [of_queries, of_key]: [usize;
         P::IndexNorm => vector("self_attn.indexer.k_norm.weight", dim).gguf("indexer.k_norm.weight"),
         _ => return None,
     })
+}
+
+pub fn work(config: &ModelConfig, layer: usize, kind: AttentionKind) -> MixerWork {
+    let attention = config.layer_attention(layer);
+    let key = Work::new(4 * attention.heads.kv_width(), 4 * attention.heads.q_width());
+    match attention.window {
+        Some(window) => MixerWork { sequence: key.times(window.tokens().into()), ..MixerWork::default() },
+        None => MixerWork::attending(key, kind.index),
+    }
 }

@@ -1,10 +1,11 @@
-//! The tensors of compressed attention. It has most of those of latent attention, under the same names.
+//! The tensors and the work of compressed attention. It has most of those of latent attention, under the same names.
 
 use crate::blocks::attention::tensors::{indexer, output, sinks};
 use crate::blocks::latent::tensors::{bottleneck, gate_bias, of_indexer, queries};
-use crate::blocks::spec::{Axis, TensorSpec, linear, matrix, vector};
+use crate::blocks::spec::{Axis, MixerWork, TensorSpec, linear, matrix, vector};
 use crate::config::{Compressed, ModelConfig};
 use crate::weights::LayerParam as P;
+use crate::work::Work;
 
 pub fn declare(config: &ModelConfig, layer: Compressed, param: P) -> Option<TensorSpec> {
     let (hidden, heads, outputs) = (config.hidden, config.attention, layer.output_groups * layer.output_rank);
@@ -29,4 +30,11 @@ pub fn declare(config: &ModelConfig, layer: Compressed, param: P) -> Option<Tens
         P::IndexQ | P::IndexNorm | P::IndexWeights => of_indexer(layer.indexer()?, Some(query_rank), hidden, param)?,
         _ => return None,
     })
+}
+
+pub fn work(config: &ModelConfig, layer: Compressed) -> MixerWork {
+    let entry = Work::new(2 * config.attention.head_dim, 4 * config.attention.q_width());
+    let entries_per_token = layer.compressor(0).map_or(0.0, |it| (it.ratio as f64).recip());
+    let history = MixerWork::attending(entry.times(entries_per_token), layer.indexer());
+    MixerWork { sequence: entry.times(layer.window as f64), ..history }
 }

@@ -1,11 +1,12 @@
-//! The tensors of multi-head latent attention, and of its indexer.
+//! The tensors and the work of multi-head latent attention, and of its indexer.
 
 use distkv_compute::device::{IndexShape, LatentShape};
 
 use crate::blocks::attention::tensors::{indexer, output};
-use crate::blocks::spec::{Axis, TensorSpec, linear, matrix, vector};
+use crate::blocks::spec::{Axis, MixerWork, TensorSpec, linear, matrix, vector};
 use crate::config::ModelConfig;
 use crate::weights::LayerParam as P;
+use crate::work::Work;
 
 const KV_UP: &str = "self_attn.kv_b_proj.weight";
 
@@ -74,4 +75,9 @@ pub fn of_indexer(index: IndexShape, query_rank: Option<usize>, hidden: usize, p
 /// The bias of the gates with which this many `tokens` are pooled into one index key.
 pub fn gate_bias(tokens: usize, width: usize) -> TensorSpec {
     matrix("self_attn.indexer.index_kpool_compress_ape", tokens, width)
+}
+
+pub fn work(shape: LatentShape, index: Option<IndexShape>) -> MixerWork {
+    let key = Work::new(2 * (shape.rank + shape.rope_dim), 2 * shape.heads * (shape.qk_dim() + shape.value_dim));
+    MixerWork::attending(key, index)
 }

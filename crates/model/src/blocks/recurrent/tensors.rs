@@ -1,9 +1,10 @@
-//! The tensors of the gated delta nets and of Mamba-2.
+//! The tensors and the work of the gated delta nets and of Mamba-2.
 
 use distkv_compute::device::{DeltaShape, UpdateRule};
 
-use crate::blocks::spec::{Axis, TensorSpec, convolution, linear, vector};
+use crate::blocks::spec::{Axis, MixerWork, TensorSpec, convolution, linear, vector};
 use crate::weights::LayerParam as P;
+use crate::work::Work;
 
 const Z: &str = "linear_attn.in_proj_z.weight";
 const A: &str = "linear_attn.in_proj_a.weight";
@@ -102,4 +103,10 @@ fn of_mamba(hidden: usize, shape: &DeltaShape, param: P) -> Option<TensorSpec> {
         P::MambaSkip => vector("linear_attn.D", shape.value_heads).gguf("ssm_d").columns(Axis::HEADS),
         _ => return None,
     })
+}
+
+/// A step reads the state and writes it again. A row decays it, reads it twice and updates it.
+pub fn work(shape: DeltaShape) -> MixerWork {
+    let sequence = Work::new(2 * size_of::<f32>() * shape.state_len(), 7 * shape.key_dim * shape.value_width());
+    MixerWork { sequence, ..MixerWork::default() }
 }
