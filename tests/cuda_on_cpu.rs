@@ -24,17 +24,17 @@ fn run(gpu: &[&str], name: &str, cases: u32) {
 }
 
 #[test]
-fn short_decode_attention_matches_reference() {
-    run(HOPPER, "decode_short", 3);
-}
-
-#[test]
 fn exchange_kernels_pack_queries_and_merge_partials() {
     run(HOPPER, "merge", 200);
 }
 
 mod long {
     use super::*;
+
+    #[test]
+    fn short_decode_attention_matches_reference() {
+        run(HOPPER, "decode_short", 3);
+    }
 
     #[test]
     fn gemm_chain_matches_reference_under_any_schedule() {

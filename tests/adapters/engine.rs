@@ -132,7 +132,7 @@ fn adapters_match_with_borrowed_kv() {
 /// All requests have the same prompt, so a hit in the blocks of another adapter would show.
 #[test]
 fn each_adapter_hits_its_own_blocks_in_every_tier() {
-    for model in [LLAMA, "qwen3-moe", "qwen3-next"].map(golden) {
+    for model in crate::common::variants(&[LLAMA, "qwen3-next"], &["qwen3-moe"]).into_iter().map(golden) {
         for tier in Tier::ALL {
             let dir = tempfile::tempdir().unwrap();
             let setup = Setup { move_blocks: 0, ..setup(&[if tier == Tier::Creditor { 64 } else { 1024 }]) };

@@ -70,7 +70,8 @@ fn adapters(node: &Node) -> Vec<Value> {
 
 #[test]
 fn tensor_and_pipeline_parallelism_match_peft() {
-    for case in [LLAMA, "phi4", "qwen3.5-moe", "qwen3-next", "deepseek-v3"].map(Case::new) {
+    let models = crate::common::variants(&["phi4", "qwen3-next", "deepseek-v3"], &[LLAMA, "qwen3.5-moe"]);
+    for case in models.into_iter().map(Case::new) {
         case.check_all(&case.node(None, &[TWO_BY_TWO, &["--chunk-tokens", "32", "--max-loras", "3"]].concat()));
     }
 }

@@ -26,7 +26,7 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
     requests[0]["temperature"] = 0.into();
     requests[1]["n"] = 3.into();
     requests[2]["structured_outputs"] = json!({"regex": "([a-z]{3}, ){9}"});
-    for model in ASSISTED {
+    for model in crate::common::variants(&ASSISTED[..2], &ASSISTED[2..]) {
         let dir = narrow_golden(model, 1);
         let (plain, drafting) =
             (node(dir.path(), &[PLAIN, &["--batch-invariant"]]), assisted(dir.path(), &["--batch-invariant"]));

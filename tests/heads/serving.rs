@@ -36,7 +36,7 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
     requests[1]["frequency_penalty"] = 0.3.into();
     requests[2]["n"] = 3.into();
     requests[3]["structured_outputs"] = json!({"regex": "([a-z]{3}, ){9}"});
-    for model in ["glm4-moe", "qwen3-next", "deepseek-v3", "nemotron3"] {
+    for model in crate::common::variants(&["glm4-moe", "qwen3-next"], &["deepseek-v3", "nemotron3"]) {
         let dir = narrow(with_head(model).config, 1);
         let [plain, drafting] = [PLAIN, HEAD].map(|args| node(dir.path(), &[args, &["--batch-invariant"]]));
         assert!(choices(&drafting, &requests) == choices(&plain, &requests), "{model}");
@@ -47,7 +47,9 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
 #[test]
 fn ranks_draft_what_one_device_does() {
     let cases = [
-        ("glm4-moe", &[TWO_BY_TWO, DIVIDED][..]),
+        ("glm4-moe", &[DIVIDED][..]),
+        ("qwen3.5", &[TWO_BY_TWO]),
+        ("glm4-moe", &[TWO_BY_TWO]),
         ("qwen3.5", &[&["-tp", "2"][..]]),
         ("nemotron3", &[&["-pp", "2"][..]]),
         ("deepseek-v3.2", &[TWO_BY_TWO]),

@@ -178,7 +178,7 @@ fn blocks_migrate_away_from_a_draining_creditor() {
     let (dir, request) = (llama(), long_request(0, 700));
     let single = engine(dir.path(), &name(), 4096, None, &[]);
     let expected = single.stream(request.clone()).finish().text;
-    for is_instance in [true, false] {
+    for is_instance in crate::common::variants(&[true], &[false]) {
         let cluster = name();
         let creditor = |join| match is_instance {
             true => engine(dir.path(), &cluster, 4096, join, TWO_BY_TWO),

@@ -83,11 +83,11 @@ mod tests {
         for name in ["HuggingFaceTB/SmolLM2-135M", "a/b:Q4_K_M", "a/b:Q8_0/b.gguf"] {
             assert_eq!(parse(name, None).unwrap().unwrap().to_string(), name);
         }
-        for path in ["src/hub", "/a/b", "./a", "../a", "a/b/c", "a", "models/a.gguf", "a/", "a/b:", "a/b:../c"] {
+        for path in ["src/name.rs", "/a/b", "./a", "../a", "a/b/c", "a", "models/a.gguf", "a/", "a/b:", "a/b:../c"] {
             assert_eq!(parse(path, None).unwrap(), None, "{path}");
         }
         let command = parse("a/b", Some("refs/pr/1")).unwrap().unwrap().download_command();
         assert_eq!(command, "distkv model download a/b --revision refs/pr/1");
-        assert!(parse("a/b", Some("../x")).is_err() && parse("src/hub", Some("main")).is_err());
+        assert!(parse("a/b", Some("../x")).is_err() && parse("src/name.rs", Some("main")).is_err());
     }
 }
