@@ -16,6 +16,7 @@ use super::dispatch::{Choice, MIN_BUFFER_BYTES, Submission};
 use super::error::ApiError;
 use super::formatter::{ChoiceOutput, Collected, ResponseFormatter};
 use super::generation::{ChoiceSpec, Event, Generation, OutputParams, OutputToken};
+use super::length::MaxTokens;
 use super::model::Model;
 use super::offload::aside;
 use super::reply;
@@ -37,6 +38,7 @@ const TEXT_BYTES: usize = 8;
 const LOGPROB_JSON_BYTES: usize = 80;
 /// The reservation for a request's output grows in steps of this size.
 const OUTPUT_STEP: usize = 256 << 10;
+const LESS_OUTPUT: &str = "set `stream`, or lower `n` or `max_tokens`";
 
 /// A request that is ready to run.
 pub(super) struct Job {
@@ -104,6 +106,16 @@ impl Job {
         sizes
     }
 
+    /// The tokens of all choices, if nothing but their `max_tokens` can end them. Otherwise 0.
+    fn certain_tokens(&self) -> usize {
+        let Options { n, max_tokens, stop, stop_tokens, sampling, .. } = &self.options;
+        let may_stop = !stop_tokens.is_empty() || !stop.strings.is_empty() || sampling.constraint.is_some();
+        match max_tokens {
+            MaxTokens::Tokens(tokens) if !may_stop => tokens.saturating_mul(n * self.prompts.len()),
+            _ => 0,
+        }
+    }
+
     /// Submits the choices and returns the response. Nothing is sent until engines have accepted all of them, so that a
     /// refusal is an HTTP error. Only a stream that has to wait for a long time begins sooner.
     pub(super) async fn run(
@@ -113,7 +125,11 @@ impl Job {
         admitted: InflightGuard,
     ) -> Result<Response, ApiError> {
         let sizes = self.sizes();
+        let certain_output = self.certain_tokens().saturating_mul(sizes.token());
         let Self { options, prompts, images, scores_echo, arrival, mut formatter, reservation } = self;
+        if !options.stream && certain_output > state.budget.per_request() {
+            return Err(too_much("output needs", certain_output, &state.budget, LESS_OUTPUT));
+        }
         if sizes.choices > state.budget.per_request() {
             let advice = "lower `n`, or send fewer prompts or logprobs";
             return Err(too_much("choices need", sizes.choices, &state.budget, advice));
@@ -238,7 +254,7 @@ async fn collect(
             Event::Failed(error) => return Err(error),
         }
         if bytes > budget.per_request() {
-            return Err(too_much("output needs over", bytes, budget, "set `stream`, or lower `n` or `max_tokens`"));
+            return Err(too_much("output needs over", bytes, budget, LESS_OUTPUT));
         }
         if bytes > sizes.output + unread.bytes() {
             unread.grow(bytes - sizes.output + OUTPUT_STEP).await?;

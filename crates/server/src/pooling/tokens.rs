@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use distkv_error::model::ModelError;
 use distkv_kv::name::Salt;
 use distkv_model::encoder::Input;
 use distkv_model::load::{EmbeddingConfig, PairFormat};
@@ -170,7 +171,11 @@ impl Tokenizing {
     }
 
     pub fn each(&self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
-        let (field, failed) = (self.field, |error| tokenize_error(self.field, &error));
+        let field = self.field;
+        let failed = |error: anyhow::Error| match error.downcast_ref() {
+            Some(ModelError::TooManyTokens { estimate, .. }) => self.too_long(format_args!("about {estimate}")),
+            _ => tokenize_error(field, &error),
+        };
         let prompt_tokens = self.unpooled_tokens().map_err(failed)?;
         let input = |source| {
             self.checkpoint.pass()?;
@@ -183,18 +188,16 @@ impl Tokenizing {
                 Input { tokens, .. } if tokens.is_empty() => {
                     Err(ApiError::field(field, format!("an entry of `{field}` is empty")))
                 }
-                Input { tokens, .. } if tokens.len() > self.limit => {
-                    let (long, limit) = (tokens.len(), self.limit);
-                    let advice = "set `truncate_prompt_tokens` to -1 to truncate it";
-                    Err(ApiError::too_long(
-                        format!("an input has {long} tokens; the model's limit is {limit}; {advice}"),
-                        field,
-                    ))
-                }
+                Input { tokens, .. } if tokens.len() > self.limit => Err(self.too_long(tokens.len())),
                 input => Ok(Input { prompt_tokens: input.prompt_tokens.min(input.tokens.len() - 1), ..input }),
             }
         };
         sources.into_iter().map(input).collect()
+    }
+
+    fn too_long(&self, tokens: impl std::fmt::Display) -> ApiError {
+        let (limit, advice) = (self.limit, "set `truncate_prompt_tokens` to -1 to truncate it");
+        ApiError::too_long(format!("an input has {tokens} tokens; the model's limit is {limit}; {advice}"), self.field)
     }
 
     /// The tokens at the beginning of each text that pooling leaves out.

@@ -58,6 +58,15 @@ pub enum Bound {
     SchemaSteps,
     #[error("an object has more than {MAX_OPTIONAL_PROPERTIES} optional properties")]
     OptionalProperties,
+    /// A grammar cannot keep the model from repeating a name.
+    #[error(
+        "`minProperties` can ask for at most one property besides the required ones, if the model chooses the names"
+    )]
+    UnnamedProperties,
+    #[error(
+        "a regular expression nests more than 250 levels, or a numeric bound has more than about 80 decimal places"
+    )]
+    RegexNesting,
     #[error("a regular expression has more than {MAX_OPTIONAL_PARTS} optional parts in one sequence")]
     OptionalParts,
     #[error("a regular expression has more than {MAX_REGEX_SIZE} parts, counting each use and each level of nesting")]
@@ -130,6 +139,8 @@ pub(super) fn describe(error: anyhow::Error) -> Problem {
     if first.contains("oneOf constraints are not supported") {
         return "`oneOf` is supported only if its schemas clearly exclude each other; use `anyOf`".into();
     }
+    // This position is in the grammar that we wrote around the schema.
+    let first = first.split_once("failed to compile JSON schema: ").map_or(first, |(_, reason)| reason);
     // A long value is in the middle of the line, and the reason may follow it.
     let line = match first.len() > 2 * QUOTED {
         true => {
@@ -141,6 +152,7 @@ pub(super) fn describe(error: anyhow::Error) -> Problem {
     };
     // An error in a regex has its reason on a later line.
     match lines.find_map(|line| line.strip_prefix("error: ")) {
+        Some(reason) if reason.starts_with("exceed the maximum number of nested") => Bound::RegexNesting.into(),
         Some(reason) if first.ends_with(':') => Problem(format!("{line} {}", excerpt(reason))),
         _ => Problem(line),
     }

@@ -197,6 +197,12 @@ impl<'r> Walk<'r, '_> {
             // The object is compiled once for each optional property.
             self.count(optional * names.len(), 1)?;
         }
+        let least = parts.iter().filter_map(|it| it.schema["minProperties"].as_u64()).max().unwrap_or(0);
+        let is_open =
+            |it: &Located<'_>| it.schema["additionalProperties"] != false || it.map("patternProperties").count() > 0;
+        if least > required.len() as u64 + 1 && parts.iter().all(is_open) {
+            return Err(Bound::UnnamedProperties);
+        }
         let mut patterns = BTreeMap::new();
         for (pattern, _) in parts.iter().flat_map(|part| part.map("patternProperties")) {
             // Each pattern is compared with all others, and with all names.

@@ -246,6 +246,8 @@ fn a_grammar_beyond_a_bound_is_refused_with_that_bound() {
         (json(nested_types), Bound::Subschemas),
         (definitions(1000, merged, json!({})), Bound::SchemaNesting),
         (json(optional_properties(2001)), Bound::OptionalProperties),
+        (json(json!({"type": "object", "required": ["a"], "minProperties": 3})), Bound::UnnamedProperties),
+        (json(json!({"type": "number", "minimum": 1e-100})), Bound::RegexNesting),
     ] {
         assert_eq!(compile(&compiler, &grammar).err(), Some(bound.into()), "{}", excerpt(&grammar));
     }

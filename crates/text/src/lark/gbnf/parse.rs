@@ -44,7 +44,7 @@ pub(super) fn parse(source: &str) -> Result<Grammar, Problem> {
         let (Token::Name(name), Some(Token::Define)) = (token, parser.tokens.pop()) else {
             return Err("expected the name of a rule, and ::=".into());
         };
-        let body = parser.choice(0)?;
+        let body = parser.choice(0).map_err(|problem| Problem(format!("rule {:?}: {problem}", excerpt(name))))?;
         parser.nodes[parser.rules[name]] = Node::Rule(body);
     }
     let root = *parser.rules.get("root").ok_or("the grammar has no rule \"root\"")?;
@@ -107,6 +107,9 @@ impl Parser<'_> {
                 _ => part,
             });
         }
+        if nesting == 0 && matches!(self.tokens.last(), Some(Token::Close)) {
+            return Err("a ) closes no group".into());
+        }
         options.push(self.add_list(parts, Node::Sequence));
         Ok(self.add_list(options, Node::Choice))
     }
@@ -117,43 +120,50 @@ fn tokenize(grammar: &str) -> Result<Vec<Token<'_>>, Problem> {
     let mut rest = grammar;
     while let Some(c) = rest.chars().next() {
         let after = &rest[c.len_utf8()..];
-        let token;
-        (token, rest) = match c {
-            c if c.is_whitespace() || c == '#' => {
-                rest = if c == '#' { after.find('\n').map_or("", |end| &after[end..]) } else { after };
-                continue;
-            }
-            '"' => {
-                let (text, after) = read_until(after, '"')?;
-                (Token::Leaf(Node::Literal(text.into_iter().map(|(c, _)| c).collect())), after)
-            }
-            '[' => class(after)?,
-            '.' => (Token::Leaf(Node::Class { regex: "/(?s:.)/".into(), chars: Chars::ALL }), after),
-            '(' => (Token::Open, after),
-            ')' => (Token::Close, after),
-            '|' => (Token::Or, after),
-            '*' => (Token::Repeat(0, None), after),
-            '+' => (Token::Repeat(1, None), after),
-            '?' => (Token::Repeat(0, Some(1)), after),
-            '{' => {
-                let (counts, after) = after.split_once('}').ok_or("a repetition count is missing its closing }")?;
-                let invalid = || format!("the grammar has an invalid repetition count {{{}}}", excerpt(counts));
-                (repetition(counts).ok_or_else(invalid)?, after)
-            }
-            ':' => (Token::Define, rest.strip_prefix("::=").ok_or("expected ::=")?),
-            c if c.is_ascii_alphanumeric() || c == '_' => {
-                let end = rest.find(|c: char| !(c.is_ascii_alphanumeric() || c == '-' || c == '_'));
-                let (name, after) = rest.split_at(end.unwrap_or(rest.len()));
-                (Token::Name(name), after)
-            }
-            c => return Err(Problem(format!("the grammar has an unexpected character {c:?}"))),
-        };
+        if c.is_whitespace() || c == '#' {
+            rest = if c == '#' { after.find('\n').map_or("", |end| &after[end..]) } else { after };
+            continue;
+        }
+        let line = || 1 + grammar[..grammar.len() - rest.len()].matches('\n').count();
+        let (token, after) = token(c, rest).map_err(|problem| Problem(format!("line {}: {problem}", line())))?;
         tokens.push(token);
+        rest = after;
         if tokens.len() > MAX_GRAMMAR {
             return Err(Bound::Bytes.into());
         }
     }
     Ok(tokens)
+}
+
+/// Reads the token that begins `rest` with the character `first`; also returns the remaining input.
+fn token(first: char, rest: &str) -> Result<(Token<'_>, &str), Problem> {
+    let after = &rest[first.len_utf8()..];
+    Ok(match first {
+        '"' => {
+            let (text, after) = read_until(after, '"')?;
+            (Token::Leaf(Node::Literal(text.into_iter().map(|(c, _)| c).collect())), after)
+        }
+        '[' => class(after)?,
+        '.' => (Token::Leaf(Node::Class { regex: "/(?s:.)/".into(), chars: Chars::ALL }), after),
+        '(' => (Token::Open, after),
+        ')' => (Token::Close, after),
+        '|' => (Token::Or, after),
+        '*' => (Token::Repeat(0, None), after),
+        '+' => (Token::Repeat(1, None), after),
+        '?' => (Token::Repeat(0, Some(1)), after),
+        '{' => {
+            let (counts, after) = after.split_once('}').ok_or("a repetition count is missing its closing }")?;
+            let invalid = || format!("the grammar has an invalid repetition count {{{}}}", excerpt(counts));
+            (repetition(counts).ok_or_else(invalid)?, after)
+        }
+        ':' => (Token::Define, rest.strip_prefix("::=").ok_or("expected ::=")?),
+        c if c.is_ascii_alphanumeric() || c == '_' => {
+            let end = rest.find(|c: char| !(c.is_ascii_alphanumeric() || c == '-' || c == '_'));
+            let (name, after) = rest.split_at(end.unwrap_or(rest.len()));
+            (Token::Name(name), after)
+        }
+        c => return Err(Problem(format!("the grammar has an unexpected character {c:?}"))),
+    })
 }
 
 /// Parses `m`, `m,`, `,n` or `m,n`.

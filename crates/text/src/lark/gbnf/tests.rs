@@ -109,18 +109,22 @@ fn terminals_do_not_change_the_language() {
 fn invalid_grammars_report_the_cause() {
     for (grammar, error) in [
         ("a ::= \"x\"", "the grammar has no rule \"root\""),
-        ("root ::= b", "the grammar refers to the undefined rule \"b\""),
+        ("root ::= b", "rule \"root\": the grammar refers to the undefined rule \"b\""),
         ("root ::= .\nroot ::= .", "the grammar defines the rule \"root\" twice"),
-        ("root ::= \"x", "a literal or character class is missing its closing \""),
-        ("root ::= [", "a literal or character class is missing its closing ]"),
-        ("root ::= (.", "a group is missing its closing )"),
-        ("root ::= .)", "expected the name of a rule, and ::="),
-        ("root ::= []", "the grammar has an empty character class"),
-        ("root ::= .{3,2}", "the grammar has an invalid repetition count {3,2}"),
-        ("root ::= \"\\xzz\"", "the grammar has an invalid escape \\xzz"),
-        ("root := \"x\"", "expected ::="),
-        ("root ::= \"x\" ;", "the grammar has an unexpected character ';'"),
-        (&format!("root ::= {}", "(".repeat(9000)), "the grammar nests more than 28 levels of parentheses"),
+        ("root ::= \"x", "line 1: a literal or character class is missing its closing \""),
+        ("root ::= [", "line 1: a literal or character class is missing its closing ]"),
+        ("root ::= (.", "rule \"root\": a group is missing its closing )"),
+        ("root ::= .)", "rule \"root\": a ) closes no group"),
+        (". root ::= .", "expected the name of a rule, and ::="),
+        ("root ::= []", "line 1: the grammar has an empty character class"),
+        ("root ::= .{3,2}", "line 1: the grammar has an invalid repetition count {3,2}"),
+        ("root ::= \"\\xzz\"", "line 1: the grammar has an invalid escape \\xzz"),
+        ("root := \"x\"", "line 1: expected ::="),
+        ("# x\nroot ::= \"x\"\n;", "line 3: the grammar has an unexpected character ';'"),
+        (
+            &format!("root ::= {}", "(".repeat(9000)),
+            "rule \"root\": the grammar nests more than 28 levels of parentheses",
+        ),
     ] {
         assert_eq!(to_lark(grammar, Chars::NONE).unwrap_err(), error.into(), "{grammar}");
     }
