@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use distkv_compute::device::tensor::DType;
-use distkv_model::fingerprint::{hash_config, hash_weights};
+use distkv_model::fingerprint::hash_config;
 use distkv_model::load::ModelFiles;
+use distkv_model::stream::hash_weights;
 
 use crate::common::golden::GoldenModel;
 use crate::heads::{MODELS_WITH_HEADS, open_with_head};

@@ -439,6 +439,35 @@ fn modules_import_downwards_only() {
     report(violations);
 }
 
+/// The modules of the model crate, from the lowest layer up. Each may import those before it. `declarations` stands for
+/// the files in `blocks/` that declare tensors, which the layers below the other files of a block rely on.
+const MODEL_LAYERS: &str = "splitmix generator fields mapping rope owned sampler hook buffers linear config routing weights \
+    order naming params spec declarations kv_scales share work fingerprint stream sites loader residual blocks layer forward \
+    gguf_file families safetensors hf gguf vision encoder load adapter transformer synth";
+
+#[test]
+fn the_modules_of_the_model_form_layers() {
+    let rank = |name: &str| MODEL_LAYERS.split(' ').position(|layer| layer == name);
+    let (mut violations, mut checked) = (Vec::new(), 0);
+    for file in tree().into_iter().filter(|file| !file.path.contains("test")) {
+        let Some(path) = file.path.strip_prefix("model/src/").filter(|path| *path != "lib.rs") else { continue };
+        let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
+        let declares =
+            ["blocks", "blocks/outer"].contains(&path) || path.starts_with("blocks/") && path.ends_with("/tensors");
+        let module = if declares { "declarations" } else { path.split('/').next().unwrap() };
+        let own = rank(module).unwrap_or_else(|| panic!("{module} is not in MODEL_LAYERS"));
+        let (code, root) = (file.code.split("#[cfg(test)]\nmod tests {").next().unwrap(), path.split('/').count());
+        for name in imported(&code.replace(&"super::".repeat(root), "crate::"), "crate::") {
+            checked += 1;
+            if rank(&name) > Some(own) && !(declares && name == "blocks") {
+                violations.push(format!("{}: {module} imports {name}, which is not in a lower layer", file.path));
+            }
+        }
+    }
+    assert!(checked > 300, "too few imports were found");
+    report(violations);
+}
+
 #[test]
 fn only_the_program_depends_on_the_leaves() {
     let mut violations = Vec::new();

@@ -2,8 +2,9 @@
 //! parsers (`hf`, `gguf`) reject unknown fields that could change the computation.
 
 mod compressed;
-mod heads;
+pub(crate) mod encoder;
 mod memory;
+mod stage;
 mod streams;
 
 use distkv_compute::device::experts::{Gating, Routing};
@@ -16,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 pub use self::compressed::{Compressed, History};
 pub use self::streams::{Mixing, Ngrams, Streams};
-use crate::weights::LayerParam;
 
 /// Model family. Selects parsing rules and tensor names, and is shown by `inspect`. The forward pass depends only on
 /// the other fields of [`ModelConfig`].
@@ -579,11 +579,6 @@ impl ModelConfig {
     /// The number that the checkpoint gives to the mixer of `layer`; for `self.layers`, the count of its blocks.
     pub fn stored_block(&self, layer: usize) -> usize {
         layer + (0..layer).filter(|&earlier| self.extras.numbers_blocks && self.has_feed_forward(earlier)).count()
-    }
-
-    /// The number that the checkpoint gives to the block with `param` of `layer`.
-    pub fn stored_block_of(&self, layer: usize, param: LayerParam) -> usize {
-        self.stored_block(layer) + usize::from(self.extras.numbers_blocks && param.is_feed_forward())
     }
 
     /// Intermediate size of the dense MLP or shared expert of `layer`; 0 if it has neither.

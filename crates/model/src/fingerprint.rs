@@ -6,15 +6,12 @@ use distkv_compute::device::tensor::{RawTensor, Scales};
 use distkv_compute::device::{
     AttentionShape, DeltaShape, IndexShape, LatentShape, NgramHash, QueryScaling, Rope, UpdateRule,
 };
-use distkv_error::Problem;
 
 use crate::config::{
     AttentionKind, Compressed, Extras, Family, FeedForwardKind, History, KvScales, Mixer, Mixing, Mixture, ModelConfig,
     Ngrams, Sparse, Streams, TokenInputs,
 };
 use crate::order::possible_params;
-use crate::share::Share;
-use crate::stream::WeightStream;
 use crate::weights::{Param, WeightSource};
 
 /// Bytes of weights per CRC.
@@ -70,17 +67,6 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
         assistant.layers.feed(&mut hasher);
     }
     *hasher.finalize().as_bytes()
-}
-
-/// Hashes every byte of every parameter. A node gets the same hash from the stream that loads its model.
-///
-/// To keep up with memory and disks, the bytes are first reduced to one CRC-32 per 64 KiB. That always detects a change
-/// of one value, and misses a change of n such pieces with probability 2^(-32 n). It does not resist a checkpoint that
-/// was crafted to collide.
-pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], Problem> {
-    let mut stream = WeightStream::new(weights, &Share::whole(config), None)?;
-    let checksums = stream.finish()?;
-    stream.hash(config, weights, vec![checksums])
 }
 
 /// The checksums of a tensor, or of a chunk of it.
@@ -331,7 +317,7 @@ mod tests {
 
     use super::*;
     use crate::load;
-    use crate::stream::CHUNK_BYTES;
+    use crate::stream::{CHUNK_BYTES, hash_weights};
     use crate::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
     use crate::weights::LayerParam;
 

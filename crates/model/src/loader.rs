@@ -8,13 +8,13 @@ use distkv_compute::device::{self, Device, Norm};
 use distkv_error::Problem;
 use distkv_kv::groups::{LayerGroups, LocalGroups};
 
-use super::adapter::sites::{Part, Sites};
 use super::buffers::BufferPlan;
 use super::config::ModelConfig;
 use super::kv_scales;
 use super::linear::Linear;
 use super::owned::{CowTensor, OwnedTensor};
 use super::share::{Cut, Input, Share};
+use super::sites::{Part, Sites};
 use super::stream::{TensorBytes, WeightStream};
 use super::weights::{Param, WeightSource};
 

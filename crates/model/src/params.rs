@@ -6,7 +6,7 @@ use distkv_compute::device::disk::Stored;
 use distkv_compute::device::tensor::RawTensor;
 
 use crate::mapping::Mapping;
-use crate::safetensors::{Naming, Packing};
+use crate::naming::{Naming, Packing};
 use crate::weights::Param;
 
 /// Describes which optional parameters a model has, and how its checkpoint names and packs them.

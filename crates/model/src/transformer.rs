@@ -9,13 +9,13 @@ use distkv_kv::rblock::KvShape;
 use distkv_kv::step::{CHOSEN, GroupInput, TokenPart};
 
 use super::adapter::Adapter;
-use super::adapter::sites::Sites;
 use super::buffers::BufferPlan;
 use super::config::ModelConfig;
 use super::forward::{Forward, HeadBuffers, RowState, Scratch, Weights, expect_collectives};
 use super::loader::Loader;
 use super::routing::RoutingShape;
 use super::share::{Alone, Collectives, GatheredLogits, Lockstep, Share, Traffic};
+use super::sites::Sites;
 use super::stream::WeightStream;
 use super::weights::{LayerParam, WeightSource};
 use crate::hook::{LayerHook, SplitHook};
@@ -191,7 +191,7 @@ impl<D: Device> Transformer<D> {
 
     /// Puts this rank's part of `adapter` into `slot`, for the steps that begin afterwards.
     pub fn load_adapter(&mut self, device: &mut D, slot: usize, adapter: &Adapter) -> device::Result<()> {
-        device.load_adapter(slot, self.sites.updates(adapter))
+        device.load_adapter(slot, self.sites.updates(|param| adapter.update(param)))
     }
 
     /// Loads new weights of the same shapes from `source`, in place of the old ones. The caller finishes `stream`.

@@ -7,7 +7,7 @@ use distkv_compute::device::tensor::{DType, RawTensor};
 use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
 
-use crate::config::KvScales;
+use crate::config::{KvScales, ModelConfig};
 
 /// A parameter of the transformer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -273,6 +273,13 @@ impl Param {
     /// True for a parameter that stays in host memory on any device.
     pub fn is_in_host_memory(self) -> bool {
         matches!(self, Self::Layer(_, LayerParam::NgramShard(_)))
+    }
+}
+
+impl ModelConfig {
+    /// The number that the checkpoint gives to the block with `param` of `layer`.
+    pub fn stored_block_of(&self, layer: usize, param: LayerParam) -> usize {
+        self.stored_block(layer) + usize::from(self.extras.numbers_blocks && param.is_feed_forward())
     }
 }
 

@@ -1,35 +1,9 @@
 //! What a step reads and computes on one rank, from which its time can be estimated. KV has 16 bits.
 
-use std::ops::Add;
-
-use crate::blocks::{MixerWork, TensorKind};
 use crate::order::possible_params;
 use crate::share::Share;
+use crate::spec::{MixerWork, TensorKind, Work};
 use crate::weights::{Param, WeightSource};
-
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Work {
-    pub bytes: f64,
-    pub flops: f64,
-}
-
-impl Work {
-    pub(crate) fn new(bytes: usize, flops: usize) -> Self {
-        Self { bytes: bytes as f64, flops: flops as f64 }
-    }
-
-    pub(crate) fn times(self, factor: f64) -> Self {
-        Self { bytes: self.bytes * factor, flops: self.flops * factor }
-    }
-}
-
-impl Add for Work {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self { bytes: self.bytes + other.bytes, flops: self.flops + other.flops }
-    }
-}
 
 /// A step reads the bytes of weights once, and does their FLOPs for each row.
 #[derive(Clone, Copy, Debug, Default)]

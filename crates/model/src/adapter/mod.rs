@@ -10,7 +10,6 @@ mod near_miss;
 mod peft;
 mod peft_config;
 mod pickle;
-pub(crate) mod sites;
 #[cfg(test)]
 mod tests;
 
@@ -53,7 +52,7 @@ impl Adapter {
         self.id
     }
 
-    fn update(&self, param: Param) -> Option<&LowRank> {
+    pub(crate) fn update(&self, param: Param) -> Option<&LowRank> {
         self.by_param.get(&param).map(|&index| &self.updates[index].1)
     }
 

@@ -11,8 +11,9 @@ use super::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, Pair, Pairs, Selection
 use super::peft_config::Config;
 use super::{Adapter, Target, pickle};
 use crate::config::Family;
+use crate::naming::ExpertTensors;
 use crate::safetensors::deepseek_v4_module;
-use crate::safetensors::{ExpertTensors, language_model_name, locate, tensor_name};
+use crate::safetensors::{language_model_name, locate, tensor_name};
 use crate::weights::{LayerParam as P, Param};
 use distkv_error::model::{ModelError, Result};
 

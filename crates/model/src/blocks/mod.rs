@@ -13,14 +13,12 @@ pub(crate) mod mixer;
 mod outer;
 pub(crate) mod per_layer_inputs;
 mod recurrent;
-mod spec;
 pub(crate) mod streams;
-
-pub use spec::{Axis, MixerWork, Split, TensorKind, TensorSpec};
 
 use crate::config::{Mixer, ModelConfig};
 use crate::order::possible_params;
 use crate::params::OptionalParams;
+use crate::spec::{MixerWork, TensorKind, TensorSpec};
 use crate::weights::Param;
 
 impl ModelConfig {

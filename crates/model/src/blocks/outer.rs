@@ -1,8 +1,8 @@
 //! The tensors around the blocks: the ends of the model, the norms of a layer, and what a prediction head adds to its layers.
 
-use super::spec::{Axis, TensorSpec, linear, matrix, vector};
 use crate::config::ModelConfig;
 use crate::order::head_params;
+use crate::spec::{Axis, TensorSpec, linear, matrix, vector};
 use crate::weights::{LayerParam as P, Param};
 
 pub(super) fn of_model(config: &ModelConfig, param: Param) -> Option<TensorSpec> {
@@ -35,7 +35,7 @@ pub(super) fn of_layer(config: &ModelConfig, layer: usize, param: P) -> Option<T
     })
 }
 
-/// They count as parameters of the head's first layer. Each family [names them](crate::safetensors::HeadNaming) in its own way.
+/// They count as parameters of the head's first layer. Each family [names them](crate::naming::HeadNaming) in its own way.
 pub(super) fn of_head(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
     let hidden = config.layer_hidden(layer);
     Some(match param {

@@ -6,11 +6,11 @@ use distkv_compute::device::{
     DeviceError, EncoderKernels, HeadNorms, PackedBatch, PackedInput, PackedRow, Result, Visibility,
 };
 
-use super::config::{EncoderConfig, Positions};
 use super::head::Head;
 use super::tensors::Upload;
 use super::weights::{BlockNorms, Body, Builder, NormWeights};
 use super::{EncoderModel, Input, Limits};
+use crate::config::encoder::{EncoderConfig, Positions};
 
 /// An encoder on a device of its own.
 pub struct Encoder<D: EncoderKernels> {

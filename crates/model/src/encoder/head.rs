@@ -6,9 +6,9 @@ use distkv_compute::device::cpu::{Buffer, CpuDevice, CpuOptions, Matrix, Vector}
 use distkv_compute::device::prelude::*;
 
 use super::EncoderModel;
-use super::config::Function;
 use super::tensors::Upload;
 use super::weights::{Builder, HeadStage, Source, Spec};
+use crate::config::encoder::Function;
 
 /// The pooled vectors pass through the head in groups of this many.
 const ROWS: usize = 64;

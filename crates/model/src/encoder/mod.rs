@@ -4,7 +4,6 @@
 //! device. The families are described in `families/encoders.rs`.
 
 mod check;
-pub(crate) mod config;
 mod forward;
 mod head;
 mod tensors;
@@ -15,12 +14,12 @@ use std::sync::Arc;
 use distkv_compute::device::tensor::DType;
 use serde::{Deserialize, Serialize};
 
+use crate::config::encoder::{Architecture, EncoderConfig, Function, Linear, Positions, Stage};
 use crate::fingerprint::{Feed, crcs, digest, hash_config};
-use config::{Architecture, EncoderConfig, Function, Linear, Positions, Stage};
 use weights::{Inventory, Spec};
 
+pub use crate::config::encoder::Pooling;
 pub use check::check_gpu;
-pub use config::Pooling;
 pub use distkv_compute::device::PoolingMode;
 pub use forward::Encoder;
 pub(crate) use tensors::Tensors;

@@ -7,8 +7,8 @@ use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{self, DeviceError, EncoderKernels};
 
-use super::config::EncoderConfig;
 use super::weights::{Inventory, Source, Spec};
+use crate::config::encoder::EncoderConfig;
 use crate::mapping::Mapping;
 use crate::owned::OwnedTensor;
 use crate::params::Extent;

@@ -3,7 +3,7 @@
 
 use distkv_compute::device::{EmbeddingTables, Mlp, Norm, Projection, Result, Rope};
 
-use super::config::{Block, EncoderConfig, Function, NormKind, Positions, Stage};
+use crate::config::encoder::{Block, EncoderConfig, Function, NormKind, Positions, Stage};
 
 /// The buckets of MPNet's relative positions. Half are for keys before the query, and half for keys after it.
 const BUCKETS: usize = 32;

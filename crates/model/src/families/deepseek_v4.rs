@@ -6,7 +6,6 @@ use distkv_compute::device::{AttentionShape, IndexShape, MAX_COMPRESSED_DIM, Poo
 use super::rope::Rotary;
 use super::*;
 use crate::config::{Compressed, History, Mixture};
-use crate::hf;
 use crate::rope::resolve;
 use distkv_support::json::show;
 
@@ -139,7 +138,8 @@ fn ropes(reader: &Reader<'_>, head_dim: usize) -> Result<[Rotary; 2]> {
         if theta <= 1.0 {
             return Err(fields.error(theta_field, format!("expected a number above 1, found {theta}")));
         }
-        let mut scaling = own.as_ref().or(flat).map_or(Ok(RopeScaling::Default), |it| hf::rope::scaling(reader, it))?;
+        let mut scaling =
+            own.as_ref().or(flat).map_or(Ok(RopeScaling::Default), |it| super::rope::hf::scaling(reader, it))?;
         match &mut scaling {
             RopeScaling::LongRope { .. } => return Err(fields.error("rope_scaling", "longrope is not supported here")),
             // The published form has no attention factor unless it gives one.
@@ -221,7 +221,7 @@ mod tests {
     fn parsed(changes: Value) -> Result<ModelConfig> {
         let mut config = crate::synth::shape("deepseek-v4-flash").unwrap();
         config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-        Ok(hf::parse(&config, None)?.model)
+        Ok(crate::hf::parse(&config, None)?.model)
     }
 
     #[test]
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn a_block_holds_the_index_keys_and_local_entries_of_the_published_models() {
         for name in ["deepseek-v4-flash", "deepseek-v4-pro"] {
-            let model = hf::parse(&crate::synth::shape(name).unwrap(), None).unwrap().model;
+            let model = crate::hf::parse(&crate::synth::shape(name).unwrap(), None).unwrap().model;
             let keys = model.layer_groups().index_keys().unwrap();
             for block_tokens in [8, 16, 64, 256] {
                 for shape in [KvDtype::Fp8, KvDtype::Bf16].map(|dtype| model.kv_shape(block_tokens, dtype)) {

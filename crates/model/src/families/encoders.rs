@@ -5,7 +5,7 @@ use distkv_compute::device::{Activation, PoolingMode};
 
 use super::gemma3::GEMMA3;
 use super::*;
-use crate::encoder::config::{Architecture, Block, Function, Linear, Names, NormKind, Positions, Stage};
+use crate::config::encoder::{Architecture, Block, Function, Linear, Names, NormKind, Positions, Stage};
 use crate::fields::Fields;
 
 pub(crate) struct EncoderFamily {

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{Description, MAX_LAYERS, ParsedConfig};
 use crate::config::{Mixing, Streams};
 use crate::fields::Fields;
-use crate::gguf::Gguf;
+use crate::gguf_file::Gguf;
 use distkv_error::model::Result;
 use distkv_support::json::show;
 

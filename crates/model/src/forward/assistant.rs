@@ -10,8 +10,9 @@ use super::head::{HeadBuffers, RESERVED};
 use super::{Forward, RowState, Scratch, feed_forward};
 use crate::blocks::mixer::MixerPass;
 use crate::hook::LayerHook;
-use crate::layer::{Layer, Stream};
+use crate::layer::Layer;
 use crate::loader::{LoadError, Loader, NormWeights};
+use crate::residual::Stream;
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) struct Assistant<D: Device> {

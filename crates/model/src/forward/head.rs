@@ -21,8 +21,9 @@ use crate::blocks::mixer::MixerPass;
 use crate::blocks::streams::{ReaderParams, StreamReader};
 use crate::config::ModelConfig;
 use crate::hook::LayerHook;
-use crate::layer::{Layer, Residual, Stream, all_reduce};
+use crate::layer::{Layer, Residual};
 use crate::loader::{LoadError, Loader, NormWeights};
+use crate::residual::{Stream, all_reduce};
 use crate::share::Collectives;
 use crate::weights::{LayerParam as P, Param};
 

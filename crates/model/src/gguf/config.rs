@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::metadata::{Metadata, show};
-use super::parse::Gguf;
 use crate::config::ModelConfig;
 use crate::families::{ALL, ParsedConfig, Reader};
 use crate::fields::Fields;
+use crate::gguf_file::Gguf;
 use crate::hf::GenerationDefaults;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;

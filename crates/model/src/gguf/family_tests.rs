@@ -7,10 +7,11 @@ use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::tensor::DType;
 use serde_json::Value;
 
-use super::names::{Locator, Naming};
+use super::names::Locator;
 use super::testing::{Field, write};
 use crate::config::{Family, ModelConfig};
 use crate::load::{self, ModelFiles};
+use crate::naming::GgufNaming as Naming;
 use crate::params::Location;
 use crate::rope::RopeScaling;
 use crate::synth::synth_to;

@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::parse::{Gguf, Value};
 use crate::families::{Description, MAX_DIM, MAX_LAYERS, Reader};
 use crate::fields::{Fields, GgufKey};
+use crate::gguf_file::{Gguf, Value};
 use distkv_error::model::{ModelError, Result};
 
 /// The keys that a file of any architecture may have, without the architecture's prefix.

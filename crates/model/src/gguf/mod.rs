@@ -8,8 +8,6 @@ pub(crate) mod names;
 mod nvfp4;
 #[cfg(test)]
 mod output_tests;
-mod parse;
-pub(crate) mod rope;
 mod source;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -19,10 +17,10 @@ mod tokenizer;
 #[cfg(test)]
 mod tokenizer_tests;
 
+pub use crate::gguf_file::{Array, Gguf, Tensor, Value, parse};
 pub use config::{GgufConfig, read_config, read_sampling, supported};
 pub(crate) use config::{id as token_id, token_type};
 pub(crate) use metadata::to_json;
-pub use parse::{Array, Gguf, Tensor, Value, parse};
 pub use source::GgufWeights;
 pub use tokenizer::read_tokenizer;
 

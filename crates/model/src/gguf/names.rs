@@ -2,24 +2,9 @@
 
 use crate::config::ModelConfig;
 use crate::families::MAMBA_INPUTS;
+use crate::naming::GgufNaming;
 use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
-
-/// How an architecture's tensors differ from Llama's. All names are relative to a layer.
-#[derive(Clone, Copy)]
-pub struct Naming {
-    pub renamed: &'static [(P, &'static str)],
-    /// `ffn_up` stacks the gate and up projections.
-    pub fused_gate_up: bool,
-}
-
-impl Naming {
-    pub const LLAMA: Self = Self { renamed: &[], fused_gate_up: false };
-    /// The norm before the MLP keeps its Hugging Face name.
-    pub const POST_ATTENTION_NORM: Self =
-        Self { renamed: &[(P::MlpNorm, "post_attention_norm.weight")], ..Self::LLAMA };
-    pub const FUSED_GATE_UP: Self = Self { fused_gate_up: true, ..Self::LLAMA };
-}
 
 /// The key of the array that holds `param` of every layer, if that is not a tensor.
 pub fn metadata_key(param: P) -> Option<&'static str> {
@@ -34,7 +19,7 @@ pub fn metadata_key(param: P) -> Option<&'static str> {
 
 /// Finds the parameters of a model in a file.
 pub struct Locator<'a> {
-    pub naming: Naming,
+    pub naming: GgufNaming,
     pub config: &'a ModelConfig,
     pub params: &'a OptionalParams,
     /// Returns true if the file has this tensor. Most fusions are optional, and depend on the converter's version and
@@ -95,7 +80,7 @@ impl Locator<'_> {
     /// The name of a parameter that is not fused with others.
     fn name(&self, layer: usize, param: P) -> &'static str {
         let is_joined = self.config.head_layer() == Some(layer) && self.config.extras.numbers_blocks;
-        let naming = if is_joined { Naming::POST_ATTENTION_NORM } else { self.naming };
+        let naming = if is_joined { GgufNaming::POST_ATTENTION_NORM } else { self.naming };
         let renamed = naming.renamed.iter().find(|(of, _)| *of == param);
         renamed.map_or_else(|| self.usual_name(Param::Layer(layer, param)), |(_, name)| name)
     }

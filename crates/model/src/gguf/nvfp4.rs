@@ -4,14 +4,9 @@
 use distkv_compute::device::tensor::DType;
 use distkv_compute::e4m3;
 
-use crate::gguf::parse::{Gguf, Tensor};
+use crate::gguf_file::{Gguf, NVFP4_BLOCK as BLOCK, Tensor};
 use crate::weights::par_fill_rows;
 use distkv_error::model::{ModelError, Result};
-
-/// ggml type id.
-pub const KIND: u32 = 40;
-/// Elements and bytes per block.
-pub const BLOCK: (usize, usize) = (64, 36);
 
 /// Shape and global scale of an NVFP4 parameter.
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,7 @@ use crate::config::{Mixer, ModelConfig};
 use crate::families;
 use crate::gguf::names::{Locator, metadata_key};
 use crate::gguf::nvfp4;
-use crate::gguf::parse::{Gguf, Tensor};
+use crate::gguf_file::{Gguf, NVFP4, Tensor};
 use crate::mapping::Mapping;
 use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param, RepackInput, WeightSource};
@@ -103,7 +103,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
             check(gguf.file, tensor, (rows, shape.1), param, config.is_linear(param))?.slice_rows(first, shape.0);
         total += extent.len as u64;
         used.insert(tensor.name);
-        if tensor.kind == nvfp4::KIND {
+        if tensor.kind == NVFP4 {
             packed.push((param, tensor, first, shape));
         }
         tensors.insert(param, (tensor.file, extent));
@@ -163,7 +163,7 @@ fn check(
     param: Param,
     is_linear: bool,
 ) -> Result<Extent> {
-    let repacked = (is_linear && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
+    let repacked = (is_linear && tensor.kind == NVFP4).then_some(DType::Nvfp4);
     let (Some(dtype), Some(len)) = (repacked.or(tensor.dtype()), tensor.len) else {
         let problem = format!(
             "type {} is not supported; supported: F32, F16, BF16, MXFP4, Q1_0, Q4_0 to Q8_0, Q2_K to Q6_K, \

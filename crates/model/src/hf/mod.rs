@@ -1,18 +1,18 @@
 //! Parses `config.json` and `generation_config.json` as written by Hugging Face transformers v4 and v5.
 
 mod assistant;
+pub(crate) mod conversion;
 mod expected;
 mod family;
 mod overrides;
 mod quantization;
-pub(crate) mod rope;
 
 pub use family::supported;
 use serde_json::Value;
 
 use crate::families::{Description, ParsedConfig, Reader};
 use crate::fields::Fields;
-use crate::safetensors::Packing;
+use crate::naming::Packing;
 use distkv_error::model::{ModelError, Result};
 use distkv_support::json::show;
 

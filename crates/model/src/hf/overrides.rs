@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde_json::{Map, Value};
 
-use crate::load::Conversion;
+use super::conversion::Conversion;
 use distkv_error::model::ModelError;
 
 /// The fields that `--hf-overrides` sets, and what the model is served as.

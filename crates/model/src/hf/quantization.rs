@@ -23,7 +23,7 @@
 use serde_json::Value;
 
 use crate::fields::Fields;
-use crate::safetensors::Packing;
+use crate::naming::Packing;
 use distkv_error::model::Result;
 use distkv_support::json::show;
 

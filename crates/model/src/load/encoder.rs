@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::modules::Modules;
 use super::{EmbeddingConfig, ModelFiles, name, sentence_transformers};
-use crate::encoder::config::EncoderConfig;
+use crate::config::encoder::EncoderConfig;
 use crate::encoder::{EncoderModel, Pooling, PoolingMode, Tensors};
 use crate::families::encoders::{ENCODERS, EncoderFamily, Sizes};
 use crate::families::{MAX_DIM, ParsedConfig, Reader};

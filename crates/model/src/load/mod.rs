@@ -25,15 +25,15 @@ use crate::mapping::Mapping;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{SafetensorsWeights, has_lm_head};
-use crate::vision::{PROCESSOR_FILES, Vision, has_tower, is_mmproj};
+use crate::vision::{LanguageModel, PROCESSOR_FILES, Vision, has_tower, is_mmproj};
 use crate::weights::{Param, WeightSource};
 use distkv_error::model::{ModelError, Result};
 use distkv_text::chat::ChatTemplate;
 use distkv_text::tokenizer::Tokenizer;
 
 pub use crate::encoder::{Pooling, PoolingMode};
+pub use crate::hf::conversion::{Conversion, Convert, PoolerConfig, Task};
 pub use assistant::is_assistant;
-pub use conversion::{Conversion, Convert, PoolerConfig, Task};
 pub use encoder::Classifier;
 pub use modules::is_dense_folder;
 pub use pooler::{Activation, PairFormat, Pooler};
@@ -89,6 +89,13 @@ pub struct ModelFiles {
     /// The tower, if the caller has [opened](crate::vision::open) it.
     pub vision: Option<Arc<Vision>>,
     pub expected: Expected,
+}
+
+impl<'a> From<&'a ModelFiles> for LanguageModel<'a> {
+    fn from(files: &'a ModelFiles) -> Self {
+        let ModelFiles { config, path, tokenizer, multimodal_config, .. } = files;
+        Self { config, path, tokenizer: tokenizer.as_ref(), multimodal_config: multimodal_config.as_ref() }
+    }
 }
 
 /// What is known of the weights without their files; see [`ModelFiles::expected_weights`].

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::read_json;
 use super::sentence_transformers::{reject_others, require};
-use crate::encoder::config::{Function, Linear, Stage};
+use crate::config::encoder::{Function, Linear, Stage};
 use crate::encoder::{Pooling, PoolingMode};
 use crate::families::MAX_DIM;
 use crate::fields::Fields;

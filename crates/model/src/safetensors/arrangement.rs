@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 
-use super::{ExpertTensors, Naming, TensorInfo, locate};
+use super::{TensorInfo, locate};
 use crate::config::ModelConfig;
+use crate::naming::{ExpertTensors, Naming};
 use crate::params::OptionalParams;
 use crate::weights::{LayerParam as P, Param};
 

@@ -9,9 +9,9 @@ use distkv_compute::e2m1;
 use rayon::prelude::*;
 use safetensors::Dtype;
 
-use super::names::{ExpertTensors, Naming};
 use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::config::ModelConfig;
+use crate::naming::{ExpertTensors, Naming};
 use crate::params::Location;
 use crate::weights::{LayerParam, Param, par_fill_rows};
 use distkv_error::model::Result;

@@ -7,6 +7,7 @@ use super::{TensorInfo, read_header};
 use crate::config::ModelConfig;
 use crate::families;
 use crate::mapping::Mapping;
+use crate::naming::HeadNaming;
 use crate::order::HEAD_PARAMS;
 use crate::weights::LayerParam;
 use distkv_error::model::Result;
@@ -14,18 +15,7 @@ use distkv_error::model::Result;
 /// Some checkpoints have their head in one of these files, which no index lists.
 pub const HEAD_FILES: [&str; 2] = ["mtp.safetensors", "model_mtp.safetensors"];
 
-/// How a family names the tensors of its head.
-#[derive(Clone, Copy, Debug)]
-pub struct HeadNaming {
-    /// The module of the head's blocks, which are numbered from 0. Without it, they follow the model's layers.
-    pub blocks: Option<&'static str>,
-    /// The modules of the [head's parameters](crate::order::head_params). Without `blocks`, they are relative to the head's layer.
-    pub params: &'static [&'static str],
-}
-
 impl HeadNaming {
-    pub const DEEPSEEK: Self = Self { blocks: None, params: &["enorm", "hnorm", "eh_proj", "shared_head.norm"] };
-
     const ASSISTANT: Self =
         Self { blocks: Some("model.layers"), params: &["pre_projection", "model.norm", "post_projection", "lm_head"] };
     const TIED_ASSISTANT: Self =

@@ -19,24 +19,10 @@ use rayon::prelude::*;
 use safetensors::Dtype;
 
 use super::repack::{Inputs, Repack, RepackPlan, TensorData, TensorRef, Tensors};
+use crate::naming::Packing;
 use crate::params::Location;
 use crate::weights::par_fill_rows;
 use distkv_error::model::{ModelError, Result};
-
-/// Packing format of a checkpoint's INT4 weights.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Packing {
-    /// No INT4 weights.
-    #[default]
-    None,
-    /// GPTQ, which stores each zero point minus 1.
-    Gptq,
-    /// GPTQ v2, which stores zero points unchanged.
-    GptqV2,
-    Awq,
-    /// compressed-tensors (llm-compressor).
-    Compressed,
-}
 
 /// Elements per Q4_1 block.
 const BLOCK: usize = 32;

@@ -23,6 +23,7 @@ use safetensors::{Dtype, SafeTensors};
 
 use crate::config::{Family, KvScales, ModelConfig};
 use crate::mapping::Mapping;
+use crate::naming::Packing;
 use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{Param, RepackInput, WeightSource};
 use distkv_error::model::{ModelError, Result};
@@ -32,11 +33,9 @@ use scales::OwnedScales;
 pub(crate) use deepseek_v4::published_module as deepseek_v4_module;
 pub use fused_experts::fused_tensor;
 pub use head::HEAD_FILES;
-pub use head::HeadNaming;
 pub(crate) use head::check_head_files;
-pub use int4::Packing;
 pub(crate) use names::language_model_name;
-pub use names::{ExpertTensors, Naming, locate, tensor_name};
+pub use names::{locate, tensor_name};
 
 /// A model's weights in memory-mapped safetensors files.
 pub struct SafetensorsWeights {

@@ -1,79 +1,13 @@
 //! Tensor names in Hugging Face checkpoints, and the location of parameters within fused tensors.
 
-use super::HeadNaming;
 use crate::config::ModelConfig;
+use crate::naming::{ExpertTensors, HeadNaming, Naming};
 use crate::order::head_params;
 use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
 
 /// The module of a layer's table of n-grams.
 pub(super) const NGRAM_TABLE: &str = "ple.ple_embedding.ngram_embedding";
-
-/// How a checkpoint's tensor names differ from Llama's. All names are relative to a layer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Naming {
-    pub renamed: &'static [(P, &'static str)],
-    /// Tensors that stack several parameters, in this order.
-    pub fused: &'static [(&'static str, &'static [P])],
-    /// The module of the dense MLP in a layer that also has experts.
-    pub shared_expert: &'static str,
-    pub experts: ExpertTensors,
-    /// Modules of a layer that have another name. This applies after everything above.
-    pub modules: &'static [(&'static str, &'static str)],
-    /// The embedding and the final norm, relative to the model.
-    pub ends: [&'static str; 2],
-    /// What names begin with instead of `model.`.
-    pub root: Option<&'static str>,
-    /// Layers after the last are for multi-token prediction (MTP), and are skipped unless the head is wanted.
-    pub has_mtp_layers: bool,
-}
-
-/// How a layer's experts are stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExpertTensors {
-    /// A module per expert below this one, with these names for its gate, up and down projections.
-    Separate(&'static str, [&'static str; 3]),
-    /// Two tensors with these names in this module: `[experts, 2 · ffn, hidden]` and `[experts, hidden, ffn]`.
-    Stacked(&'static str, [&'static str; 2]),
-    /// Like [`stacked`](Self::stacked), with each expert's matrices transposed (Qwen3-VL, Llama 4).
-    Transposed(&'static str),
-    /// Transposed, with gate and up features interleaved (gpt-oss).
-    Interleaved,
-}
-
-impl ExpertTensors {
-    /// [`Stacked`](Self::Stacked), with the names that transformers uses.
-    pub const fn stacked(module: &'static str) -> Self {
-        Self::Stacked(module, ["gate_up_proj", "down_proj"])
-    }
-
-    /// `None` for gpt-oss, whose biases exist in no other arrangement.
-    pub(super) fn module(self) -> Option<&'static str> {
-        match self {
-            Self::Separate(module, _) | Self::Stacked(module, _) | Self::Transposed(module) => Some(module),
-            Self::Interleaved => None,
-        }
-    }
-}
-
-impl Naming {
-    pub const LLAMA: Self = Self {
-        renamed: &[],
-        fused: &[],
-        shared_expert: "mlp.shared_experts",
-        experts: ExpertTensors::Separate("mlp.experts", ["gate_proj", "up_proj", "down_proj"]),
-        modules: &[],
-        ends: ["embed_tokens.weight", "norm.weight"],
-        root: None,
-        has_mtp_layers: false,
-    };
-}
-
-impl Default for Naming {
-    fn default() -> Self {
-        Self::LLAMA
-    }
-}
 
 /// Returns the tensor name of a parameter that is not fused with others.
 pub fn tensor_name(naming: Naming, config: &ModelConfig, param: Param) -> String {

@@ -7,10 +7,10 @@ use distkv_compute::device::tensor::DType;
 use half::{bf16, f16};
 use safetensors::Dtype;
 
-use super::names::ExpertTensors;
 use super::{File, RepackSource, TensorInfo};
 use super::{deepseek_v4, fp4, fused_experts, int4, int8};
 use crate::config::ModelConfig;
+use crate::naming::ExpertTensors;
 use crate::params::{Extent, Location, OptionalParams};
 use crate::weights::{LayerParam, Param};
 use distkv_error::model::{ModelError, Result};

@@ -180,7 +180,7 @@ fn check(packing: Packing, quantization: Value, symmetric: bool, ordered: bool) 
     let mut checked = 0;
     for param in [LayerParam::Q, LayerParam::K, LayerParam::O, LayerParam::Gate, LayerParam::Down] {
         let param = Param::Layer(0, param);
-        let matrix = &packed[&tensor_name(Naming::LLAMA, &parsed.model, param)];
+        let matrix = &packed[&tensor_name(crate::naming::Naming::LLAMA, &parsed.model, param)];
         assert_eq!(weights.get(param).unwrap().dtype, DType::Int4);
         let (dtype, bytes) = repacked(&weights, param);
         assert_eq!(dtype, if ordered { DType::Q4_1 } else { DType::F16 });

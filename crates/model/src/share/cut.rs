@@ -5,7 +5,7 @@ use std::ops::Range;
 use distkv_compute::device::tensor::{DType, RawTensor};
 
 use super::Share;
-use crate::blocks::{Axis, Split};
+use crate::spec::{Axis, Split};
 use crate::weights::Param;
 
 /// A part of a tensor: these ranges of its rows or columns, one after another.

@@ -24,10 +24,10 @@ use std::sync::Arc;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::step::TokenPart;
 
-use super::blocks::Split;
 use super::config::{ModelConfig, Ngrams};
 use super::order::possible_params;
 use super::weights::{LayerParam as P, Param, WeightSource};
+use crate::spec::Split;
 use tensor::TensorSplit;
 
 pub(super) use alone::Alone;
@@ -41,7 +41,6 @@ pub use nccl::{Nccl, NcclHandle, check_nccl};
 pub use partition::{Division, Partition, layouts_that_fit};
 pub(super) use slice::Input;
 pub use stages::max_stages;
-pub(crate) use stages::narrow;
 pub use tensor::tensor_sizes;
 
 /// The part of a model that one rank loads and computes.
@@ -68,7 +67,7 @@ impl Share {
     }
 
     fn new(model: Arc<ModelConfig>, layers: Range<usize>, split: TensorSplit, tensor_rank: usize) -> Self {
-        let config = split.narrow(stages::narrow(&model, layers.clone()), tensor_rank);
+        let config = split.narrow(model.of_layers(layers.clone()), tensor_rank);
         let [vocab, embedded] = [model.vocab, model.input_vocab()].map(|tokens| split.vocab(tokens, tensor_rank));
         Self { config, layers, vocab, embedded, model, split, tensor_rank }
     }

@@ -50,26 +50,6 @@ fn why_indivisible(config: &ModelConfig) -> Option<&'static str> {
     config.extras.token_inputs.map(|_| "the model has per-layer input embeddings")
 }
 
-/// The configuration of a model that has only these `layers`.
-pub(crate) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
-    let mut config = model.clone();
-    config.layers = layers.len();
-    config.extras.head = model.extras.head.filter(|_| layers.end == model.layers);
-    config.mixers = model.mixers[layers.clone()].to_vec();
-    // These have an entry for each layer, or none.
-    config.windows = model.windows.get(layers.clone()).unwrap_or_default().to_vec();
-    config.kv_scales = model.kv_scales.get(layers.clone()).unwrap_or_default().to_vec();
-    config.extras.feed_forwards = model.extras.feed_forwards.get(layers.clone()).unwrap_or_default().to_vec();
-    config.extras.ngrams = model.extras.ngrams.get(layers.clone()).unwrap_or_default().to_vec();
-    let sources = model.extras.latent_sources.get(layers.clone()).unwrap_or_default();
-    config.extras.latent_sources = sources.iter().map(|source| source - layers.start).collect();
-    if let Some(mixture) = &mut config.mixture {
-        mixture.dense_layers = mixture.dense_layers.saturating_sub(layers.start);
-        mixture.hashed_layers = mixture.hashed_layers.saturating_sub(layers.start);
-    }
-    config
-}
-
 /// Bytes per rank of the parts that stages are made of.
 pub(super) struct StageWeights {
     pub layers: Vec<u64>,

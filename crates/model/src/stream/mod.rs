@@ -4,6 +4,18 @@
 //! Memory is bounded by [`READ_AHEAD_BYTES`] plus the tensors that the loader has passed over or is converting.
 
 mod plan;
+
+/// Hashes every byte of every parameter. A node gets the same hash from the stream that loads its model.
+///
+/// To keep up with memory and disks, the bytes are first reduced to one CRC-32 per 64 KiB. That always detects a change
+/// of one value, and misses a change of n such pieces with probability 2^(-32 n). It does not resist a checkpoint that
+/// was crafted to collide.
+pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], Problem> {
+    let mut stream = WeightStream::new(weights, &Share::whole(config), None)?;
+    let checksums = stream.finish()?;
+    stream.hash(config, weights, vec![checksums])
+}
+
 #[cfg(test)]
 mod tests;
 

@@ -7,8 +7,8 @@ use distkv_error::Problem;
 use distkv_kv::rblock::KvDtype;
 use serde_json::{Value, json};
 
+use super::hash_weights;
 use super::*;
-use crate::fingerprint::hash_weights;
 use crate::load::{self, ModelFiles};
 use crate::share::{Layout, Partition};
 use crate::synth::{synth_int4_to, synth_to};

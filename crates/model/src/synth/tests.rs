@@ -1,3 +1,5 @@
+use crate::generator::fnv1a64;
+use crate::splitmix::splitmix64;
 use distkv_compute::device::cpu::quant::dequantize_row;
 use distkv_compute::device::cpu::reference;
 use serde_json::json;

@@ -4,12 +4,12 @@ use distkv_kv::name::ImageSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::LanguageModel;
 use super::families::{self, Description};
 use super::processor::{Processor, Sizing};
 use super::{Geometry, ImageFile, ImageOptions, MAX_PIXELS, PromptImage};
 use crate::config::Bidirectional;
 use crate::fingerprint::Feed;
-use crate::load::ModelFiles;
 use distkv_error::model::{ModelError, Result};
 
 /// Some GGUF files of Gemma 3 lack the placeholder, which has no embedding. This token then stands in.
@@ -32,10 +32,10 @@ impl ImageLayout {
     pub(super) fn new(
         family: &'static Description,
         processor: Processor,
-        model: &ModelFiles,
+        model: LanguageModel<'_>,
     ) -> std::result::Result<Self, MissingTokens> {
-        let text = &model.config;
-        let id = |token| model.tokenizer.as_ref()?.token_id(token).filter(|id| (*id as usize) < text.vocab);
+        let text = model.config;
+        let id = |token| model.tokenizer?.token_id(token).filter(|id| (*id as usize) < text.vocab);
         let placeholder = [family.tokens[0], PADDING].into_iter().find_map(|token| Some((id(token)?, token)));
         Ok(Self {
             family,

@@ -5,6 +5,7 @@ use std::path::Path;
 use distkv_compute::device::{AttentionShape, Rope};
 use serde_json::{Map, Value, json};
 
+use super::LanguageModel;
 use super::config::{PositionTable, Shape, Stage, TowerConfig};
 use super::families::{ALL, Description};
 use super::options::{FIXED, override_settings};
@@ -14,7 +15,6 @@ use super::{ImageLayout, MAX_PIXELS, Vision, mmproj};
 use crate::config::ModelConfig;
 use crate::fields::Fields;
 use crate::fingerprint::Feed;
-use crate::load::ModelFiles;
 use distkv_error::model::{ModelError, Result};
 use distkv_support::json::read_json;
 use distkv_support::json::show;
@@ -31,26 +31,32 @@ const MAX_LAYERS: usize = 256;
 
 /// Opens the vision tower of `model`: the file `mmproj` if that is given, and otherwise the one in its safetensors
 /// files. `overrides` replace fields of the processor's configuration. Returns `None` if the model has no tower.
-pub fn open(model: &ModelFiles, mmproj: Option<&Path>, overrides: Map<String, Value>) -> Result<Option<Vision>> {
+pub fn open<'a>(
+    model: impl Into<LanguageModel<'a>>,
+    mmproj: Option<&Path>,
+    overrides: Map<String, Value>,
+) -> Result<Option<Vision>> {
+    let model = model.into();
     let described = match mmproj {
-        Some(file) => Some(mmproj::open(file, &model.config, overrides)?),
+        Some(file) => Some(mmproj::open(file, model.config, overrides)?),
         None => open_hf(model, overrides)?,
     };
     described.map(|described| Vision::new(described, model)).transpose()
 }
 
 /// Like [`open`], but reads no weights. Those in safetensors files need not exist, and `mmproj` needs only its header.
-pub fn read_layout(
-    model: &ModelFiles,
+pub fn read_layout<'a>(
+    model: impl Into<LanguageModel<'a>>,
     mmproj: Option<&Path>,
     overrides: Map<String, Value>,
 ) -> Result<Option<ImageLayout>> {
+    let model = model.into();
     let described = match mmproj {
-        Some(file) => Some(mmproj::open(file, &model.config, overrides).map(|(family, _, it, _)| (family, it))?),
+        Some(file) => Some(mmproj::open(file, model.config, overrides).map(|(family, _, it, _)| (family, it))?),
         None => read_directory(model, overrides)?.map(|(family, _, processor)| (family, processor)),
     };
     let layout = described.map(|(family, processor)| ImageLayout::new(family, processor, model)).transpose();
-    layout.map_err(|missing| ModelError::path(&model.path, missing.to_string()))
+    layout.map_err(|missing| ModelError::path(model.path, missing.to_string()))
 }
 
 /// True for the name of a GGUF file with a vision tower.
@@ -71,14 +77,15 @@ pub fn preferred_mmproj<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> O
 /// A tower, before it is matched with a language model's tokenizer.
 pub(super) type Described = (&'static Description, TowerConfig, Processor, Tensors);
 
-fn open_hf(model: &ModelFiles, overrides: Map<String, Value>) -> Result<Option<Described>> {
+fn open_hf(model: LanguageModel<'_>, overrides: Map<String, Value>) -> Result<Option<Described>> {
     let Some((family, tower, processor)) = read_directory(model, overrides)? else { return Ok(None) };
-    let tensors = Tensors::of_safetensors(&model.path, family, &tower)?;
+    let tensors = Tensors::of_safetensors(model.path, family, &tower)?;
     Ok(Some((family, tower, processor, tensors)))
 }
 
 /// The configuration of the tower in a model's safetensors files, which need not be downloaded.
-pub fn read_config(model: &ModelFiles) -> Result<Option<TowerConfig>> {
+pub fn read_config<'a>(model: impl Into<LanguageModel<'a>>) -> Result<Option<TowerConfig>> {
+    let model = model.into();
     Ok(read_directory(model, Map::new())?.map(|(_, tower, _)| tower))
 }
 
@@ -87,13 +94,13 @@ pub fn built_in(text: &ModelConfig) -> Option<TowerConfig> {
     read_hf(&json!({"model_type": "qwen3_vl", "vision_config": {}}), &json!({}), text).ok()?.map(|(_, tower, _)| tower)
 }
 
-fn read_directory(model: &ModelFiles, overrides: Map<String, Value>) -> Result<Option<Configured>> {
-    let Some(config) = &model.multimodal_config else { return Ok(None) };
+fn read_directory(model: LanguageModel<'_>, overrides: Map<String, Value>) -> Result<Option<Configured>> {
+    let Some(config) = model.multimodal_config else { return Ok(None) };
     let [separate, combined] = PROCESSOR_FILES.map(|name| read_json(&model.path.join(name)));
     let settings = combined?.and_then(|mut all| all.get_mut("image_processor").map(Value::take)).or(separate?);
     let mut settings = settings.and_then(|settings| settings.as_object().cloned()).unwrap_or_default();
     override_settings(&mut settings, overrides);
-    read_hf(config, &settings.into(), &model.config)
+    read_hf(config, &settings.into(), model.config)
 }
 
 type Configured = (&'static Description, TowerConfig, Processor);
@@ -129,10 +136,10 @@ pub(crate) fn describe(
 }
 
 impl Vision {
-    fn new((family, config, processor, tensors): Described, model: &ModelFiles) -> Result<Self> {
+    fn new((family, config, processor, tensors): Described, model: LanguageModel<'_>) -> Result<Self> {
         let layout = ImageLayout::new(family, processor, model);
         let (text, layout) =
-            (&model.config, layout.map_err(|it| ModelError::file(tensors.file_name(), it.to_string()))?);
+            (model.config, layout.map_err(|it| ModelError::file(tensors.file_name(), it.to_string()))?);
         let mut hasher = blake3::Hasher::new_derive_key("distkv vision tower v1");
         family.projector_type.feed(&mut hasher);
         config.feed(&mut hasher);

@@ -10,8 +10,8 @@ use super::config::{Projector, TowerConfig};
 use super::processor::{Filter, Geometry, Size};
 use super::tower::TowerSource;
 use super::{Encoder, Pixels, Tower};
+use crate::generator::of_tower;
 use crate::owned::OwnedTensor;
-use crate::synth::tower::random_values;
 
 /// The tokens of the image, and of one piece.
 const GRID: Size = Size { width: 5, height: 3 };
@@ -49,4 +49,9 @@ impl TowerConfig {
         let embeddings = Tower::load_from(device, &source, self.miniature_rows())?.encode(pixels)?;
         Ok(embeddings.chunks(self.out).map(<[f32]>::to_vec).collect())
     }
+}
+
+fn random_values(name: &str, shape: &[usize]) -> Vec<f32> {
+    let generator = of_tower(name, shape, 0);
+    (0..shape.iter().product::<usize>() as u64).map(|index| generator.at(index)).collect()
 }

@@ -16,6 +16,17 @@ mod pixels;
 mod processor;
 mod prompt;
 mod tensors;
+
+/// What a tower needs to know of the model that it belongs to.
+#[derive(Clone, Copy)]
+pub struct LanguageModel<'a> {
+    pub config: &'a crate::config::ModelConfig,
+    pub path: &'a std::path::Path,
+    pub tokenizer: Option<&'a distkv_text::tokenizer::Tokenizer>,
+    /// `config.json`, if it describes a tower.
+    pub multimodal_config: Option<&'a serde_json::Value>,
+}
+
 #[cfg(test)]
 mod tests;
 mod tower;

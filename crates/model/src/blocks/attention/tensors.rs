@@ -1,9 +1,8 @@
 //! The tensors and the work of attention with keys and values per head.
 
-use crate::blocks::spec::{Axis, MixerWork, TensorSpec, linear, vector};
 use crate::config::{AttentionKind, ModelConfig};
+use crate::spec::{Axis, MixerWork, TensorSpec, Work, linear, vector};
 use crate::weights::LayerParam as P;
-use crate::work::Work;
 
 pub fn declare(config: &ModelConfig, layer: usize, kind: AttentionKind, param: P) -> Option<TensorSpec> {
     let (heads, hidden) = (config.layer_attention(layer).heads, config.layer_hidden(layer));

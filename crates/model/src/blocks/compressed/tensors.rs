@@ -2,10 +2,9 @@
 
 use crate::blocks::attention::tensors::{indexer, output, sinks};
 use crate::blocks::latent::tensors::{bottleneck, gate_bias, of_indexer, queries};
-use crate::blocks::spec::{Axis, MixerWork, TensorSpec, linear, matrix, vector};
 use crate::config::{Compressed, ModelConfig};
+use crate::spec::{Axis, MixerWork, TensorSpec, Work, linear, matrix, vector};
 use crate::weights::LayerParam as P;
-use crate::work::Work;
 
 pub fn declare(config: &ModelConfig, layer: Compressed, param: P) -> Option<TensorSpec> {
     let (hidden, heads, outputs) = (config.hidden, config.attention, layer.output_groups * layer.output_rank);

@@ -9,10 +9,10 @@ use distkv_compute::device::{Device, DeviceError};
 
 use crate::buffers::{Buffers, Slot};
 use crate::config::{Mixture, Ungated};
-use crate::layer::{Input, Projection, Stream, all_reduce};
 use crate::linear::Linear;
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::owned::OwnedTensor;
+use crate::residual::{Input, Projection, Stream, all_reduce};
 use crate::weights::{LayerParam as P, Param};
 
 /// A shared expert's gate has one output. It is repeated up to this many times, because GEMMs need aligned rows.

@@ -1,7 +1,7 @@
 //! The tensors of a dense MLP and of a mixture of experts. In a MoE layer, the dense MLP is the shared expert.
 
-use crate::blocks::spec::{Axis, TensorKind, TensorSpec, linear, matrix, vector};
 use crate::config::{Mixture, ModelConfig, Ungated};
+use crate::spec::{Axis, TensorKind, TensorSpec, linear, matrix, vector};
 use crate::weights::LayerParam as P;
 
 pub fn declare(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {

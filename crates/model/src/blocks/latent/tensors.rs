@@ -3,10 +3,9 @@
 use distkv_compute::device::{IndexShape, LatentShape};
 
 use crate::blocks::attention::tensors::{indexer, output};
-use crate::blocks::spec::{Axis, MixerWork, TensorSpec, linear, matrix, vector};
 use crate::config::ModelConfig;
+use crate::spec::{Axis, MixerWork, TensorSpec, Work, linear, matrix, vector};
 use crate::weights::LayerParam as P;
-use crate::work::Work;
 
 const KV_UP: &str = "self_attn.kv_b_proj.weight";
 

@@ -7,8 +7,8 @@ use distkv_compute::device::Device;
 
 use crate::buffers::{Buffers, Slot};
 use crate::config::TokenInputs;
-use crate::layer::Stream;
 use crate::loader::{LoadError, Loader, NormWeights};
+use crate::residual::Stream;
 use crate::weights::{LayerParam as P, Param};
 
 /// The buffer with the input embeddings of all layers, `[rows, layers · width]`.

@@ -1,7 +1,7 @@
 //! The tensors of the per-layer input embeddings.
 
-use crate::blocks::spec::{TensorSpec, linear, matrix, vector};
 use crate::config::{ModelConfig, TokenInputs};
+use crate::spec::{TensorSpec, linear, matrix, vector};
 use crate::weights::{LayerParam as P, Param};
 
 pub fn of_model(config: &ModelConfig, param: Param) -> Option<TensorSpec> {

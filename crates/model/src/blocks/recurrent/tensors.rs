@@ -2,9 +2,8 @@
 
 use distkv_compute::device::{DeltaShape, UpdateRule};
 
-use crate::blocks::spec::{Axis, MixerWork, TensorSpec, convolution, linear, vector};
+use crate::spec::{Axis, MixerWork, TensorSpec, Work, convolution, linear, vector};
 use crate::weights::LayerParam as P;
-use crate::work::Work;
 
 const Z: &str = "linear_attn.in_proj_z.weight";
 const A: &str = "linear_attn.in_proj_a.weight";

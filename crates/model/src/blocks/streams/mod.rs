@@ -7,9 +7,9 @@ use distkv_compute::device::{Balancing, Device, StreamWrite, stream_weights};
 
 use crate::buffers::{Buffers, Slot};
 use crate::config::{Mixing, Streams};
-use crate::layer::Stream;
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::owned::OwnedTensor;
+use crate::residual::Stream;
 use crate::weights::{LayerParam as P, Param};
 
 /// Turns the streams into one normalized input.

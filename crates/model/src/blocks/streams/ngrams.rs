@@ -11,8 +11,8 @@ use distkv_kv::pool::KvPool;
 
 use crate::buffers::{Buffers, Slot};
 use crate::config::Ngrams;
-use crate::layer::Stream;
 use crate::loader::{LoadError, Loader, NormWeights};
+use crate::residual::Stream;
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) struct NgramBlock<D: Device> {

@@ -3,8 +3,8 @@
 use distkv_compute::device::stream_weights;
 
 use crate::blocks::outer;
-use crate::blocks::spec::{TensorSpec, convolution, linear, matrix, vector};
 use crate::config::{Mixing, ModelConfig, Ngrams, Streams};
+use crate::spec::{TensorSpec, convolution, linear, matrix, vector};
 use crate::weights::{LayerParam as P, Param};
 
 /// Those through which the LM head reads the streams.

@@ -5,9 +5,11 @@ use std::collections::HashMap;
 
 use distkv_compute::device::tensor::DType;
 
-use crate::gguf::nvfp4;
 use distkv_error::model::{ModelError, Result};
 
+/// ggml's type id, and its elements and bytes per block.
+pub(crate) const NVFP4: u32 = 40;
+pub(crate) const NVFP4_BLOCK: (usize, usize) = (64, 36);
 /// Maximum length of a field or tensor name, in bytes.
 const MAX_NAME: usize = 4096;
 /// Maximum rank of a tensor.
@@ -182,7 +184,7 @@ fn dtype(kind: u32) -> Option<DType> {
 /// Returns the elements and bytes per block of a supported type.
 fn block(kind: u32) -> Option<(usize, usize)> {
     match kind {
-        nvfp4::KIND => Some(nvfp4::BLOCK),
+        NVFP4 => Some(NVFP4_BLOCK),
         _ => dtype(kind).map(|dtype| (dtype.block_len(), dtype.block_bytes())),
     }
 }

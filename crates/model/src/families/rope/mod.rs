@@ -1,11 +1,13 @@
 //! Reads the RoPE parameters. The formats describe scaling differently, so [`hf`] and [`gguf`] each parse it.
 
+mod gguf;
+pub(super) mod hf;
+
 use distkv_compute::device::{QueryScaling, Rope};
 
 use super::{MAX_DIM, Reader};
 use crate::fields::Fields;
 use crate::rope::{self, RopeScaling};
-use crate::{gguf, hf};
 use distkv_error::model::Result;
 use distkv_support::json::show;
 
@@ -44,8 +46,8 @@ impl<'a> Reader<'a> {
             return Err(self.fields.error("rope_theta", format!("expected a number above 1, found {theta}")));
         }
         let scaling = match self.gguf {
-            Some(file) => gguf::rope::scaling(self, file, dims)?,
-            None => inner.map_or(Ok(RopeScaling::Default), |inner| hf::rope::scaling(self, &inner))?,
+            Some(file) => gguf::scaling(self, file, dims)?,
+            None => inner.map_or(Ok(RopeScaling::Default), |inner| hf::scaling(self, &inner))?,
         };
         if let RopeScaling::LongRope { long, short, .. } = &scaling
             && [long, short].iter().any(|factors| factors.len() != dims / 2)
@@ -61,7 +63,7 @@ impl<'a> Reader<'a> {
     pub fn rotary_dims(&self, head_dim: usize) -> Result<usize> {
         let (default, inner) = (self.family.default("partial_rotary_factor"), self.rope_fields()?);
         if self.is_gguf() {
-            return gguf::rope::rotary_dims(self.fields, head_dim, default.is_some());
+            return gguf::rotary_dims(self.fields, head_dim, default.is_some());
         }
         let mut fraction = default.unwrap_or(1.0);
         for fields in std::iter::once(self.fields).chain(&inner) {
@@ -87,7 +89,7 @@ impl<'a> Reader<'a> {
             None if self.is_gguf() => self.fields.positive("rope.freq_base_swa")?,
             inner => inner.as_ref().map_or(Ok(None), |inner| inner.positive("rope_theta"))?,
         };
-        let scaling = inner.map_or(Ok(RopeScaling::Default), |inner| hf::rope::scaling(self, &inner))?;
+        let scaling = inner.map_or(Ok(RopeScaling::Default), |inner| hf::scaling(self, &inner))?;
         Ok(rope::resolve(theta.unwrap_or(default_theta), dims, &scaling, false))
     }
 
@@ -114,7 +116,7 @@ impl<'a> Reader<'a> {
     /// the key; 0 turns the scaling off.
     pub fn query_scaling(&self, gguf_beta: f64) -> Result<Option<QueryScaling>> {
         if self.is_gguf() {
-            return gguf::rope::query_scaling(self, gguf_beta);
+            return gguf::query_scaling(self, gguf_beta);
         }
         let rope = self.fields.required("rope_parameters", self.rope_fields()?)?;
         let beta = rope.required("llama_4_scaling_beta", rope.positive("llama_4_scaling_beta")?)? as f32;

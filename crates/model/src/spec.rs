@@ -1,9 +1,34 @@
 //! What a block declares about each of its tensors, and a mixer about its work.
 
+use std::ops::Add;
+
 use distkv_compute::device::IndexShape;
 
 use crate::params::OptionalParams;
-use crate::work::Work;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Work {
+    pub bytes: f64,
+    pub flops: f64,
+}
+
+impl Work {
+    pub(crate) fn new(bytes: usize, flops: usize) -> Self {
+        Self { bytes: bytes as f64, flops: flops as f64 }
+    }
+
+    pub(crate) fn times(self, factor: f64) -> Self {
+        Self { bytes: self.bytes * factor, flops: self.flops * factor }
+    }
+}
+
+impl Add for Work {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, flops: self.flops + other.flops }
+    }
+}
 
 /// What a mixer does besides its linear layers. A sequence reads the bytes once in a step, and each row does the FLOPs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,7 +42,7 @@ pub struct MixerWork {
 }
 
 impl MixerWork {
-    pub(super) fn attending(key: Work, index: Option<IndexShape>) -> Self {
+    pub(crate) fn attending(key: Work, index: Option<IndexShape>) -> Self {
         let index_key =
             |it: IndexShape| Work::new(2 * it.dim, 2 * it.heads * it.dim).times((it.pooling as f64).recip());
         Self { key, index_key: index.map(index_key).unwrap_or_default(), ..Self::default() }
@@ -86,43 +111,43 @@ impl Axis {
 }
 
 impl TensorSpec {
-    pub(super) fn new(kind: TensorKind, name: &'static str, shape: (usize, usize)) -> Self {
+    pub(crate) fn new(kind: TensorKind, name: &'static str, shape: (usize, usize)) -> Self {
         Self { kind, shape, name, gguf_name: "", split: Split::Whole, exists: |_| true }
     }
 
-    pub(super) fn gguf(self, gguf_name: &'static str) -> Self {
+    pub(crate) fn gguf(self, gguf_name: &'static str) -> Self {
         Self { gguf_name, ..self }
     }
 
-    pub(super) fn rows(self, axis: Axis) -> Self {
+    pub(crate) fn rows(self, axis: Axis) -> Self {
         Self { split: Split::Rows(axis), ..self }
     }
 
-    pub(super) fn columns(self, axis: Axis) -> Self {
+    pub(crate) fn columns(self, axis: Axis) -> Self {
         Self { split: Split::Columns(axis), ..self }
     }
 
-    pub(super) fn on_first_rank(self) -> Self {
+    pub(crate) fn on_first_rank(self) -> Self {
         Self { split: Split::FirstRank, ..self }
     }
 
-    pub(super) fn when(self, exists: fn(&OptionalParams) -> bool) -> Self {
+    pub(crate) fn when(self, exists: fn(&OptionalParams) -> bool) -> Self {
         Self { exists, ..self }
     }
 }
 
-pub(super) fn linear(name: &'static str, outputs: usize, inputs: usize) -> TensorSpec {
+pub(crate) fn linear(name: &'static str, outputs: usize, inputs: usize) -> TensorSpec {
     TensorSpec::new(TensorKind::Linear, name, (outputs, inputs))
 }
 
-pub(super) fn matrix(name: &'static str, rows: usize, columns: usize) -> TensorSpec {
+pub(crate) fn matrix(name: &'static str, rows: usize, columns: usize) -> TensorSpec {
     TensorSpec::new(TensorKind::Matrix, name, (rows, columns))
 }
 
-pub(super) fn convolution(name: &'static str, channels: usize, taps: usize) -> TensorSpec {
+pub(crate) fn convolution(name: &'static str, channels: usize, taps: usize) -> TensorSpec {
     TensorSpec::new(TensorKind::Convolution, name, (channels, taps))
 }
 
-pub(super) fn vector(name: &'static str, len: usize) -> TensorSpec {
+pub(crate) fn vector(name: &'static str, len: usize) -> TensorSpec {
     TensorSpec::new(TensorKind::Vector, name, (1, len))
 }

@@ -1,12 +1,12 @@
 //! Adds a prediction head to a configuration, and takes it away.
 
-use super::{Assistant, FeedForwardKind, Head, History, Mixer, ModelConfig};
+use crate::config::{Assistant, FeedForwardKind, Head, History, Mixer, ModelConfig};
 
 impl ModelConfig {
     /// The same model with its multi-token prediction (MTP) head, which has one more layer with full attention. `None` if
     /// the family has no head, or if the model has it already.
     pub fn with_head(&self) -> Option<Self> {
-        crate::families::of(self.family).head.filter(|_| !self.has_head() && self.windows.is_empty())?;
+        super::of(self.family).head.filter(|_| !self.has_head() && self.windows.is_empty())?;
         let mut mixer = *self.mixers.iter().rfind(|mixer| !matches!(mixer, Mixer::Recurrent(_)))?;
         if let Mixer::Latent { sparse: Some(sparse), .. } = &mut mixer {
             sparse.is_shared = false;
@@ -44,6 +44,6 @@ impl ModelConfig {
 
     /// The inverse of [`with_head`](Self::with_head) and [`with_assistant`](Self::with_assistant).
     pub fn without_head(&self) -> Self {
-        crate::share::narrow(self, 0..self.model_layers())
+        self.of_layers(0..self.model_layers())
     }
 }

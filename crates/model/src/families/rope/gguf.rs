@@ -2,9 +2,9 @@
 
 use distkv_compute::device::QueryScaling;
 
-use super::parse::Gguf;
 use crate::families::{MAX_DIM, Reader};
 use crate::fields::Fields;
+use crate::gguf_file::Gguf;
 use crate::rope::{self, RopeScaling};
 use distkv_error::model::{ModelError, Result};
 

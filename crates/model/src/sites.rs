@@ -5,7 +5,6 @@ use std::ops::Range;
 use distkv_compute::device::adapters::{LowRank, SiteShape, SiteUpdate};
 use half::f16;
 
-use super::Adapter;
 use crate::share::Cut;
 use crate::weights::Param;
 
@@ -82,11 +81,12 @@ impl Sites {
         self.0.iter().map(shape).collect()
     }
 
-    pub fn updates(&self, adapter: &Adapter) -> Vec<SiteUpdate> {
+    /// `of_param` returns an adapter's update of a whole parameter.
+    pub fn updates<'a>(&self, of_param: impl Fn(Param) -> Option<&'a LowRank>) -> Vec<SiteUpdate> {
         let mut updates = Vec::new();
         for (site, parts) in self.0.iter().enumerate() {
             let update = |(part, of): (usize, &Part)| {
-                adapter.update(of.param).map(|whole| SiteUpdate { site, part, factors: of.cut(whole) })
+                of_param(of.param).map(|whole| SiteUpdate { site, part, factors: of.cut(whole) })
             };
             updates.extend(parts.iter().enumerate().filter_map(update));
         }
