@@ -441,8 +441,8 @@ fn modules_import_downwards_only() {
 
 /// The modules of the model crate, from the lowest layer up. Each may import those before it. `declarations` stands for
 /// the files in `blocks/` that declare tensors, which the layers below the other files of a block rely on.
-const MODEL_LAYERS: &str = "splitmix generator fields mapping rope owned sampler hook buffers linear config routing weights \
-    order naming params spec declarations kv_scales share work fingerprint stream sites loader residual blocks layer forward \
+const MODEL_LAYERS: &str = "splitmix generator fields mapping rope owned sampler hook linear config routing weights \
+    order naming params spec declarations kv_scales share buffers work fingerprint stream sites loader residual blocks layer forward \
     gguf_file families safetensors hf gguf vision encoder load adapter transformer synth";
 
 #[test]

@@ -1,6 +1,9 @@
-//! Activation buffers that layers share: a layer asks for each by its role and width while it is loaded.
+//! Activation buffers that layers share: a block asks for each by its role and width.
 
 use distkv_compute::device::{self, Device};
+
+use crate::share::Share;
+use crate::weights::{Param, WeightSource};
 
 /// Identifies a buffer of a [`BufferPlan`].
 #[derive(Clone, Copy, Debug)]
@@ -29,10 +32,41 @@ impl BufferPlan {
         }))
     }
 
+    /// Of all buffers, if the compute dtype has 16 bits.
+    pub fn row_bytes(&self) -> usize {
+        self.buffers.iter().map(|&(_, cols, is_f32)| cols * if is_f32 { 4 } else { 2 }).sum()
+    }
+
     pub fn allocate<D: Device>(&self, device: &mut D, rows: usize) -> device::Result<Buffers<D>> {
         let allocate =
             |&(_, cols, is_f32): &_| if is_f32 { device.buffer_f32(rows, cols) } else { device.buffer(rows, cols) };
         self.buffers.iter().map(allocate).collect::<device::Result<_>>().map(Buffers)
+    }
+}
+
+/// The buffers of a share's layers, which are numbered within the share.
+pub(super) struct LayerBuffers<'a> {
+    pub share: &'a Share,
+    source: &'a dyn WeightSource,
+    /// See [`reduces_in_compute_dtype`](device::LayerKernels::reduces_in_compute_dtype).
+    pub reduces_in_compute_dtype: bool,
+    /// Those that layers need only while they compute.
+    pub scratch: BufferPlan,
+    /// Those that they keep while they wait for creditors.
+    pub kept: BufferPlan,
+}
+
+impl<'a> LayerBuffers<'a> {
+    pub fn new(share: &'a Share, source: &'a dyn WeightSource, reduces_in_compute_dtype: bool) -> Self {
+        Self { share, source, reduces_in_compute_dtype, scratch: BufferPlan::default(), kept: BufferPlan::default() }
+    }
+
+    pub fn has(&self, param: Param) -> bool {
+        self.share.locate(param).is_some_and(|param| self.source.get(param).is_some())
+    }
+
+    pub fn row_bytes(&self) -> usize {
+        self.scratch.row_bytes() + self.kept.row_bytes()
     }
 }
 

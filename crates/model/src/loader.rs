@@ -8,7 +8,7 @@ use distkv_compute::device::{self, Device, Norm};
 use distkv_error::Problem;
 use distkv_kv::groups::{LayerGroups, LocalGroups};
 
-use super::buffers::BufferPlan;
+use super::buffers::LayerBuffers;
 use super::config::ModelConfig;
 use super::kv_scales;
 use super::linear::Linear;
@@ -62,10 +62,7 @@ pub(super) struct Loader<'a, D: Device> {
     pub local_groups: Option<LocalGroups>,
     /// Maximum rows (tokens) per step.
     pub rows: usize,
-    /// The buffers that the loaded layers need only while they compute.
-    pub scratch: BufferPlan,
-    /// The buffers that they keep while they wait for creditors.
-    pub kept: BufferPlan,
+    pub buffers: LayerBuffers<'a>,
     pub sites: Sites,
     loaded: u64,
     progress: &'a mut dyn FnMut(u64),
@@ -81,27 +78,14 @@ impl<'a, D: Device> Loader<'a, D> {
         progress: &'a mut dyn FnMut(u64),
     ) -> Self {
         let config = &share.config;
-        let (groups, scratch, kept) = (config.layer_groups(), BufferPlan::default(), BufferPlan::default());
+        let (groups, buffers) =
+            (config.layer_groups(), LayerBuffers::new(share, source, device.reduces_in_compute_dtype()));
         let (sites, loaded) = (Sites::default(), 0);
-        Self {
-            device,
-            source,
-            stream,
-            share,
-            config,
-            groups,
-            local_groups,
-            rows,
-            scratch,
-            kept,
-            sites,
-            loaded,
-            progress,
-        }
+        Self { device, source, stream, share, config, groups, local_groups, rows, buffers, sites, loaded, progress }
     }
 
     pub fn has(&self, param: Param) -> bool {
-        self.share.locate(param).is_some_and(|param| self.source.get(param).is_some())
+        self.buffers.has(param)
     }
 
     fn kv_factor(&self, param: Param) -> f32 {

@@ -9,7 +9,7 @@ use distkv_kv::rblock::KvShape;
 use distkv_kv::step::{CHOSEN, GroupInput, TokenPart};
 
 use super::adapter::Adapter;
-use super::buffers::BufferPlan;
+use super::buffers::{BufferPlan, LayerBuffers};
 use super::config::ModelConfig;
 use super::forward::{Forward, HeadBuffers, RowState, Scratch, Weights, expect_collectives};
 use super::loader::Loader;
@@ -18,6 +18,7 @@ use super::share::{Alone, Collectives, GatheredLogits, Lockstep, Share, Traffic}
 use super::sites::Sites;
 use super::stream::WeightStream;
 use super::weights::{LayerParam, WeightSource};
+use crate::blocks::activations::row_bytes;
 use crate::hook::{LayerHook, SplitHook};
 
 pub use super::loader::LoadError;
@@ -97,7 +98,9 @@ impl<D: Device> Transformer<D> {
         let mut loader = Loader::new(device, (source, stream), share, local_groups, max_rows, &mut progress);
         let _load = range(c"load");
         let weights = Weights::load(&mut loader)?;
-        let Loader { device, share, config, groups, local_groups, rows: max_rows, scratch, kept, sites, .. } = loader;
+        let Loader { device, share, config, groups, local_groups, rows: max_rows, buffers, sites, .. } = loader;
+        debug_assert_eq!(buffers.row_bytes(), row_bytes(share, source, buffers.reduces_in_compute_dtype));
+        let LayerBuffers { scratch, kept, .. } = buffers;
         let logit_rows = if share.is_last_stage() { max_logits } else { 0 };
         let scratch = Scratch {
             normed: device.buffer(max_rows, config.hidden)?,

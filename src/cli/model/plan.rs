@@ -146,6 +146,7 @@ impl<'a> Planner<'a> {
             let share = partition.share(stage * layout.tensor);
             let needs = Needs {
                 share: &share,
+                source: self.weights,
                 weights: memory_plan::weight_bytes(&share, self.weights, 0),
                 shape: share.config.kv_shape(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16),
                 schedule: &SchedulerConfig::GPU,

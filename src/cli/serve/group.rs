@@ -76,8 +76,10 @@ pub fn sizes(args: &Args, files: &ModelFiles) -> Result<Sizes> {
     let given = args.kv_tokens.map(|tokens| engine.kv_bytes(&config, tokens)).or(args.kv_memory.map(|bytes| bytes.0));
     let floor = engine.kv_bytes(&config, FLOOR_TOKENS.min(engine.max_model_len(&config)));
     let neighbors = usize::from(args.residency.max_resident) - 1;
+    let source = files.expected_weights()?;
     let needs = Needs {
         share: &share,
+        source: &*source,
         weights: on_device(files, engine.layers_on_host())? + draft,
         shape: config.kv_shape(engine.block_tokens, KvDtype::from(engine.kv_dtype)),
         schedule: &engine.schedule(None, config.mixture.is_some()),

@@ -9,11 +9,11 @@ use std::fmt;
 use distkv_compute::device::gpudirect::GpuDirectLayout;
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
-use distkv_compute::device::{DeltaShape, UpdateRule};
 use distkv_cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, matrix_bytes, memory_reserve};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
-use distkv_model::config::{Mixer, Mixing, ModelConfig, Ngrams};
+use distkv_model::blocks::activations;
+use distkv_model::config::{Mixer, ModelConfig};
 use distkv_model::order::possible_params;
 use distkv_model::share::Share;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
@@ -93,6 +93,7 @@ impl HostMemory {
 /// What one rank has to fit on its GPU.
 pub struct Needs<'a> {
     pub share: &'a Share,
+    pub source: &'a dyn WeightSource,
     /// See [`weight_bytes`].
     pub weights: usize,
     pub shape: KvShape,
@@ -201,19 +202,11 @@ fn graph_bytes(share: &Share) -> usize {
     MAX_GRAPHS * share.config.layers * launches_per_layer(share) * GRAPH_NODE_BYTES
 }
 
-fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
-    let ModelConfig { hidden, attention, ffn, mixture, layers, vocab, .. } = &share.config;
-    let dense = if (0..*layers).any(|layer| share.config.experts(layer).is_none()) { 3 * ffn } else { 0 };
-    let experts = mixture.as_ref().map_or(0, |it| 3 * it.shared + it.routing.chosen * (3 * it.ffn + hidden));
-    let heads = (2 * attention.heads + 2 * attention.kv_heads) * attention.head_dim;
-    // Ranks sum their experts' outputs in f32 before they reduce them.
-    let sum_of_experts = if mixture.is_some() && share.tensor_rank().is_some() { *hidden } else { 0 };
-    // The residual stream is f32. The normalized row, the heads, and the gate, up and down rows have 16 bits.
-    let row = 4 * (hidden + sum_of_experts)
-        + 2 * (hidden + heads + dense + experts)
-        + further_attention_bytes(share)
-        + stream_bytes(&share.config)
-        + share.config.delta_shape().filter(|it| it.rule == UpdateRule::DeltaByChannel).map_or(0, by_channel_bytes);
+fn working_bytes(Needs { share, source, schedule, .. }: &Needs<'_>) -> usize {
+    let ModelConfig { hidden, vocab, .. } = &share.config;
+    // The residual streams are f32, and so is a block's output if there are several. The normalized row has 16 bits.
+    let streams = 4 * share.config.stream_width() + share.config.extras.streams.map_or(0, |_| 4 * hidden) + 2 * hidden;
+    let row = streams + activations::row_bytes(share, *source, true) + kernel_bytes(&share.config);
     // Ranks gather their logits, and then reorder them.
     let columns = share.vocab.len() + if share.vocab.len() < *vocab { 2 * vocab } else { 0 };
     let logits = if share.is_last_stage() { 4 * schedule.max_logits * columns } else { 0 };
@@ -222,7 +215,7 @@ fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
     let width = share.config.final_width();
     let head =
         share.config.head_layer().map_or(0, |_| width * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
-    let assistant = share.config.assistant().map_or(0, |it| rows * 6 * (it.hidden + it.ffn));
+    let assistant = share.config.assistant().map_or(0, |it| rows * 6 * it.hidden);
     SCRATCH_BYTES + rows * row + logits + head + assistant + graph_bytes(share)
 }
 
@@ -240,55 +233,19 @@ pub fn launches_per_layer(share: &Share) -> usize {
     6 + further.into_iter().filter(|(applies, _)| *applies).map(|(_, launches)| launches).sum::<usize>()
 }
 
-/// What a row needs for several residual streams: the streams in f32 and in 16 bits, their gates or their sum, and its
-/// n-grams in both types.
-fn stream_bytes(config: &ModelConfig) -> usize {
-    let ngrams = config.extras.ngrams.iter().flatten().map(Ngrams::width).max().unwrap_or(0);
-    config.extras.streams.map_or(0, |streams| {
-        let read = match streams.mixing {
-            Mixing::Gated { .. } => 2 * config.stream_width(),
-            Mixing::Balanced { .. } => 4 * config.hidden,
-        };
-        6 * config.stream_width() + read + 6 * ngrams
-    })
-}
-
-/// What a row needs for a delta net with a decay by channel: its inputs before and after the convolution, the decays in f32,
-/// the output's gate and the output.
-fn by_channel_bytes(shape: DeltaShape) -> usize {
-    4 * (shape.channels() + shape.decays() + shape.value_width())
-}
-
-/// What a row needs for latent and sparse attention, and for merging the partials of ranks.
-fn further_attention_bytes(share: &Share) -> usize {
-    let (config, ranks) = (&share.config, share.token_part().count as usize);
-    // The indexer's queries, its selection, and a page of 12 bytes for each selected token.
-    let indexer = config
-        .index_shape()
-        .map_or(0, |it| 2 * it.heads * it.dim + 4 * it.selection_width() + 12 * it.selected_tokens());
-    let latent = config.mixers.iter().find_map(|mixer| match mixer {
-        Mixer::Latent { shape, query_rank, .. } => Some((shape, query_rank)),
-        _ => None,
-    });
-    let Some((shape, query_rank)) = latent else {
-        // Groups of tokens are selected first.
-        let sparse = indexer + config.index_shape().map_or(0, |it| 8 * it.top_k);
-        // Compressed attention has bottlenecks, the output of one group of heads, and its compressors' inputs in f32.
-        let compressed = config.mixers[0].compressed().map_or(0, |it| {
-            let (heads, outputs) = (config.attention, (it.output_groups + 1) * it.output_rank);
-            6 * it.query_rank + 2 * (outputs + heads.q_width() / it.output_groups) + 32 * heads.head_dim
-        });
-        return sparse + compressed + if ranks > 1 { 3 * config.attention.q_width() } else { 0 };
-    };
-    let [queries, values] = [shape.qk_dim(), shape.value_dim].map(|dim| shape.heads * dim);
-    let form = match config.index_shape() {
-        // The selections of all ranks in both orders. Without a query latent, the indexer normalizes its own input.
-        Some(index) => indexer + 16 * ranks * index.top_k + if query_rank.is_none() { 2 * config.hidden } else { 0 },
-        // The expanded keys and values, and the f32 sums of their slabs.
-        None => 4 * (queries + values) + 4 * values,
-    };
-    // What ranks exchange has a second buffer.
-    2 * queries * (1 + usize::from(share.divides_queries())) + 2 * values * (1 + usize::from(ranks > 1)) + form
+/// The scratch space of the GPU's kernels for a row.
+fn kernel_bytes(config: &ModelConfig) -> usize {
+    let experts = config.mixture.as_ref().map_or(0, |it| 2 * it.routing.chosen * (3 * it.ffn + config.hidden));
+    let latent =
+        config.mixers.iter().find_map(|mixer| if let Mixer::Latent { shape, .. } = mixer { Some(shape) } else { None });
+    experts
+        + match (config.index_shape(), latent) {
+            // A page for each selected token.
+            (Some(index), _) => 12 * index.selected_tokens(),
+            // The expanded keys and values, and the f32 sums of their slabs.
+            (None, Some(shape)) => 4 * shape.heads * (shape.qk_dim() + 2 * shape.value_dim),
+            (None, None) => 0,
+        }
 }
 
 /// An instance may be both debtor and creditor of each peer. A host tier that lends is one more of both.
@@ -333,6 +290,7 @@ impl ModelParts {
         let draft = self.draft.as_ref().map_or(0, |it| weight_bytes(&Share::whole(&it.config), &*it.weights, 0));
         let needs = Needs {
             share,
+            source: &*self.weights,
             weights: weight_bytes(share, &*self.weights, self.memory.host_experts) + draft,
             shape: share.config.kv_shape(self.block_tokens, self.kv_dtype),
             schedule: &self.schedule,

@@ -2,8 +2,10 @@
 //!
 //! A folder's `tensors.rs` declares the block's tensors: their shapes, their names in both file formats, and how ranks
 //! divide them. A mixer also declares its work there. Checking a file, cutting it for ranks, writing synthetic weights and
-//! the simulator's step times follow from that. The other files load the block onto a device and run it.
+//! the simulator's step times follow from that. Its `buffers.rs` declares the activations, for the load and the memory plan.
+//! The other files load the block onto a device and run it.
 
+pub mod activations;
 mod attention;
 mod compressed;
 mod divided;

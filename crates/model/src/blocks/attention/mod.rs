@@ -1,5 +1,6 @@
 //! Attention with keys and values per head: MHA and GQA, over the whole context, a window, or selected tokens.
 
+pub(super) mod buffers;
 mod pooled_indexer;
 pub(super) mod tensors;
 
@@ -71,7 +72,7 @@ impl<D: Device> Attention<D> {
             false => loader.optional_norm(at(param)),
         };
         let v_norm = (has_kv && config.extras.normed_values).then(|| loader.device.load_vector(&[ones.view()]));
-        let ranks = loader.share.tensor_ranks();
+        let slots = buffers::declare(&mut loader.buffers, layer, kind);
         Ok(Self {
             heads,
             row,
@@ -85,15 +86,18 @@ impl<D: Device> Attention<D> {
             q_norm: norm(loader, P::QNorm)?,
             k_norm: norm(loader, P::KNorm)?,
             norm_spans_heads: kind.norm_spans_heads,
-            mean_squares: (kind.norm_spans_heads && ranks > 1)
-                .then(|| (ranks, loader.scratch.buffer_f32("mean squares", 2))),
+            mean_squares: slots.mean_squares.map(|slot| (loader.share.tensor_ranks(), slot)),
             v_norm: v_norm.transpose()?,
             sinks: loader.optional(&[at(P::Sinks)])?,
-            gate: gate.map(|gate| (gate, loader.kept.buffer("attention gate", heads.q_width()))),
-            indexer: kind.index.map(|shape| PooledIndexer::load(loader, layer, shape)).transpose()?,
-            qkv_slot: loader.scratch.buffer("QKV", row.qkv_width()),
-            partial: [loader.kept.buffer("attention", heads.q_width()), loader.kept.buffer_f32("lse", heads.heads)],
-            merge: RankMerge::new(&mut loader.kept, loader.share.token_part(), heads.heads, heads.head_dim),
+            gate: gate.zip(slots.gate),
+            indexer: kind
+                .index
+                .zip(slots.index)
+                .map(|(shape, slots)| PooledIndexer::load(loader, layer, shape, slots))
+                .transpose()?,
+            qkv_slot: slots.qkv,
+            partial: slots.partial,
+            merge: slots.merge,
         })
     }
 

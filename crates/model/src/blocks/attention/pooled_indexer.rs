@@ -26,19 +26,19 @@ pub struct PooledIndexer<D: Device> {
 }
 
 impl<D: Device> PooledIndexer<D> {
-    pub(crate) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
+    pub(crate) fn load(
+        loader: &mut Loader<'_, D>,
+        layer: usize,
+        shape: IndexShape,
+        [slots @ .., selection]: [Slot; 4],
+    ) -> Result<Self, LoadError> {
         let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
         loader.device.reserve_index(loader.rows, &shape)?;
-        let plan = &mut loader.scratch;
         Ok(Self {
             shape,
             place,
-            slots: [
-                plan.buffer("index queries", shape.heads * shape.dim),
-                plan.buffer("index key", shape.dim),
-                plan.buffer_f32("selected groups", 2 * shape.top_k),
-            ],
-            selection: plan.buffer_f32("selection", shape.selection_width()),
+            slots,
+            selection,
             q: loader.matrix(&[at(P::IndexQ)])?,
             k: loader.matrix(&[at(P::IndexK)])?,
             q_norm: loader.norm(at(P::IndexQueryNorm), 1.0)?,

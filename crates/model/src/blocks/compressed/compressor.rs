@@ -41,11 +41,11 @@ impl<D: Device> ProjectedCompressor<D> {
         [values, gates, bias, norm]: [Param; 4],
         shape: CompressorShape,
         state: StatePlace,
+        slots: [Slot; 2],
     ) -> Result<Self, LoadError> {
         let (bias, norm) = (loader.derived(bias, |rows| rows)?, loader.vector(&[norm])?);
-        let plan = &mut loader.scratch;
         Ok(Self {
-            slots: [plan.buffer_f32("values and gates", 2 * shape.width()), plan.buffer("entries", shape.dim)],
+            slots,
             projection: loader.matrix(&[values, gates])?,
             compressor: Compressor { shape, bias, norm, eps: loader.config.norm_eps },
             state,
@@ -84,19 +84,16 @@ impl<D: Device> EntryIndexer<D> {
         layer: usize,
         (shape, compressor): (IndexShape, CompressorShape),
         state: StatePlace,
+        [of_keys, slots]: [[Slot; 2]; 2],
     ) -> Result<Self, LoadError> {
         let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
         loader.device.reserve_index(loader.rows, &shape)?;
-        let (params, plan) =
-            ([P::IndexK, P::IndexCompressorGates, P::IndexGateBias, P::IndexNorm], &mut loader.scratch);
+        let params = [P::IndexK, P::IndexCompressorGates, P::IndexGateBias, P::IndexNorm];
         Ok(Self {
             shape,
             place,
-            slots: [
-                plan.buffer("index queries", shape.heads * shape.dim),
-                plan.buffer_f32("index weights", shape.heads),
-            ],
-            keys: ProjectedCompressor::load(loader, params.map(at), compressor, state)?,
+            slots,
+            keys: ProjectedCompressor::load(loader, params.map(at), compressor, state, of_keys)?,
             q: loader.matrix(&[at(P::IndexQ)])?,
             weights: loader.matrix(&[at(P::IndexWeights)])?,
         })

@@ -6,6 +6,7 @@
 //!
 //! Tensor-parallel ranks divide the heads by whole groups of the output projection. Each has all keys.
 
+pub(super) mod buffers;
 mod compressor;
 pub(super) mod tensors;
 
@@ -13,6 +14,7 @@ use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{AttentionShape, Device, EndRotation, KvLayer, SelectedSlots, WindowAttention};
 use distkv_kv::entries::{EntryLayer, LocalEntries};
 
+use self::buffers::Slots;
 use self::compressor::{EntryIndexer, ProjectedCompressor, StatePlace};
 use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
@@ -91,32 +93,23 @@ impl<D: Device> CompressedAttention<D> {
             row_len: heads.head_dim,
         };
         let params = [P::CompressorValues, P::CompressorGates, P::CompressorBias, P::CompressorNorm].map(at);
-        let compressor = shape.compressor(heads.head_dim);
-        let compressor = compressor.map(|it| ProjectedCompressor::load(loader, params, it, state(1))).transpose()?;
-        let indexer = shape.indexer().zip(shape.index_compressor());
-        let indexer = indexer.map(|shapes| EntryIndexer::load(loader, layer, shapes, state(2))).transpose()?;
-        let Compressed { query_rank, output_groups, output_rank, .. } = shape;
+        let Slots { inputs, partial, outputs, compressor, index } = buffers::declare(&mut loader.buffers, shape);
+        let compressor = shape.compressor(heads.head_dim).zip(compressor);
+        let compressor =
+            compressor.map(|(it, slots)| ProjectedCompressor::load(loader, params, it, state(1), slots)).transpose()?;
+        let indexer = shape.indexer().zip(shape.index_compressor()).zip(index);
+        let indexer =
+            indexer.map(|(shapes, slots)| EntryIndexer::load(loader, layer, shapes, state(2), slots)).transpose()?;
+        let Compressed { output_groups, output_rank, .. } = shape;
         let output_down = loader.load(&[at(P::OutputDown)], |device, parts| {
             let rows = |group: usize| [std::ops::Range { start: group * output_rank, end: (group + 1) * output_rank }];
             let load = |group| device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows(group)).view()]);
             (0..output_groups).map(load).collect()
         })?;
-        let selection_width = loader.config.index_shape().expect("every stage has an indexer").selection_width();
-        let Loader { scratch, kept, .. } = loader;
         Ok(Self {
-            inputs: [
-                scratch.buffer_f32("query latent", query_rank),
-                scratch.buffer("query latent", query_rank),
-                scratch.buffer("queries", heads.q_width()),
-                scratch.buffer("key", heads.head_dim),
-                scratch.buffer_f32("selection", selection_width),
-            ],
-            partial: [kept.buffer("attention", heads.q_width()), kept.buffer_f32("lse", heads.heads)],
-            outputs: [
-                kept.buffer("output of a group", heads.q_width() / output_groups),
-                kept.buffer("bottleneck of a group", output_rank),
-                kept.buffer("bottlenecks", output_groups * output_rank),
-            ],
+            inputs,
+            partial,
+            outputs,
             shape,
             heads,
             rope,

@@ -1,5 +1,6 @@
 //! The feed-forward block of a layer: a dense MLP or a mixture of experts (MoE).
 
+pub(super) mod buffers;
 pub(super) mod tensors;
 
 use distkv_compute::device::cpu::reference::dequantize;
@@ -7,6 +8,7 @@ use distkv_compute::device::experts::{Expert, Experts, Gating};
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{Device, DeviceError};
 
+use self::buffers::Slots;
 use crate::buffers::{Buffers, Slot};
 use crate::config::{Mixture, Ungated};
 use crate::linear::Linear;
@@ -14,9 +16,6 @@ use crate::loader::{LoadError, Loader, NormWeights};
 use crate::owned::OwnedTensor;
 use crate::residual::{Input, Projection, Stream, all_reduce};
 use crate::weights::{LayerParam as P, Param};
-
-/// A shared expert's gate has one output. It is repeated up to this many times, because GEMMs need aligned rows.
-const GATE_COPIES: usize = 32;
 
 pub(crate) enum FeedForward<D: Device> {
     /// The next layer's mixer follows directly.
@@ -29,11 +28,14 @@ pub(crate) enum FeedForward<D: Device> {
 
 impl<D: Device> FeedForward<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Self, LoadError> {
-        Ok(match loader.config.experts(layer) {
-            None if !loader.config.has_feed_forward(layer) => Self::Absent,
-            None => Self::Dense(DenseMlp::load(loader, layer, Some(P::MlpPostNorm))?),
-            Some(mixture) if mixture.parallel => Self::Parallel(Box::new(ParallelMoe::load(loader, layer, mixture)?)),
-            Some(mixture) => Self::Experts(Box::new(Moe::load(loader, layer, mixture)?)),
+        let slots = buffers::declare(&mut loader.buffers, layer);
+        Ok(match (loader.config.experts(layer), slots.parallel) {
+            (None, _) if !loader.config.has_feed_forward(layer) => Self::Absent,
+            (None, _) => Self::Dense(DenseMlp::load(loader, layer, Some(P::MlpPostNorm), slots)?),
+            (Some(mixture), Some(own)) => {
+                Self::Parallel(Box::new(ParallelMoe::load(loader, layer, mixture, (slots, own))?))
+            }
+            (Some(mixture), None) => Self::Experts(Box::new(Moe::load(loader, layer, mixture, slots)?)),
         })
     }
 
@@ -95,19 +97,12 @@ pub(crate) struct Moe<D: Device> {
 }
 
 impl<D: Device> Moe<D> {
-    fn load(loader: &mut Loader<'_, D>, layer: usize, mixture: &Mixture) -> Result<Self, LoadError> {
-        let shared = (mixture.shared > 0).then(|| DenseMlp::load(loader, layer, None)).transpose()?;
-        let latent = mixture.latent.map(|width| {
-            let slots =
-                [loader.scratch.buffer("expert latent", width), loader.scratch.buffer_f32("expert latent", width)];
+    fn load(loader: &mut Loader<'_, D>, layer: usize, mixture: &Mixture, slots: Slots) -> Result<Self, LoadError> {
+        let shared = (mixture.shared > 0).then(|| DenseMlp::load(loader, layer, None, slots)).transpose()?;
+        let Slots { latent, weighed, sum, .. } = slots;
+        let latent = latent.map(|slots| {
             let [down, up] = [P::ExpertsIn, P::ExpertsOut].map(|param| loader.linear(&[Param::Layer(layer, param)]));
             Ok::<_, LoadError>(([down?, up?], slots))
-        });
-        let is_reduced = loader.share.tensor_rank().is_some() && loader.device.reduces_in_compute_dtype();
-        let sum = is_reduced.then(|| loader.kept.buffer_f32("experts", loader.config.hidden));
-        let weighed = mixture.weighs_inputs.then(|| {
-            let (plan, hidden) = (&mut loader.scratch, loader.config.hidden);
-            [plan.buffer_f32("router scores", mixture.experts), plan.buffer("expert input", hidden)]
         });
         Ok(Self { latent: latent.transpose()?, weighed, experts: load_experts(loader, layer, mixture)?, shared, sum })
     }
@@ -147,23 +142,19 @@ pub(crate) struct DenseMlp<D: Device> {
 }
 
 impl<D: Device> DenseMlp<D> {
-    fn load(loader: &mut Loader<'_, D>, layer: usize, post_norm: Option<P>) -> Result<Self, LoadError> {
-        let (at, width) = (|param| Param::Layer(layer, param), loader.config.dense_ffn(layer));
-        let copies = GATE_COPIES.min(1 << width.trailing_zeros());
-        let output_gate = loader.has(at(P::SharedGate)).then(|| {
+    fn load(loader: &mut Loader<'_, D>, layer: usize, post_norm: Option<P>, slots: Slots) -> Result<Self, LoadError> {
+        let at = |param| Param::Layer(layer, param);
+        let output_gate = slots.output_gate.map(|(slot, copies)| {
             let rows = vec![std::ops::Range { start: 0, end: 1 }; copies];
-            loader.gathered(at(P::SharedGate), rows)
+            loader.gathered(at(P::SharedGate), rows).map(|gate| (gate, slot))
         });
         let gating = dense_gating(loader, layer)?;
         Ok(Self {
             gate_up: loader.linear(inputs(gating, &[at(P::Gate), at(P::Up)]))?,
             gate_up_bias: loader.optional(&[at(P::GateBias), at(P::UpBias)])?,
             gating,
-            slots: [
-                loader.scratch.buffer("gate and up", gating.inputs() * width),
-                loader.scratch.buffer("activated", width),
-            ],
-            output_gate: output_gate.transpose()?.map(|gate| (gate, loader.scratch.buffer("output gate", copies))),
+            slots: slots.dense.expect("the layer has a dense MLP"),
+            output_gate: output_gate.transpose()?,
             down: Projection::load(loader, [P::Down, P::DownBias].map(at), post_norm.map(at))?,
         })
     }
@@ -275,15 +266,16 @@ pub(crate) struct ParallelMoe<D: Device> {
 }
 
 impl<D: Device> ParallelMoe<D> {
-    fn load(loader: &mut Loader<'_, D>, layer: usize, mixture: &Mixture) -> Result<Self, LoadError> {
-        let (at, hidden, plan) = (|param| Param::Layer(layer, param), loader.config.hidden, &mut loader.scratch);
+    fn load(
+        loader: &mut Loader<'_, D>,
+        layer: usize,
+        mixture: &Mixture,
+        (of_dense, slots): (Slots, [Slot; 3]),
+    ) -> Result<Self, LoadError> {
+        let (at, hidden) = (|param| Param::Layer(layer, param), loader.config.hidden);
         Ok(Self {
-            slots: [
-                plan.buffer("router input", hidden),
-                plan.buffer_f32("experts", hidden),
-                plan.buffer_f32("sum", hidden),
-            ],
-            dense: DenseMlp::load(loader, layer, None)?,
+            slots,
+            dense: DenseMlp::load(loader, layer, None, of_dense)?,
             dense_post_norm: loader.norm(at(P::PlainPostNorm), 1.0)?,
             experts: load_experts(loader, layer, mixture)?,
             router_norm: loader.norm(at(P::RouterNorm), (hidden as f32).sqrt().recip())?,

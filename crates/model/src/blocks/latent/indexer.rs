@@ -9,6 +9,7 @@ use distkv_compute::device::{Device, IndexShape, Norm, Pooling};
 use distkv_kv::index::{IndexKeys, IndexLayer};
 use distkv_kv::step::TokenPart;
 
+use super::buffers::IndexSlots;
 use crate::blocks::divided::Exchange;
 use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
@@ -49,10 +50,10 @@ struct Groups<D: Device> {
 }
 
 impl<D: Device> Groups<D> {
-    fn load(loader: &mut Loader<'_, D>, layer: usize, shape: &IndexShape) -> Result<Self, LoadError> {
-        let (at, plan) = (|param| Param::Layer(layer, param), &mut loader.scratch);
+    fn load(loader: &mut Loader<'_, D>, layer: usize, slots: [Slot; 2]) -> Result<Self, LoadError> {
+        let at = |param| Param::Layer(layer, param);
         Ok(Self {
-            slots: [plan.buffer("index gates", shape.dim), plan.buffer_f32("selected groups", 2 * shape.top_k)],
+            slots,
             gates: loader.matrix(&[at(P::IndexGates)])?,
             bias: loader.derived(at(P::IndexGateBias), |rows| rows)?,
         })
@@ -79,31 +80,28 @@ pub struct Indexer<D: Device> {
 }
 
 impl<D: Device> Indexer<D> {
-    pub(crate) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
-        let (at, part) = (|param| Param::Layer(layer, param), loader.share.token_part());
+    pub(crate) fn load(
+        loader: &mut Loader<'_, D>,
+        layer: usize,
+        shape: IndexShape,
+        slots: IndexSlots,
+    ) -> Result<Self, LoadError> {
+        let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
         loader.device.reserve_index(loader.rows, &shape)?;
-        let (place, plan) = (KeyPlace::new(loader, layer), &mut loader.scratch);
         Ok(Self {
             shape,
             place,
-            slots: [
-                plan.buffer("index queries", shape.heads * shape.dim),
-                plan.buffer_f32("index key", shape.dim),
-                plan.buffer("index key", shape.dim),
-                plan.buffer_f32("index weights", shape.heads),
-            ],
-            all: (part.count > 1).then(|| {
-                let width = 2 * shape.top_k;
-                (plan.buffer_f32("selections", part.count as usize * width), Exchange::new_f32(plan, part, width))
-            }),
+            slots: slots.inputs,
+            all: slots.all,
             q: loader.matrix(&[at(P::IndexQ)])?,
             k: loader.matrix(&[at(P::IndexK)])?,
             weights: loader.matrix(&[at(P::IndexWeights)])?,
             norm: NormWeights { weight: loader.vector(&[at(P::IndexNorm)])?, eps: NORM_EPS },
             norm_bias: loader.vector(&[at(P::IndexNormBias)])?,
-            groups: shape.has_gates().then(|| Groups::load(loader, layer, &shape)).transpose()?,
-            input_norm: (loader.optional_pair([P::IndexInputNorm, P::IndexInputNormBias].map(at))?)
-                .map(|norm| (norm, loader.scratch.buffer("index input", loader.config.hidden))),
+            groups: slots.groups.map(|slots| Groups::load(loader, layer, slots)).transpose()?,
+            input_norm: loader
+                .optional_pair([P::IndexInputNorm, P::IndexInputNormBias].map(at))?
+                .zip(slots.normed_input),
             scaling: loader.optional_pair([P::IndexQuerySlopes, P::IndexQueryOffsets].map(at))?,
         })
     }

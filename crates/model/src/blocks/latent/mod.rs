@@ -8,6 +8,7 @@
 //! partials after the projection to values, which has a quarter of the elements of the latent space. For the
 //! same reason they exchange queries, if they divide that projection, before these are absorbed.
 
+pub(super) mod buffers;
 pub(super) mod indexer;
 pub(super) mod tensors;
 
@@ -16,6 +17,7 @@ use distkv_compute::device::nvtx::range;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{Device, KvLayer, Latent, LatentBuffers, LatentOf, LatentShape};
 
+use self::buffers::Slots;
 use self::indexer::Indexer;
 use crate::blocks::divided::{Exchange, RankMerge};
 use crate::blocks::mixer::MixerPass;
@@ -62,10 +64,10 @@ impl<D: Device> LatentAttention<D> {
         sparse: Option<Sparse>,
         rope: usize,
     ) -> Result<Self, LoadError> {
-        let (at, heads, absorbed) = (|param| Param::Layer(layer, param), shape.heads, shape.absorbed());
-        let eps = loader.config.extras.bottleneck_eps;
-        let q_down = query_rank.map(|rank| {
-            let slots = [loader.scratch.buffer_f32("query latent", rank), loader.scratch.buffer("query latent", rank)];
+        let (at, heads, eps) = (|param| Param::Layer(layer, param), shape.heads, loader.config.extras.bottleneck_eps);
+        let Slots { q_down, inputs, outputs, own_queries, merge, selection, index } =
+            buffers::declare(&mut loader.buffers, layer, shape, query_rank, sparse);
+        let q_down = q_down.map(|slots| {
             let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps };
             Ok::<_, LoadError>((loader.linear(&[at(P::QDown)])?, norm, slots))
         });
@@ -83,29 +85,16 @@ impl<D: Device> LatentAttention<D> {
                 (device.load_heads(heads, absorb.view())?, device.load_heads(heads, project.view())?);
             Ok(Latent { shape, norm, eps, expand: device.load_matrix(&[expand])?, absorb, project })
         })?;
-        let indexer =
-            sparse.filter(|sparse| !sparse.is_shared).map(|sparse| Indexer::load(loader, layer, sparse.index));
+        let indexer = sparse.zip(index).map(|(sparse, slots)| Indexer::load(loader, layer, sparse.index, slots));
         let indexer = indexer.transpose()?;
         loader.device.reserve_latent(loader.rows, &latent)?;
-        let (place, divides_queries) = (loader.share.token_part(), loader.share.divides_queries());
-        let own_width = heads / place.count as usize * shape.qk_dim();
-        let Loader { scratch, kept, .. } = loader;
         Ok(Self {
-            own_queries: divides_queries
-                .then(|| (scratch.buffer("own queries", own_width), Exchange::new(scratch, place, own_width))),
-            merge: RankMerge::new(kept, place, heads, shape.value_dim),
-            selection: sparse.map(|sparse| kept.buffer_f32("selection", sparse.index.selection_width())),
+            own_queries,
+            merge,
+            selection,
             indexer,
-            inputs: [
-                scratch.buffer("queries", heads * shape.qk_dim()),
-                scratch.buffer("latent", shape.rank + shape.rope_dim),
-                scratch.buffer("absorbed queries", absorbed.q_width()),
-            ],
-            outputs: [
-                kept.buffer("attention", absorbed.q_width()),
-                kept.buffer_f32("lse", heads),
-                kept.buffer("values", heads * shape.value_dim),
-            ],
+            inputs,
+            outputs,
             rope,
             kv: loader.groups.kv(layer),
             pooled: loader.groups.pooled_index(layer),

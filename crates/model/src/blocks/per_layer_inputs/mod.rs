@@ -1,6 +1,7 @@
 //! Per-layer input embeddings (Gemma 3n and 4). Besides the residual stream, each layer gets an input per token: a row
 //! of a separate embedding table plus a projection of the token embedding.
 
+pub(super) mod buffers;
 pub(super) mod tensors;
 
 use distkv_compute::device::Device;
@@ -10,11 +11,6 @@ use crate::config::TokenInputs;
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::residual::Stream;
 use crate::weights::{LayerParam as P, Param};
-
-/// The buffer with the input embeddings of all layers, `[rows, layers · width]`.
-fn inputs_slot<D: Device>(loader: &mut Loader<'_, D>, width: usize) -> Slot {
-    loader.kept.buffer_f32("per-layer inputs", loader.config.model_layers() * width)
-}
 
 /// Model-wide weights that compute the per-layer input embeddings of all layers.
 pub(crate) struct PerLayerInputs<D: Device> {
@@ -32,14 +28,15 @@ pub(crate) struct PerLayerInputs<D: Device> {
 
 impl<D: Device> PerLayerInputs<D> {
     pub fn load(loader: &mut Loader<'_, D>) -> Result<Option<Self>, LoadError> {
-        let Some(TokenInputs { width, .. }) = loader.config.extras.token_inputs else { return Ok(None) };
+        let inputs = loader.config.extras.token_inputs.zip(buffers::of_model(&mut loader.buffers));
+        let Some((TokenInputs { width, .. }, [inputs, projected])) = inputs else { return Ok(None) };
         Ok(Some(Self {
             width,
             table: loader.matrix(&[Param::TokenInputs])?,
             context: loader.matrix(&[Param::ContextInputs])?,
             norm: loader.norm(Param::InputsNorm, 1.0)?,
-            inputs: inputs_slot(loader, width),
-            projected: loader.scratch.buffer("projected embedding", loader.config.model_layers() * width),
+            inputs,
+            projected,
         }))
     }
 
@@ -68,15 +65,14 @@ pub(crate) struct PerLayerInputBlock<D: Device> {
 
 impl<D: Device> PerLayerInputBlock<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Option<Self>, LoadError> {
-        let inputs = loader.config.extras.token_inputs.filter(|_| layer < loader.config.model_layers());
-        let Some(TokenInputs { width, .. }) = inputs else { return Ok(None) };
+        let Some([inputs, slots @ ..]) = buffers::of_layer(&mut loader.buffers, layer) else { return Ok(None) };
         Ok(Some(Self {
             layer,
             gate: loader.matrix(&[Param::Layer(layer, P::InputGate)])?,
             projection: loader.matrix(&[Param::Layer(layer, P::InputProjection)])?,
             post_norm: loader.norm(Param::Layer(layer, P::InputPostNorm), 1.0)?,
-            inputs: inputs_slot(loader, width),
-            slots: ["input gate", "gated input"].map(|role| loader.scratch.buffer(role, width)),
+            inputs,
+            slots,
         }))
     }
 

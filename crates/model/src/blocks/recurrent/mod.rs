@@ -1,5 +1,6 @@
 //! The recurrent mixers, the gated delta net and Mamba-2; see [`DeltaNet`].
 
+pub(super) mod buffers;
 pub(super) mod tensors;
 
 use std::ops::Range;
@@ -49,13 +50,10 @@ impl<D: Device> Recurrent<D> {
             (0..taps).flat_map(|tap| channels.iter().map(move |channel| weights[channel * taps + tap])).collect()
         };
         let (mut conv, mut by_channel): (&[P], _) = (&[P::DeltaConv], None);
-        if shape.rule == UpdateRule::DeltaByChannel {
-            let [a, z] = [
-                loader.scratch.buffer_f32("decays", shape.decays()),
-                loader.scratch.buffer("output gate", shape.value_width()),
-            ];
-            let a = LowRank::load(loader, [P::DeltaADown, P::DeltaA].map(at), shape.key_dim, a)?;
-            let z = LowRank::load(loader, [P::DeltaZDown, P::DeltaZ].map(at), shape.key_dim, z)?;
+        let slots = buffers::declare(&mut loader.buffers, shape);
+        if let Some([a, z]) = slots.by_channel {
+            let a = LowRank::load(loader, [P::DeltaADown, P::DeltaA].map(at), a)?;
+            let z = LowRank::load(loader, [P::DeltaZDown, P::DeltaZ].map(at), z)?;
             (conv, by_channel) = (&[P::DeltaQConv, P::DeltaKConv, P::DeltaVConv], Some([a, z]));
         }
         let conv_bias = loader.has(at(P::MambaConvBias));
@@ -78,19 +76,14 @@ impl<D: Device> Recurrent<D> {
             sigmoid_gate: loader.config.extras.sigmoid_recurrent_gate,
         };
         loader.device.reserve_delta(loader.rows, &shape)?;
-        let slots = [
-            loader.scratch.buffer("QKVZ", shape.inputs()),
-            loader.scratch.buffer_f32("delta gates", shape.gates()),
-            loader.scratch.buffer("convolved", shape.channels()),
-        ];
         Ok(Self {
             first_row: loader.groups.state_rows(layer).start,
             qkvz,
             gates,
             by_channel,
             net,
-            slots,
-            out: loader.kept.buffer("attention", shape.value_width()),
+            slots: slots.inputs,
+            out: slots.out,
         })
     }
 
@@ -128,8 +121,7 @@ struct LowRank<D: Device> {
 }
 
 impl<D: Device> LowRank<D> {
-    fn load(loader: &mut Loader<'_, D>, [down, up]: [Param; 2], rank: usize, out: Slot) -> Result<Self, LoadError> {
-        let slots = [loader.scratch.buffer("delta bottleneck", rank), out];
+    fn load(loader: &mut Loader<'_, D>, [down, up]: [Param; 2], slots: [Slot; 2]) -> Result<Self, LoadError> {
         Ok(Self { down: loader.linear(&[down])?, up: loader.linear(&[up])?, slots })
     }
 

@@ -1,10 +1,12 @@
 //! How blocks read and write several residual streams; see [`StreamKernels`](distkv_compute::device::StreamKernels).
 
+pub(super) mod buffers;
 pub(crate) mod ngrams;
 pub(super) mod tensors;
 
 use distkv_compute::device::{Balancing, Device, StreamWrite, stream_weights};
 
+use self::buffers::ReaderSlots;
 use crate::buffers::{Buffers, Slot};
 use crate::config::{Mixing, Streams};
 use crate::loader::{LoadError, Loader, NormWeights};
@@ -58,6 +60,7 @@ impl<D: Device> Scorer<D> {
         loader: &mut Loader<'_, D>,
         (count, iterations, eps): (usize, usize, f32),
         [scores, bias, factors]: [Param; 3],
+        normed: Slot,
     ) -> Result<Self, LoadError> {
         let width = stream_weights(count);
         let by_kind = |kinds: Vec<f32>| (0..width).map(|i| kinds[(i / count).min(kinds.len() - 1)]).collect();
@@ -65,7 +68,7 @@ impl<D: Device> Scorer<D> {
         let bias = loader.derived(bias, |bias| bias.into_iter().cycle().take(width).collect())?;
         Ok(Self {
             norm: loader.weightless_norm(scores, loader.config.stream_width())?,
-            normed: normalized_streams(loader),
+            normed,
             projection: loader.load(&[scores], |device, parts| {
                 let rows = vec![std::ops::Range { start: 0, end: parts[0].rows }; width / parts[0].rows];
                 device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()])
@@ -81,33 +84,31 @@ impl<D: Device> Scorer<D> {
     }
 }
 
-fn normalized_streams<D: Device>(loader: &mut Loader<'_, D>) -> Slot {
-    loader.scratch.buffer("normalized streams", loader.config.stream_width())
-}
-
-fn sum_of_streams<D: Device>(loader: &mut Loader<'_, D>) -> Slot {
-    loader.scratch.buffer_f32("sum of streams", loader.config.hidden)
-}
-
 impl<D: Device> StreamReader<D> {
     /// For an LM head.
     pub fn load(loader: &mut Loader<'_, D>, streams: Streams, params: ReaderParams) -> Result<Self, LoadError> {
-        let Mixing::Balanced { iterations, eps, weighs_last: true } = streams.mixing else {
-            return Self::of_block(loader, streams, params.gated);
-        };
-        let slots = [sum_of_streams(loader), loader.scratch.buffer_f32("last weights", stream_weights(streams.count))];
-        Ok(Self::Weighed(Box::new(Scorer::load(loader, (streams.count, iterations, eps), params.balanced)?), slots))
+        match (buffers::of_last_reader(&mut loader.buffers, streams), streams.mixing) {
+            (ReaderSlots::Weighed([normed, slots @ ..]), Mixing::Balanced { iterations, eps, .. }) => {
+                let scorer = Scorer::load(loader, (streams.count, iterations, eps), params.balanced, normed)?;
+                Ok(Self::Weighed(Box::new(scorer), slots))
+            }
+            (slots, _) => Self::of_block(loader, streams.count, params.gated, slots),
+        }
     }
 
     /// Only gated streams have the parameters.
-    fn of_block(loader: &mut Loader<'_, D>, streams: Streams, [down, up]: [Param; 2]) -> Result<Self, LoadError> {
-        let Mixing::Gated { rank } = streams.mixing else { return Ok(Self::Summed(sum_of_streams(loader))) };
-        let slots = [
-            normalized_streams(loader),
-            loader.scratch.buffer("stream bottleneck", rank),
-            loader.scratch.buffer("stream gates", loader.config.stream_width()),
-        ];
-        Ok(Self::Gated { count: streams.count, down: loader.matrix(&[down])?, up: loader.matrix(&[up])?, slots })
+    fn of_block(
+        loader: &mut Loader<'_, D>,
+        count: usize,
+        [down, up]: [Param; 2],
+        slots: ReaderSlots,
+    ) -> Result<Self, LoadError> {
+        Ok(match slots {
+            ReaderSlots::Gated(slots) => {
+                Self::Gated { count, down: loader.matrix(&[down])?, up: loader.matrix(&[up])?, slots }
+            }
+            ReaderSlots::Summed(sum) | ReaderSlots::Weighed([_, sum, _]) => Self::Summed(sum),
+        })
     }
 
     pub fn read(&self, device: &mut D, norm: &NormWeights<D>, streams: &mut Stream<'_, D>, scratch: &mut Buffers<D>) {
@@ -187,18 +188,19 @@ enum Weighing<D: Device> {
 impl<D: Device> Connection<D> {
     /// `None` if the layer has one stream.
     pub fn load(loader: &mut Loader<'_, D>, layer: usize, params: ConnectionParams) -> Result<Option<Self>, LoadError> {
-        let Some(streams @ Streams { count, mixing }) = loader.config.streams_at(layer) else { return Ok(None) };
+        let streams = loader.config.streams_at(layer).zip(buffers::of_connection(&mut loader.buffers, layer));
+        let Some((Streams { count, mixing }, (slots, [normed, weights]))) = streams else { return Ok(None) };
         let at = |param| Param::Layer(layer, param);
         let [down, up, write] = params.gated.map(at);
-        let (reader, norm) = (StreamReader::of_block(loader, streams, [down, up])?, loader.norm(at(params.norm), 1.0)?);
-        let (source, width) = match mixing {
-            Mixing::Gated { .. } => (Weighing::Gates(loader.matrix(&[write])?, normalized_streams(loader)), count),
+        let (reader, norm) =
+            (StreamReader::of_block(loader, count, [down, up], slots)?, loader.norm(at(params.norm), 1.0)?);
+        let source = match mixing {
+            Mixing::Gated { .. } => Weighing::Gates(loader.matrix(&[write])?, normed),
             Mixing::Balanced { iterations, eps, .. } => {
-                let scorer = Scorer::load(loader, (count, iterations, eps), params.balanced.map(at))?;
-                (Weighing::Scores(scorer), stream_weights(count))
+                Weighing::Scores(Scorer::load(loader, (count, iterations, eps), params.balanced.map(at), normed)?)
             }
         };
-        Ok(Some(Self { norm, reader, source, weights: loader.kept.buffer_f32("stream weights", width) }))
+        Ok(Some(Self { norm, reader, source, weights }))
     }
 
     pub fn read(&self, device: &mut D, streams: &mut Stream<'_, D>, scratch: &mut Buffers<D>, kept: &mut Buffers<D>) {

@@ -31,15 +31,13 @@ pub(crate) struct NgramBlock<D: Device> {
 impl<D: Device> NgramBlock<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Option<Self>, LoadError> {
         let (config, at) = (loader.config, |param| Param::Layer(layer, param));
-        let Some((ngrams, mut state)) = config.ngrams(layer).zip(config.ngram_state(layer)) else { return Ok(None) };
+        let found = config
+            .ngrams(layer)
+            .zip(config.ngram_state(layer))
+            .zip(super::buffers::of_ngrams(&mut loader.buffers, layer));
+        let Some(((ngrams, mut state), slots)) = found else { return Ok(None) };
         state.layer.first_row = loader.groups.state_rows(layer).end - state.rows();
-        let (NgramState { channels, taps, .. }, width, plan) = (state, ngrams.width(), &mut loader.scratch);
-        let slots = [
-            plan.buffer_f32("n-grams", width),
-            plan.buffer("n-grams", width),
-            plan.buffer("normalized streams", channels),
-            plan.buffer("stream gates", channels),
-        ];
+        let (NgramState { channels, taps, .. }, width) = (state, ngrams.width());
         let by_tap =
             |weights: Vec<f32>| (0..taps * channels).map(|i| weights[i % channels * taps + i / channels]).collect();
         let mut norm = |param| loader.norm(at(param), 1.0);
