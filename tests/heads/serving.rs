@@ -36,7 +36,7 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
     requests[1]["frequency_penalty"] = 0.3.into();
     requests[2]["n"] = 3.into();
     requests[3]["structured_outputs"] = json!({"regex": "([a-z]{3}, ){9}"});
-    for model in crate::common::variants(&["glm4-moe", "qwen3-next"], &["deepseek-v3", "nemotron3"]) {
+    for model in crate::common::variants(&["glm4-moe", "qwen3-next", "nemotron3"], &["deepseek-v3"]) {
         let dir = narrow(with_head(model).config, 1);
         let [plain, drafting] = [PLAIN, HEAD].map(|args| node(dir.path(), &[args, &["--batch-invariant"]]));
         assert!(choices(&drafting, &requests) == choices(&plain, &requests), "{model}");

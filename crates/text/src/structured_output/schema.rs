@@ -62,6 +62,14 @@ impl<'r> Located<'r> {
         Some((uri, target))
     }
 
+    /// True if the value may be an object with names of the model's choice.
+    fn allows_any_names(&self) -> bool {
+        let (schema, kind) = (self.schema, &self.schema["type"]);
+        let may_be_object = kind.is_null() || kind == "object" || self.list("type").iter().any(|it| it == "object");
+        let is_open = schema["additionalProperties"] != false || self.map("patternProperties").next().is_some();
+        may_be_object && is_open && schema.get("enum").or(schema.get("const")).is_none()
+    }
+
     fn list(&self, keyword: &str) -> &'r [Value] {
         self.schema[keyword].as_array().map_or(&[], Vec::as_slice)
     }
@@ -198,9 +206,7 @@ impl<'r> Walk<'r, '_> {
             self.count(optional * names.len(), 1)?;
         }
         let least = parts.iter().filter_map(|it| it.schema["minProperties"].as_u64()).max().unwrap_or(0);
-        let is_open =
-            |it: &Located<'_>| it.schema["additionalProperties"] != false || it.map("patternProperties").count() > 0;
-        if least > required.len() as u64 + 1 && parts.iter().all(is_open) {
+        if least > required.len() as u64 + 1 && parts.iter().all(Located::allows_any_names) {
             return Err(Bound::UnnamedProperties);
         }
         let mut patterns = BTreeMap::new();

@@ -254,6 +254,19 @@ fn a_grammar_beyond_a_bound_is_refused_with_that_bound() {
 }
 
 #[test]
+fn min_properties_is_accepted_where_no_name_can_repeat() {
+    let named = json!({"type": "object", "required": ["a", "b"]});
+    for schema in [
+        json!({"type": "object", "minProperties": 1}),
+        json!({"type": "object", "minProperties": 2, "enum": [{"a": 1, "b": 2}]}),
+        json!({"type": "string", "minProperties": 2}),
+        json!({"minProperties": 2, "anyOf": [named, {"type": "null"}]}),
+    ] {
+        assert_eq!(compile(&compiler(), &format!("start: %json {schema}")).err(), None, "{schema}");
+    }
+}
+
+#[test]
 fn a_grammar_is_compiled_once_for_each_salt() {
     let (compiler, written) = (compiler(), std::cell::Cell::new(0));
     let text = || {
