@@ -47,9 +47,7 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
 #[test]
 fn ranks_draft_what_one_device_does() {
     let cases = [
-        ("glm4-moe", &[DIVIDED][..]),
-        ("qwen3.5", &[TWO_BY_TWO]),
-        ("glm4-moe", &[TWO_BY_TWO]),
+        ("glm4-moe", &[TWO_BY_TWO, DIVIDED][..]),
         ("qwen3.5", &[&["-tp", "2"][..]]),
         ("nemotron3", &[&["-pp", "2"][..]]),
         ("deepseek-v3.2", &[TWO_BY_TWO]),

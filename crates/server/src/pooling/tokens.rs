@@ -171,9 +171,11 @@ impl Tokenizing {
     }
 
     pub fn each(&self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
-        let field = self.field;
+        let Self { field, limit, .. } = *self;
         let failed = |error: anyhow::Error| match error.downcast_ref() {
-            Some(ModelError::TooManyTokens { estimate, .. }) => self.too_long(format_args!("about {estimate}")),
+            Some(ModelError::TooManyTokens { estimate, .. }) => self.too_long(format_args!(
+                "prompt is too long: {estimate} tokens > {limit} maximum, as estimated from its beginning"
+            )),
             _ => tokenize_error(field, &error),
         };
         let prompt_tokens = self.unpooled_tokens().map_err(failed)?;
@@ -188,16 +190,18 @@ impl Tokenizing {
                 Input { tokens, .. } if tokens.is_empty() => {
                     Err(ApiError::field(field, format!("an entry of `{field}` is empty")))
                 }
-                Input { tokens, .. } if tokens.len() > self.limit => Err(self.too_long(tokens.len())),
+                Input { tokens, .. } if tokens.len() > limit => {
+                    Err(self
+                        .too_long(format_args!("an input has {} tokens; the model's limit is {limit}", tokens.len())))
+                }
                 input => Ok(Input { prompt_tokens: input.prompt_tokens.min(input.tokens.len() - 1), ..input }),
             }
         };
         sources.into_iter().map(input).collect()
     }
 
-    fn too_long(&self, tokens: impl std::fmt::Display) -> ApiError {
-        let (limit, advice) = (self.limit, "set `truncate_prompt_tokens` to -1 to truncate it");
-        ApiError::too_long(format!("an input has {tokens} tokens; the model's limit is {limit}; {advice}"), self.field)
+    fn too_long(&self, cause: std::fmt::Arguments<'_>) -> ApiError {
+        ApiError::too_long(format!("{cause}; set `truncate_prompt_tokens` to -1 to truncate it"), self.field)
     }
 
     /// The tokens at the beginning of each text that pooling leaves out.
