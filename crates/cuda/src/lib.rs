@@ -72,6 +72,7 @@ use step::{Addresses, Capacity, StepInfo, StepMemory};
 use streams::Streams;
 use vision::Images;
 
+pub use attention::expansion::expansion_bytes;
 pub use attention::pools::memory_reserve;
 pub use buffer::{Buffer, Matrix, Vector};
 pub use driver::graphs::{MAX_GRAPHS, graph_batch_sizes};

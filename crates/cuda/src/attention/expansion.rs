@@ -58,21 +58,37 @@ pub struct Expansion {
     uploaded: Option<usize>,
 }
 
+/// The shape and the number of a slab's pages, for steps of up to `rows` rows. `None` if no kernel fits the heads.
+fn slab(rows: usize, shape: LatentShape, dtype: KvDtype) -> Option<(KvShape, usize)> {
+    // The padded queries and outputs reuse the buffers of the absorbed form.
+    let fitting = shape.qk_dim().max(shape.value_dim)..=shape.absorbed().head_dim;
+    let head_dim = HEAD_DIMS.into_iter().find(|head_dim| fitting.contains(head_dim))?;
+    let kv = KvShape { layers: 1, kv_heads: shape.heads as u32, head_dim: head_dim as u32, block_tokens: PAGE, dtype };
+    // A slab is one call of a linear layer, which takes no more rows than a step.
+    Some((kv, (rows / PAGE as usize).min(SLAB_BYTES / kv.block_bytes()).max(1)))
+}
+
+/// About what the expanded form of latent attention takes for steps of up to `rows` rows: a slab, and the f32 sums.
+pub fn expansion_bytes(rows: usize, shape: LatentShape) -> usize {
+    let LatentShape { heads, rank, nope_dim, value_dim, .. } = shape;
+    slab(rows, shape, KvDtype::Bf16).map_or(0, |(kv, pages)| {
+        let projected = 2 * PAGE as usize * (rank + heads * (nope_dim + value_dim));
+        let sums = rows * heads * value_dim * size_of::<f32>();
+        pages * (kv.block_bytes() + projected) + sums + sums / 8
+    })
+}
+
 impl Expansion {
     /// Allocates scratch for steps of up to `rows` rows. Returns `None` if the expanded form does not suit `shape`, or
     /// must not be used because a row's result would depend on its chunk.
     pub fn new(device: &mut CudaDevice, rows: usize, shape: LatentShape) -> Result<Option<Self>> {
         let (options, LatentShape { heads, rank, nope_dim, value_dim, .. }) = (device.options, shape);
-        // The padded queries and outputs reuse the buffers of the absorbed form.
-        let fitting = shape.qk_dim().max(value_dim)..=shape.absorbed().head_dim;
-        let head_dim = HEAD_DIMS.into_iter().find(|head_dim| fitting.contains(head_dim));
-        let Some(head_dim) = head_dim.filter(|_| !options.batch_invariant && rows >= MIN_ROWS as usize) else {
+        let dtype = if options.element == Element::F16 { KvDtype::F16 } else { KvDtype::Bf16 };
+        let slab = slab(rows.min(options.max_rows), shape, dtype);
+        let Some((kv, pages)) = slab.filter(|_| !options.batch_invariant && rows >= MIN_ROWS as usize) else {
             return Ok(None);
         };
-        let dtype = if options.element == Element::F16 { KvDtype::F16 } else { KvDtype::Bf16 };
-        let kv = KvShape { layers: 1, kv_heads: heads as u32, head_dim: head_dim as u32, block_tokens: PAGE, dtype };
-        // A slab is one call of a linear layer, which takes no more rows than a step.
-        let pages = (rows.min(options.max_rows) / PAGE as usize).min(SLAB_BYTES / kv.block_bytes()).max(1);
+        let head_dim = kv.head_dim as usize;
         let (pool, tokens) = (device.pool(kv, pages)?, pages * PAGE as usize);
         let (latents, projected) =
             (device.buffer(tokens, rank)?, device.buffer(tokens, heads * (nope_dim + value_dim))?);

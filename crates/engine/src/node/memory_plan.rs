@@ -9,7 +9,7 @@ use std::fmt;
 use distkv_compute::device::gpudirect::GpuDirectLayout;
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
-use distkv_cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, matrix_bytes, memory_reserve};
+use distkv_cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, expansion_bytes, matrix_bytes, memory_reserve};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
 use distkv_model::blocks::activations;
@@ -206,7 +206,7 @@ fn working_bytes(Needs { share, source, schedule, .. }: &Needs<'_>) -> usize {
     let ModelConfig { hidden, vocab, .. } = &share.config;
     // The residual streams are f32, and so is a block's output if there are several. The normalized row has 16 bits.
     let streams = 4 * share.config.stream_width() + share.config.extras.streams.map_or(0, |_| 4 * hidden) + 2 * hidden;
-    let row = streams + activations::row_bytes(share, *source, true) + kernel_bytes(&share.config);
+    let row = streams + activations::row_bytes(share, *source, true);
     // Ranks gather their logits, and then reorder them.
     let columns = share.vocab.len() + if share.vocab.len() < *vocab { 2 * vocab } else { 0 };
     let logits = if share.is_last_stage() { 4 * schedule.max_logits * columns } else { 0 };
@@ -216,7 +216,7 @@ fn working_bytes(Needs { share, source, schedule, .. }: &Needs<'_>) -> usize {
     let head =
         share.config.head_layer().map_or(0, |_| width * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
     let assistant = share.config.assistant().map_or(0, |it| rows * 6 * it.hidden);
-    SCRATCH_BYTES + rows * row + logits + head + assistant + graph_bytes(share)
+    SCRATCH_BYTES + kernel_bytes(&share.config, rows) + rows * row + logits + head + assistant + graph_bytes(share)
 }
 
 /// Roughly, in a decode step.
@@ -233,19 +233,16 @@ pub fn launches_per_layer(share: &Share) -> usize {
     6 + further.into_iter().filter(|(applies, _)| *applies).map(|(_, launches)| launches).sum::<usize>()
 }
 
-/// The scratch space of the GPU's kernels for a row.
-fn kernel_bytes(config: &ModelConfig) -> usize {
+/// The scratch space of the GPU's kernels for steps of up to `rows` rows.
+fn kernel_bytes(config: &ModelConfig, rows: usize) -> usize {
     let experts = config.mixture.as_ref().map_or(0, |it| 2 * it.routing.chosen * (3 * it.ffn + config.hidden));
-    let latent =
-        config.mixers.iter().find_map(|mixer| if let Mixer::Latent { shape, .. } = mixer { Some(shape) } else { None });
-    experts
-        + match (config.index_shape(), latent) {
-            // A page for each selected token.
-            (Some(index), _) => 12 * index.selected_tokens(),
-            // The expanded keys and values, and the f32 sums of their slabs.
-            (None, Some(shape)) => 4 * shape.heads * (shape.qk_dim() + 2 * shape.value_dim),
-            (None, None) => 0,
-        }
+    let attention = |mixer: &Mixer| match (config.index_shape(), mixer) {
+        // A page for each selected token.
+        (Some(index), _) => rows * 12 * index.selected_tokens(),
+        (None, Mixer::Latent { shape, .. }) => expansion_bytes(rows, *shape),
+        (None, _) => 0,
+    };
+    rows * experts + config.mixers.iter().map(attention).max().unwrap_or(0)
 }
 
 /// An instance may be both debtor and creditor of each peer. A host tier that lends is one more of both.
