@@ -10,7 +10,7 @@ use crate::weights::Param;
 
 enum Section {
     Model(&'static [Param]),
-    /// Layer by layer: these parameters, and then those of each expert.
+    /// Layer by layer: these parameters, and then each expert's parameters.
     WithExperts(&'static [LayerParam]),
     /// Parameter by parameter, for all layers.
     EachLayer(&'static [LayerParam]),

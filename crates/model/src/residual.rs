@@ -13,7 +13,7 @@ pub(super) struct Stream<'a, D: Device> {
     pub residual: &'a mut D::Buffer,
     /// The current block's input, and scratch space once that has been read.
     pub normed: &'a mut D::Buffer,
-    /// Under tensor parallelism a block computes a partial sum, which must be added to those of these ranks.
+    /// Under tensor parallelism a block computes a partial sum, which is all-reduced over these ranks.
     pub ranks: Option<StageRanks<'a, D>>,
 }
 
@@ -26,7 +26,7 @@ impl<D: Device> Stream<'_, D> {
         run(device, &mut Stream { rows: self.rows, residual: output, normed: self.normed, ranks });
     }
 
-    /// Calls `add`, which adds this rank's partial sum to the residual stream, and adds those of the other ranks.
+    /// Calls `add`, which adds this rank's partial sum to the residual stream, and then all-reduces the stream.
     pub fn add_partial(&mut self, device: &mut D, add: impl FnOnce(&mut D, &mut Self)) {
         if discards_residual(&self.ranks) {
             device.scale(self.residual, self.rows, 0.0);

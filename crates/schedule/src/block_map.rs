@@ -48,7 +48,7 @@ impl BlockMap {
         self.full.held() == 0 && self.full.loans().is_empty() && self.local.end() == 0
     }
 
-    /// The blocks of the local pool that the map refers to, beginning with those of its stem.
+    /// The blocks of the local pool that the map refers to, beginning with its stem's blocks.
     pub(super) fn references(&self) -> impl Iterator<Item = BlockRef> + '_ {
         self.full.local_blocks().chain(self.local.blocks())
     }

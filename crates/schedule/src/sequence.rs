@@ -501,7 +501,7 @@ impl Sequence {
         destinations[0].is_some()
     }
 
-    /// The blocks of the local pool that the sequence refers to, beginning with those of its stem.
+    /// The blocks of the local pool that the sequence refers to, beginning with its stem's blocks.
     pub(super) fn references(&self) -> impl Iterator<Item = BlockRef> + '_ {
         self.blocks.references().chain(self.progress.flight.kept_blocks())
     }

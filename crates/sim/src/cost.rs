@@ -118,7 +118,7 @@ impl ExpertCost {
         Self { all_ns: self.all_ns / devices, ..self }
     }
 
-    /// The time to read those that `rows` rows select, beyond those of the first.
+    /// The time to read the experts that `rows` rows select, less the time for the first row's experts.
     fn further_ns(self, rows: usize) -> f64 {
         let unselected = 1.0 - self.selected_share;
         self.all_ns * (unselected - unselected.powf(rows.max(1) as f64))

@@ -37,7 +37,7 @@ impl ModelConfig {
             Mixer::Recurrent(shape) => recurrent::tensors::declare(self.hidden, shape, param),
             Mixer::Compressed(shape) => compressed::tensors::declare(self, shape, param),
         };
-        // Several residual streams widen the norms of a layer and of a prediction head, so they come first.
+        // The residual streams are asked first, because they declare wider norms for a layer and a prediction head.
         streams::tensors::declare(self, layer, param)
             .or_else(|| feed_forward::tensors::declare(self, layer, param))
             .or_else(|| outer::of_layer(self, layer, param))
@@ -72,7 +72,7 @@ impl OptionalParams {
         possible_params(config).filter_map(|param| Some((param, self.shape(config, param)?)))
     }
 
-    /// Like [`all`](Self::all), for one checkpoint. That of an assistant has nothing of its model.
+    /// Like [`all`](Self::all), for one checkpoint. An assistant's checkpoint has only the assistant's layers.
     pub(crate) fn stored<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
         let is_assistant = |param| matches!(param, Param::Layer(layer, _) if layer >= config.model_layers());
         self.all(config).filter(move |(param, _)| config.assistant().is_none() || is_assistant(*param))

@@ -38,7 +38,7 @@ pub(crate) enum PoolingType {
     Mean,
 }
 
-/// The fields of `--pooler-config`. The aliases are those of earlier releases of vLLM.
+/// The fields of `--pooler-config`. The aliases are the field names in earlier releases of vLLM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PoolerConfig {

@@ -139,7 +139,7 @@ pub(super) fn describe(error: anyhow::Error) -> Problem {
     if first.contains("oneOf constraints are not supported") {
         return "`oneOf` is supported only if its schemas clearly exclude each other; use `anyOf`".into();
     }
-    // This position is in the grammar that we wrote around the schema.
+    // Drops the error's position, which refers to the generated grammar and not to the client's schema.
     let first = first.split_once("failed to compile JSON schema: ").map_or(first, |(_, reason)| reason);
     // A long value is in the middle of the line, and the reason may follow it.
     let line = match first.len() > 2 * QUOTED {

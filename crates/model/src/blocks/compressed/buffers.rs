@@ -14,7 +14,7 @@ pub(crate) struct Slots {
     pub outputs: [Slot; 3],
     /// The values and gates, and the entries.
     pub compressor: Option<[Slot; 2]>,
-    /// Those of the indexer's compressor, and its queries and the heads' weights.
+    /// For the indexer: its compressor's two buffers, then its queries and the heads' weights.
     pub index: Option<[[Slot; 2]; 2]>,
 }
 

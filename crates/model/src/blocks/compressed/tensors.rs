@@ -1,4 +1,4 @@
-//! The tensors and the work of compressed attention. It has most of those of latent attention, under the same names.
+//! The tensors and the work of compressed attention. It shares most tensor names with latent attention.
 
 use crate::blocks::attention::tensors::{indexer, output, sinks};
 use crate::blocks::latent::tensors::{bottleneck, gate_bias, of_indexer, queries};

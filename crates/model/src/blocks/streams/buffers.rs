@@ -5,7 +5,7 @@ use distkv_compute::device::stream_weights;
 use crate::buffers::{LayerBuffers, Slot};
 use crate::config::{Mixing, Streams};
 
-/// Those of each kind of [`StreamReader`](super::StreamReader).
+/// The buffers of each kind of [`StreamReader`](super::StreamReader).
 #[derive(Clone, Copy)]
 pub(crate) enum ReaderSlots {
     Gated([Slot; 3]),
