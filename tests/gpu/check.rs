@@ -1,9 +1,10 @@
 //! Checks of the CUDA device that need a GPU; `scripts/gpu-check` runs them all.
 //!
-//!     gpu_check [--device cuda:0] [--seconds 60] [--models qwen2,qwen3] [NAME...]
+//!     gpu_check [--device cuda:0] [--seconds 60] [--models qwen2,qwen3] [--part 1/4] [NAME...]
 //!
 //! `--models` limits the whole-model checks to these models (`tests/golden/models`, or `fused`) and shortens the
-//! other checks. Each check prints what it measured; the exit code is 0 only if none failed. `GPU_CHECK_ROOT` names
+//! other checks. `--part` selects an equal part of the models, at full length, so that processes can share a check.
+//! Each check prints what it measured; the exit code is 0 only if none failed. `GPU_CHECK_ROOT` names
 //! the folder that holds `tests/golden`, on a machine that lacks the tree in which the program was built.
 #![allow(unsafe_code)]
 
@@ -68,12 +69,18 @@ pub struct Settings {
     pub seconds: u64,
     /// Names of the models to check; empty means all.
     pub models: Vec<String>,
+    /// Only every nth of those is checked: the index of the first, and n.
+    pub part: (usize, usize),
 }
 
 impl Settings {
     /// With `--models`, checks run a sample of their cases, which is quick enough for the software GPU.
     pub fn is_short(&self) -> bool {
         !self.models.is_empty()
+    }
+
+    pub fn part_of<T>(&self, models: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+        models.into_iter().skip(self.part.0).step_by(self.part.1)
     }
 }
 
@@ -160,8 +167,8 @@ const CHECKS: &[(&str, Check)] = &[
 fn main() {
     // SAFETY: no other thread exists yet.
     unsafe { distkv_cuda::driver::set_max_connections() };
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
-    let mut settings = Settings { device: DeviceName::Cuda(0), seconds: 60, models: Vec::new() };
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_env_filter("warn,gpu_check=info").init();
+    let mut settings = Settings { device: DeviceName::Cuda(0), seconds: 60, models: Vec::new(), part: (0, 1) };
     let mut wanted = Vec::new();
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
@@ -178,11 +185,17 @@ fn main() {
                     std::process::exit(2);
                 }
             }
+            "--part" => {
+                let parse = |(part, parts): (&str, &str)| Some((part.parse().ok()?, parts.parse().ok()?));
+                let part = arguments.next().and_then(|value| value.split_once('/').and_then(parse));
+                let (part, parts) = part.filter(|(part, parts)| (1..=*parts).contains(part)).expect("--part I/N");
+                settings.part = (part - 1, parts);
+            }
             shares::rank::OPTION => return shares::rank::main(),
             name if CHECKS.iter().any(|(n, _)| *n == name) => wanted.push(name.to_owned()),
             other => {
                 let names: Vec<&str> = CHECKS.iter().map(|(name, _)| *name).collect();
-                println!("gpu_check [--device cuda:0] [--seconds 60] [--models qwen2,qwen3] [NAME...]");
+                println!("gpu_check [--device cuda:0] [--seconds 60] [--models qwen2,qwen3] [--part 1/4] [NAME...]");
                 println!("checks: {}", names.join(", "));
                 if !matches!(other, "-h" | "--help") {
                     eprintln!("gpu_check: unknown check or option {other:?}");

@@ -25,7 +25,7 @@ fn for_each_model(settings: &Settings, run: impl Fn(&VisionModel, &Trial) -> f32
 
 fn selected(settings: &Settings) -> impl Iterator<Item = VisionModel> {
     let is_selected = |name: &&str| settings.models.is_empty() || settings.models.iter().any(|given| given == name);
-    MODELS.into_iter().filter(is_selected).map(VisionModel::write)
+    settings.part_of(MODELS.into_iter().filter(is_selected)).map(VisionModel::write)
 }
 
 pub fn whole(settings: &Settings) -> Result<String, String> {

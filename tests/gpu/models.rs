@@ -86,7 +86,7 @@ impl Model {
     pub fn selected(settings: &Settings) -> Vec<Self> {
         let mut models = Self::all();
         models.retain(|model| settings.models.is_empty() || settings.models.contains(&model.name));
-        models
+        settings.part_of(models).collect()
     }
 
     /// For checks that run one model.
@@ -119,6 +119,8 @@ impl Model {
     }
 
     pub fn write(&self, format: Format) -> Result<Checkpoint, String> {
+        // The log of a check that times out then tells a slow one from one that hangs.
+        tracing::info!(model = self.name, %format, "checking");
         let folder = tempfile::tempdir().map_err(text)?;
         match format.weights {
             Weights::Plain(dtype) => synth::synth_to(folder.path(), &self.config, self.seed, dtype),
