@@ -3,7 +3,7 @@
 //! The queries of the sequences that share a prefix are gathered into one multi-row MicroAttention over it, and its
 //! partials are merged with those over each sequence's own blocks. Prefixes may be nested.
 
-use std::ops::Range;
+use std::ops::{BitOr, Range};
 
 use super::rblock::KvRun;
 use super::step::AttnSeq;
@@ -44,10 +44,23 @@ struct Step<'a> {
 impl Step<'_> {
     /// A run of a sequence, if all its rows see all of it.
     fn run(&self, seq: usize, index: u32) -> Option<(u32, u32, u32)> {
-        let seq = &self.seqs[seq];
-        let run = (index < seq.runs).then(|| self.runs[(seq.run + index) as usize])?;
-        (run.position + run.tokens <= seq.position).then_some((run.block, run.position, run.tokens))
+        let run = self.runs_from(seq, index).first()?;
+        (run.position + run.tokens <= self.seqs[seq].position).then_some((run.block, run.position, run.tokens))
     }
+
+    fn runs_from(&self, seq: usize, index: u32) -> &[KvRun] {
+        &self.runs[self.seqs[seq].run as usize..][index as usize..self.seqs[seq].runs as usize]
+    }
+}
+
+/// The length of the common prefix. Whole chunks are compared without branches, at the speed of the memory.
+fn common_len(a: &[KvRun], b: &[KvRun]) -> usize {
+    const CHUNK: usize = 64;
+    let differences = |(a, b): (&KvRun, &KvRun)| a.block ^ b.block | a.position ^ b.position | a.tokens ^ b.tokens;
+    let is_equal =
+        |(a, b): &(&[KvRun; CHUNK], &[KvRun; CHUNK])| a.iter().zip(*b).map(differences).fold(0, u32::bitor) == 0;
+    let start = CHUNK * a.as_chunks().0.iter().zip(b.as_chunks().0).take_while(is_equal).count();
+    start + a[start..].iter().zip(&b[start..]).take_while(|(a, b)| a == b).count()
 }
 
 impl SharedPrefixes {
@@ -78,9 +91,10 @@ impl SharedPrefixes {
         members.sort_by_key(|&seq| step.run(seq, common.end));
         let is_same = |a: usize, b: usize, index| step.run(a, index).is_some_and(|run| step.run(b, index) == Some(run));
         for group in members.chunk_by_mut(|&a, &b| is_same(a, b, common.end)).filter(|group| group.len() > 1) {
-            let same_up_to =
-                |end, &seq: &usize| (common.end..end).find(|&index| !is_same(group[0], seq, index)).unwrap_or(end);
-            let end = group[1..].iter().fold(u32::MAX, same_up_to);
+            let rest = |seq: usize| step.runs_from(seq, common.end);
+            let equal = group[1..].iter().fold(rest(group[0]), |equal, &seq| &equal[..common_len(equal, rest(seq))]);
+            let earliest = group.iter().map(|&seq| step.seqs[seq].position).min().unwrap_or(0);
+            let end = common.end + equal.iter().take_while(|run| run.position + run.tokens <= earliest).count() as u32;
             let start = if self.share(step, group, common.start..end) { end } else { common.start };
             self.divide(step, group, start..end);
         }
@@ -158,6 +172,16 @@ mod tests {
         assert_eq!(plan.saved_tokens, 32);
         assert!(!plan.plan(&seqs, &runs, SharingRule { min_saved_tokens: 33, ..RULE }, |_| true));
         assert!(!plan.plan(&seqs, &runs, RULE, |seq| seq.row < 2));
+    }
+
+    #[test]
+    fn a_common_prefix_ends_at_any_difference() {
+        let (_, runs) = step(&[((0..200).collect(), 1)]);
+        for at in 0..runs.len() {
+            let mut other = runs.clone();
+            other[at].tokens += 1;
+            assert_eq!([common_len(&runs, &other), common_len(&runs, &runs[..at])], [at; 2]);
+        }
     }
 
     proptest! {
