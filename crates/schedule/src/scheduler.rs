@@ -15,14 +15,13 @@
 //! pool, blocks of the largest move to a creditor. If no loan is worth its [price](super::pricing), sequences wait or are
 //! preempted instead.
 
-use std::collections::BTreeSet;
+mod reports;
+
 use std::time::Duration;
 
-use distkv_error::Problem;
 use distkv_kv::rblock::{BlockIndex, InstanceId};
 use distkv_kv::step::CHOSEN;
 use distkv_kv::step::HeadKind;
-use distkv_kv::table::BlockRef;
 use distkv_kv::tiers::Tiers;
 
 use super::admission::{self, Admission};
@@ -35,7 +34,7 @@ use super::cooperative::decode;
 use super::cooperative::helper::{HELPED, Helper};
 use super::cooperative::runner::{self, RingCoordinator};
 use super::cooperative::wire::{Body, Message};
-use super::interface::{Action, Claim, Counters, Event, Lendable, Mode, Outstanding, SchedulerConfig, Stats};
+use super::interface::{Action, Claim, Counters, Event, Lendable, Mode, SchedulerConfig};
 use super::loads::Loads;
 use super::locate::{AnnounceOnly, Locator};
 use super::memory::Memory;
@@ -46,7 +45,6 @@ use super::relay::Relay;
 use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, State};
 use super::{borrowing, exclusions, halves, head, pricing, recovery, speculation};
 use crate::failure::RequestError;
-use crate::market::Demand;
 
 pub struct Scheduler {
     naming: BlockNaming,
@@ -363,33 +361,6 @@ impl Scheduler {
         &self.admitted
     }
 
-    /// The features that something has turned off for a request so far, each with the reason.
-    pub fn exclusions(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        self.memory.exclusions.iter()
-    }
-
-    pub fn stats(&self) -> Stats {
-        let sum = |count: fn(&Sequence) -> usize| self.admitted.iter().map(count).sum();
-        Stats {
-            running: self.admitted.len() + self.queue.followers(),
-            waiting: self.waiting_by_tenant().map(|(_, count)| count).sum(),
-            deferred: self.queue.deferred.len(),
-            promised: sum(Sequence::reserved),
-            borrowed: sum(|s| s.blocks.full.loans().iter().map(|loan| loan.blocks.len()).sum()),
-            unreplicated: if self.memory.config.replicas > 1 { sum(|s| s.blocks.full.unreplicated()) } else { 0 },
-            loads: self.loads.in_flight().count(),
-            is_helping: self.helper.sequence().is_some(),
-            steps: self.batcher.serial,
-            planned_moves: (self.migrations.sent, self.migrations.fetched),
-            counters: self.counters,
-        }
-    }
-
-    /// [`Stats::waiting`] by tenant. A tenant may be listed more than once.
-    pub fn waiting_by_tenant(&self) -> impl Iterator<Item = (u64, usize)> {
-        self.queue.waiting.by_tenant().chain(self.queue.deferred.iter().map(|s| (s.params.flow.tenant, 1)))
-    }
-
     /// True if steps need no creditor.
     pub fn is_local(&self) -> bool {
         self.admitted.iter().all(|s| s.blocks.full.loans().is_empty() && !s.progress.has_lost_tokens())
@@ -410,51 +381,6 @@ impl Scheduler {
     pub fn needs_polling(&self) -> bool {
         let awaits_blocks = |s: &Sequence| s.lookup.plan.as_ref().is_some_and(|plan| plan.ticket.is_none());
         self.retries || self.admitted.iter().any(|s| s.has_memory() && awaits_blocks(s))
-    }
-
-    pub fn max_sequences(&self) -> usize {
-        self.memory.config.max_sequences
-    }
-
-    pub fn outstanding(&self) -> Outstanding {
-        let mut total = self.helper.outstanding();
-        for s in self.admitted.iter().chain(self.queue.iter()) {
-            let (len, queued) = (s.tokens.len() as u64, s.state() == State::Queued);
-            let rows = s.uncached() as u64;
-            if !s.is_decoding() {
-                total.prefill_rows += rows;
-                total.prefill_pairs += rows * (len - rows / 2);
-            }
-            total.keys += if queued { 0 } else { len };
-        }
-        total
-    }
-
-    /// The input of the migration planner. Blocks that must not leave are not listed as local.
-    pub fn demand(&self) -> Demand {
-        let (memory, mut demand) = (&self.memory, pricing::demand(None, &self.queue, &self.admitted, &self.memory));
-        let stays = memory.mode.batch_invariant || memory.mode.local_only || memory.cluster.rival.is_some();
-        demand.running.iter_mut().filter(|_| stays).for_each(|held| held.local = 0);
-        demand
-    }
-
-    /// How much longer the next steps are predicted to take than if all KV were local.
-    pub fn remote_wait_ns(&self) -> f64 {
-        pricing::remote_wait_ns(&self.admitted, &self.memory)
-    }
-
-    /// Checks the block tables, and returns every reference that the scheduler and its `detached` sequences hold to a
-    /// block of the main pool.
-    pub fn audit<'a>(&'a self, detached: impl Iterator<Item = &'a Sequence>) -> Result<Vec<BlockRef>, Problem> {
-        let mut held = Vec::from_iter(self.migrations.fetches.iter().map(|fetch| fetch.local));
-        held.extend(self.loads.in_flight().flat_map(|load| &load.blocks).map(|(_, block)| *block));
-        let mut stems = BTreeSet::new();
-        for s in self.admitted.iter().chain(self.helper.sequence()).chain(detached) {
-            s.blocks.full.check_invariants().map_err(|error| format!("sequence {}: {error}", s.id))?;
-            let stem = s.blocks.full.stem_blocks();
-            held.extend(s.references().skip(if stems.insert(stem.as_ptr()) { 0 } else { stem.len() }));
-        }
-        Ok(held)
     }
 
     // ---- internals ------------------------------------------------------------------
