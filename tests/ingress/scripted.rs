@@ -153,6 +153,7 @@ fn row(instance: u64, address: SocketAddr, listing: ListingRow) -> Row {
         updates: None,
         residency: None,
         seat: None,
+        seat_of: None,
         listing: Some(listing),
     }
 }

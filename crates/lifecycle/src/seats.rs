@@ -1,5 +1,5 @@
 //! The places for instances on a node's device. Loans, lanes and cached prefixes all refer to a ledger row, so each instance
-//! needs a member of the cluster. The first seat is the node itself, and the others join it when they are first needed.
+//! needs a control plane. The first seat is the node itself, and the others start when they are first needed.
 
 use std::time::{Duration, Instant};
 
@@ -7,9 +7,7 @@ use anyhow::{Context, Result, ensure};
 use distkv_engine::node::Node;
 use distkv_server::{Residence, Seat};
 
-/// The longest wait of a new seat for the rows that its node has. It can do without those of nodes that do not answer.
-const ROW_PATIENCE: Duration = Duration::from_secs(2);
-/// The same for its node's own row, without which it is of no use.
+/// The longest wait of a new seat for the rows that its node has.
 const JOIN_PATIENCE: Duration = Duration::from_secs(30);
 
 pub struct Seats(Vec<Node>);
@@ -37,8 +35,8 @@ impl Seats {
             self.0.push(seat);
         }
         let (node, seat, started) = (self.0[0].view(), self.0[number].view(), Instant::now());
-        while number > 0 && !(seat.knows(node) && (seat.knows_all_of(node) || started.elapsed() > ROW_PATIENCE)) {
-            ensure!(started.elapsed() < JOIN_PATIENCE, "the node does not reach its own control port over UDP");
+        while number > 0 && !seat.knows_all_of(node) {
+            ensure!(started.elapsed() < JOIN_PATIENCE, "the node's control plane does not answer");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         Ok(self.0[number].clone())

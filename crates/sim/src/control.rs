@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::control::controller::{Config, ControlAction, Controller, Input, LocalStats, Note};
+use distkv_cluster::control::members::Relay;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::{Profile, RankLayout, Tier, UpdateGroup};
-use distkv_kv::rblock::{InstanceId, KvShape};
+use distkv_kv::rblock::{InstanceId, KvShape, NodeId};
 use distkv_kv::tiers::DiskIndex;
 use distkv_schedule::interface::Lendable;
 
@@ -44,6 +45,8 @@ pub struct Identity {
     pub host: u64,
     /// The nodes that it joins.
     pub seeds: Vec<Slot>,
+    /// See [`Config::seat_of`].
+    pub seat_of: Option<NodeId>,
     pub shares_cache: bool,
     pub tier: Tier,
     /// `None` if the seat has no instance, or an encoder.
@@ -111,6 +114,7 @@ impl Identity {
             tier: self.tier,
             disk: self.disk.clone().filter(|_| self.shape.is_some()).map(|disk| disk as Arc<dyn DiskIndex>),
             cleared_at: self.disk.as_ref().map_or(0, |disk| disk.cleared_at()),
+            seat_of: self.seat_of,
             join: self.seeds.iter().copied().map(gossip).collect(),
             ..Config::new(self.instance, CLUSTER, profile, gossip(self.slot))
         }
@@ -213,7 +217,10 @@ impl Control {
 
     pub fn feed(&mut self, now: Duration, input: Input<'_>) {
         // A real node polls the slack after every input. Most are gossip, for which the next tick is soon enough.
-        let is_frequent = matches!(input, Input::Datagram { .. } | Input::LocalRow(_) | Input::Advertise);
+        let is_frequent = matches!(
+            input,
+            Input::Datagram { .. } | Input::Relay(Relay::Row(_)) | Input::LocalRow(_) | Input::Advertise
+        );
         self.controller.handle(now, input);
         while let Some(output) = self.controller.poll_action() {
             self.output(output);
@@ -228,6 +235,7 @@ impl Control {
             ControlAction::Datagram { to, bytes } => {
                 self.actions.push(SimAction::Datagram { to: Slot::from(to.port() - 1), bytes });
             }
+            ControlAction::Relay(relay) => self.actions.push(SimAction::Relay(relay)),
             ControlAction::Connect { address } => {
                 self.next_ask += 1;
                 self.actions.push(SimAction::Dial { to: slot_of(&address), port: Port::Control, ask: self.next_ask });

@@ -76,6 +76,8 @@ pub struct Start {
     pub name: Option<usize>,
     pub grant: Grant,
     pub device: Rc<Device>,
+    /// Set in a further seat: its node.
+    pub seat_of: Option<NodeId>,
     /// The instance that it replaces in the same process, and the time of that.
     pub earlier: Option<(Instance, Duration)>,
 }
@@ -122,9 +124,8 @@ pub struct Instance {
 /// The nodes that the member in `slot` joins.
 fn seeds(cluster: &Config, slot: Slot) -> Vec<Slot> {
     match (&cluster.routing, cluster.place_of(slot)) {
-        (Routing::Pooled, (node, 1..)) => vec![node],
         // Up to three, as an operator would give.
-        (Routing::Pooled, _) => (0..cluster.instances).filter(|other| *other != slot).take(3).collect(),
+        (Routing::Pooled, (_, 0)) => (0..cluster.instances).filter(|other| *other != slot).take(3).collect(),
         _ => Vec::new(),
     }
 }
@@ -133,7 +134,7 @@ impl Instance {
     /// Creates an instance; the first [`tick`](Self::tick) starts it.
     pub fn new(
         cluster: &Config,
-        Start { slot, life, seed, disk, name, grant, device: shared, earlier }: Start,
+        Start { slot, life, seed, disk, name, grant, device: shared, seat_of, earlier }: Start,
     ) -> Self {
         let ((node, _), model) = (cluster.place_of(slot), cluster.model_of(slot));
         let resident = name.and_then(|name| cluster.resident(slot, name));
@@ -172,6 +173,7 @@ impl Instance {
             name: name.unwrap_or(0),
             takes_updates: name == Some(0) && cluster.takes_updates(slot),
             seeds: seeds(cluster, slot),
+            seat_of,
             shares_cache: cluster.shares_cache && has_kv,
             tier: cost.tier,
             shape: has_kv.then_some(shape),

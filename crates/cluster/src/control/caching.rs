@@ -103,7 +103,7 @@ impl Caching {
     }
 
     fn send_hints(&mut self, now: Duration, peers: &mut Peers) {
-        for (to, delta) in self.advertiser.poll(now, peers.config.instance, peers.swim.up()) {
+        for (to, delta) in self.advertiser.poll(now, peers.config.instance, peers.members.up()) {
             peers.send_datagram(to, &Packet::Hints(delta));
         }
     }

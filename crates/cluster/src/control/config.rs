@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_kv::rblock::{InstanceId, KvShape};
+use distkv_kv::rblock::{InstanceId, KvShape, NodeId};
 use distkv_kv::tiers::DiskIndex;
 
 use super::authority::Authority;
@@ -37,6 +37,8 @@ pub struct Config {
     pub query_bytes: u64,
     /// UDP address for membership and gossip that is advertised to other cluster members.
     pub gossip: SocketAddr,
+    /// Set for a further [seat](super::members) of this node, which joins nothing by itself.
+    pub seat_of: Option<NodeId>,
     /// Seed addresses to contact in order to join the cluster.
     pub join: Vec<SocketAddr>,
     /// Id of the launcher job (e.g. mpirun) that started this instance. If set, only seed nodes of the same job accept
@@ -83,6 +85,7 @@ impl Config {
             index_span: None,
             query_bytes: 0,
             gossip,
+            seat_of: None,
             join: Vec::new(),
             job: None,
             tier: Tier::Host,

@@ -26,6 +26,7 @@ use super::directory::Directory;
 use super::hosting::{Hosting, Needs, may_be_hosted};
 use super::ledger::Ledger;
 use super::lending::{HostPool, Lending};
+use super::members::Relay;
 use super::message::{Message, Packet, Role, Service};
 use super::own_row::{FANOUT, OwnRow, spread_row};
 use super::peers::Peers;
@@ -120,7 +121,7 @@ impl Controller {
         self.creditors.announce(own.host_tier(), 0, &mut self.peers);
         Vec::from_iter(self.peers.peer_rows().map(|row| row.instance)).into_iter().for_each(|it| self.meet(it, true));
         // Peers would otherwise go on counting on the earlier instance, and this one waits for their answers.
-        self.peers.send_own_row(self.peers.swim.up().keys().copied().take(FANOUT).collect());
+        self.peers.send_own_row(self.peers.members.up().keys().copied().take(FANOUT).collect());
         self.handle(now, Input::Tick);
         Ok(())
     }
@@ -187,6 +188,8 @@ impl Controller {
             Input::CreditorFailed { creditor, reason, is_final } => {
                 self.creditors.failed(now, creditor, &reason, is_final, &mut self.peers)
             }
+            Input::Relay(Relay::Change(change)) => self.apply_membership_changes(now, vec![change]),
+            Input::Relay(Relay::Row(row)) => self.learn(now, *row),
             Input::Join(address) => {
                 if !self.peers.config.join.contains(&address) {
                     self.peers.config.join.push(address);
@@ -270,7 +273,7 @@ impl Controller {
 
     /// Number of live members, excluding this instance.
     pub fn members(&self) -> usize {
-        self.peers.swim.up().len()
+        self.peers.members.up().len()
     }
 
     /// Rises whenever the ledger gets the first row of an instance.
@@ -280,7 +283,15 @@ impl Controller {
 
     /// True once a member has listed the others, and the ledger has the rows of all that are up.
     pub fn knows_all_members(&self) -> bool {
-        self.peers.swim.is_introduced() && self.peers.swim.up().keys().all(|node| self.ledger().node(*node).is_some())
+        self.peers.knows_all_members()
+    }
+
+    /// True if a tick may come later than its [deadline](Self::deadline), because nobody waits for this member. The ticks
+    /// then only notice changes of the instance that no input has announced.
+    pub fn can_rest(&self) -> bool {
+        let Peers { config, links, .. } = &self.peers;
+        let is_bound = self.lending.lent() != [0; 2] || !self.loans.is_empty() || config.profile.updates.is_some();
+        config.seat_of.is_some() && !is_bound && links.expiries(config, &self.loans.debts).next().is_none()
     }
 
     /// True while the instance is draining and has no loans. One of its running requests may still take another.
@@ -418,30 +429,35 @@ impl Controller {
     }
 
     fn apply_membership_changes(&mut self, now: Duration, changes: Vec<Change>) {
-        let has_new_members = changes.iter().any(|change| matches!(change, Change::Up(_)));
+        let mut has_new_members = false;
         for change in changes {
-            match change {
+            self.peers.relay(&change);
+            let note = match change {
+                Change::Up(member) if !self.peers.members.add_node(&member) => None,
                 Change::Up(member) => {
-                    self.peers.outputs.push_back(ControlAction::Note(Note::Up(member.node)));
+                    has_new_members = true;
                     self.caching.advertiser.reset(member.node);
                     // The new member does not have this instance's ledger row yet.
                     self.publish_soon();
+                    Some(Note::Up(member.node))
                 }
                 Change::Down(member) => {
                     let row = self.peers.gossip.ledger().node(member.node);
                     let note = if row.is_some_and(Row::is_leaving) { Note::Left } else { Note::Down };
-                    self.peers.outputs.push_back(ControlAction::Note(note(member.node)));
-                    self.down(now, member.node);
+                    self.peers.members.remove(member.node).into_iter().for_each(|member| self.down(now, member));
+                    Some(note(member.node))
                 }
-                Change::Replaced(member) => self.replaced(now, member.node),
+                Change::Replaced(member) => {
+                    self.replaced(now, member.node);
+                    None
+                }
                 Change::Rejoined { me, was_declared_dead } => {
                     self.own_row.stamp = Stamp { incarnation: me.incarnation, version: 0 };
-                    self.peers
-                        .outputs
-                        .extend(was_declared_dead.then_some(ControlAction::Note(Note::Rejoined(me.incarnation))));
                     self.own_row.next = now;
+                    was_declared_dead.then_some(Note::Rejoined(me.incarnation))
                 }
-            }
+            };
+            self.peers.outputs.extend(note.filter(|_| self.peers.config.seat_of.is_none()).map(ControlAction::Note));
         }
         if has_new_members {
             self.caching.advertise_to_new_members(now, &self.lending, &mut self.peers);
@@ -481,7 +497,7 @@ impl Controller {
         let last =
             Packet::Rows(self.peers.gossip.ledger().get(self.peers.config.instance).cloned().into_iter().collect());
         let recipients: Vec<_> =
-            self.peers.swim.up().values().take(LEAVE_FANOUT).map(|member| member.address).collect();
+            self.peers.members.up().values().take(LEAVE_FANOUT).map(|member| member.address).collect();
         recipients.into_iter().for_each(|to| self.peers.send_datagram(to, &last));
         self.peers.swim.leave(now);
         self.peers.flush_swim();
@@ -508,12 +524,19 @@ impl Controller {
     fn learn(&mut self, now: Duration, row: Row) {
         let (instance, node) = (row.instance, row.node());
         let earlier = self.ledger().node(node).map(|row| row.instance);
+        let is_new_seat = !instance.is_host_tier() && self.peers.members.add_seat(&row, self.peers.swim.me());
+        if is_new_seat && row.process() == self.own().node() {
+            self.peers.introduce_seat();
+        }
         // Ledger rows of dead members keep circulating by gossip for a short time; ignore those rows.
-        if !self.peers.swim.up().contains_key(&node) || instance.is_host_tier() || !self.peers.gossip.learn(row) {
+        if !self.peers.members.up().contains_key(&node) || instance.is_host_tier() || !self.peers.merge(row) {
             return;
         }
         self.peers.row_updated.insert(node, now);
-        self.peers.copy_row_to_directory(node);
+        if is_new_seat {
+            self.caching.advertiser.reset(node);
+            self.caching.advertise_to_new_members(now, &self.lending, &mut self.peers);
+        }
         if earlier != Some(instance) {
             self.instances_met += 1;
             self.peers.config.directory.write().forget_predecessors(instance);
@@ -528,7 +551,7 @@ impl Controller {
 
     /// Acts on the row of a member's `instance`, which `is_new` to the own one or has changed.
     fn meet(&mut self, instance: InstanceId, is_new: bool) {
-        let Some((row, member)) = self.ledger().get(instance).zip(self.peers.swim.up().get(&instance.node())) else {
+        let Some((row, member)) = self.ledger().get(instance).zip(self.peers.members.up().get(&instance.node())) else {
             return;
         };
         let (own, incarnation) = (&self.peers.config, member.incarnation);

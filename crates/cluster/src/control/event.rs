@@ -8,6 +8,7 @@ use distkv_kv::rblock::{InstanceId, LoanId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::debts::{BorrowError, Loan};
+use super::members::Relay;
 use super::message::Refusal;
 use super::offers::Exchanges;
 use super::perf::PerfModel;
@@ -117,6 +118,8 @@ pub enum Input<'a> {
         creditor: InstanceId,
         loan: LoanId,
     },
+    /// A [`ControlAction::Relay`] of another seat of this node.
+    Relay(Relay),
     /// Adds a seed address for joining the cluster.
     Join(SocketAddr),
     /// Asks a member for its list of members. Repeat it until the controller
@@ -160,6 +163,8 @@ pub enum ControlAction {
         /// The datagram, already encrypted.
         bytes: Vec<u8>,
     },
+    /// Pass this from a node to all its further seats, or from such a seat to its node.
+    Relay(Relay),
     /// Connect to a peer's control address.
     Connect {
         address: String,

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::control::perf::PerfModel;
-use crate::control::residency_row::{ModelId, ResidencyRow, SeatRow};
+use crate::control::residency_row::{ModelId, ResidencyRow, SeatOf, SeatRow};
 use crate::control::row::ListingRow;
 use crate::control::row::*;
 use distkv_schedule::lendable::{Claim, Seniority};
@@ -121,7 +121,8 @@ fn row() -> BoxedStrategy<Row> {
                 weights: Some(wide[2]),
             }),
             listing: (n[2] % 2 == 0).then(|| ListingRow { authority: [n[2] as u8; 4], digest: [n[1] as u8; 8] }),
-            seat: (n[1] % 3 == 0).then(|| SeatRow { of: Some(NodeId(n[1].into())), ..SeatRow::default() }),
+            seat: (n[1] % 3 == 0).then(SeatRow::default),
+            seat_of: (n[1] % 3 == 0).then(|| SeatOf { node: NodeId(n[1].into()), port: n[1] as u16 }),
             residency: (n[1] % 2 == 0).then(|| ResidencyRow::fixed(ModelId([n[1] as u8; 6])).into()),
         })
         .boxed()

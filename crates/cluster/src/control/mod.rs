@@ -3,7 +3,7 @@
 //!
 //! - [`controller`]: the state machine that ties the other modules together. Its parts are `peers`, `own_row`, `lending`,
 //!   `creditors`, `borrowing`, `planning` and `caching`; each owns its state, and none imports the controller
-//! - [`swim`]: membership and failure detection
+//! - [`swim`], [`members`]: membership and failure detection
 //! - [`ledger`], [`row`], [`gossip`]: the state of every instance, and how it is replicated
 //! - [`hints`], [`directory`]: who has cached which prefix
 //! - [`rmanager`], [`debts`]: the memory that this instance lends, and the memory that it borrows
@@ -32,6 +32,7 @@ pub mod ledger;
 mod lending;
 mod lent_pool;
 mod links;
+pub mod members;
 pub mod message;
 pub mod offers;
 mod own_row;

@@ -11,7 +11,7 @@ use super::event::LocalStats;
 use super::lending::Lending;
 use super::message::{Role, Service};
 use super::peers::Peers;
-use super::residency_row::{ResidencyRow, SeatRow};
+use super::residency_row::{ResidencyRow, SeatOf, SeatRow};
 use super::rmanager::RManager;
 use super::row::{HostTier, ListingRow, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, OtherModels, Row, Stamp, Tier};
 
@@ -83,8 +83,7 @@ impl OwnRow {
         }
         self.stamp.version = self.stamp.version.saturating_add(1);
         row.stamp = self.stamp;
-        peers.gossip.learn(row);
-        peers.copy_row_to_directory(peers.config.instance.node());
+        peers.merge(row);
         // The first urgent claimant may be waiting for the memory that the row shows.
         let first = first_claim(peers.peer_rows()).filter(|(_, claim)| claim.is_urgent);
         peers.send_own_row(first.map(|(row, _)| row.node()).into_iter().collect());
@@ -135,6 +134,7 @@ impl OwnRow {
             updates: self.local.updates,
             residency: self.residency.clone(),
             seat: self.seat,
+            seat_of: peers.config.seat_of.map(|node| SeatOf { node, port: peers.config.gossip.port() }),
             listing: self.listing,
         }
     }

@@ -13,10 +13,11 @@ use super::config::Config;
 use super::event::{ControlAction, ControlStats, Note};
 use super::gossip::{Gossip, publish_interval};
 use super::links::{Links, Route};
+use super::members::{Members, Relay, concerns_seats};
 use super::message::{DecodeError, Message, Packet, Role};
 use super::row::Row;
 use super::seal::{NONCE_BYTES, Seal};
-use super::swim::{self, Member, Swim};
+use super::swim::{self, Change, Member, Swim};
 
 /// Rejected datagrams are logged at most once per host in this interval.
 const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,7 +26,9 @@ const MAX_REJECT_LOG_HOSTS: usize = 16;
 
 pub(super) struct Peers {
     pub config: Config,
+    /// A further seat's has no members, and therefore does nothing.
     pub swim: Swim,
+    pub members: Members,
     pub gossip: Gossip,
     /// Time of the last update of each node's ledger row.
     pub row_updated: BTreeMap<NodeId, Duration>,
@@ -49,6 +52,7 @@ impl Peers {
         let me = Member { address: config.gossip, node: config.instance.node(), incarnation: 0 };
         Self {
             swim: Swim::new(me, config.suspicion, rng.random()),
+            members: Members::default(),
             gossip: Gossip::default(),
             row_updated: BTreeMap::new(),
             announce_next: Duration::ZERO,
@@ -68,7 +72,47 @@ impl Peers {
 
     /// The interval at which each member publishes its row.
     pub fn publish_interval(&self) -> Duration {
-        publish_interval(self.swim.up().len())
+        publish_interval(self.members.up().len())
+    }
+
+    /// Stores a row unless a newer one is known, and passes it on. Returns whether it did.
+    pub fn merge(&mut self, row: Row) -> bool {
+        let node = row.node();
+        let is_relayed = self.has_seats() || self.config.seat_of.is_some() && node == self.swim.me().node;
+        let is_news = || self.gossip.ledger().node(node).is_none_or(|known| concerns_seats(&row, known));
+        let relay = (is_relayed && is_news()).then(|| ControlAction::Relay(Relay::Row(row.clone().into())));
+        let is_new = self.gossip.learn(row);
+        if is_new {
+            self.copy_row_to_directory(node);
+            self.outputs.extend(relay);
+        }
+        is_new
+    }
+
+    fn has_seats(&self) -> bool {
+        self.members.seats_of(self.swim.me().node).next().is_some()
+    }
+
+    /// Tells this node's further seats of a change that its SWIM has found.
+    pub fn relay(&mut self, change: &Change) {
+        self.outputs.extend(self.has_seats().then(|| ControlAction::Relay(Relay::Change(change.clone()))));
+    }
+
+    /// Tells this node's further seats all that it knows, because one of them is new.
+    pub fn introduce_seat(&mut self) {
+        let (nodes, ledger) = (self.swim.up().values().chain([self.swim.me()]), self.gossip.ledger());
+        let nodes = nodes.map(|node| Relay::Change(Change::Up(node.clone())));
+        let rows = ledger.rows().map(|row| Relay::Row(ledger.as_published(row).clone().into()));
+        self.outputs.extend(nodes.chain(rows).map(ControlAction::Relay));
+    }
+
+    /// True once a member has listed the others, and the ledger has the rows of all that are up and of their models' seats.
+    pub fn knows_all_members(&self) -> bool {
+        let ledger = self.gossip.ledger();
+        let has_row = |node: NodeId| node == swim::ANY_NODE || ledger.node(node).is_some();
+        let residents = ledger.rows().flat_map(|row| &row.residency).flat_map(|row| &row.residents);
+        let is_introduced = self.config.seat_of.map_or(self.swim.is_introduced(), has_row);
+        is_introduced && self.members.up().keys().copied().chain(residents.filter_map(|it| it.seat)).all(has_row)
     }
 
     /// Copies a ledger row to the directory.
@@ -79,7 +123,7 @@ impl Peers {
     /// False if the instance is known to have ended, or its node is not a member.
     pub fn may_be_up(&self, instance: InstanceId) -> bool {
         let row = self.gossip.ledger().node(instance.node());
-        self.swim.up().contains_key(&instance.node()) && row.is_none_or(|row| row.instance == instance)
+        self.members.up().contains_key(&instance.node()) && row.is_none_or(|row| row.instance == instance)
     }
 
     /// Closes the connections to the instances that have `ended`.
@@ -118,7 +162,7 @@ impl Peers {
     pub fn send_own_row(&mut self, recipients: Vec<NodeId>) {
         for recipient in recipients {
             let own = self.gossip.ledger().get(self.config.instance).cloned();
-            if let Some((member, own)) = self.swim.up().get(&recipient).zip(own) {
+            if let Some((member, own)) = self.members.up().get(&recipient).zip(own) {
                 self.send_datagram(member.address, &Packet::Rows(vec![own]));
             }
         }
@@ -191,6 +235,7 @@ impl Peers {
     /// keep calling the addresses of lost members, which another job may have taken since.
     pub fn admits(&self, job: Option<u64>, message: &[u8]) -> bool {
         match swim::join_addressee(message) {
+            _ if self.config.seat_of.is_some() => false,
             // The sender was told to join this address.
             Some(swim::ANY_NODE) if job.is_none() => true,
             Some(node) => node == self.swim.me().node || job == self.config.job,

@@ -116,11 +116,17 @@ pub struct ResidentRow {
 /// learn from this which memory is away.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeatRow {
-    /// Set for a further seat: the node that it belongs to.
-    pub of: Option<NodeId>,
     /// Its model is due to go, and waits only for its loans to end.
     pub is_retiring: bool,
     pub lendable: LendableRow,
+}
+
+/// Where a further [seat](SeatRow) is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeatOf {
+    pub node: NodeId,
+    /// Its UDP port, at the address of that node.
+    pub port: u16,
 }
 
 /// What a seat's latest instance could lend.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::authority::Proof;
 use super::message::{Role, Service};
 use super::perf::PerfModel;
-use super::residency_row::{ResidencyRow, SeatRow};
+use super::residency_row::{ResidencyRow, SeatOf, SeatRow};
 use distkv_codec::{at_most, ensure};
 use distkv_schedule::lendable::Claim;
 use distkv_schedule::planted::{Bug, planted};
@@ -301,6 +301,9 @@ pub struct Row {
     /// Set in each seat of such a node.
     #[serde(skip)]
     pub seat: Option<SeatRow>,
+    /// Set in each seat but a node's first.
+    #[serde(skip)]
+    pub seat_of: Option<SeatOf>,
     /// Set if the node takes requests from others.
     #[serde(skip)]
     pub listing: Option<ListingRow>,
@@ -422,7 +425,7 @@ impl Row {
 
     /// The node that runs the instance. It differs from [`node`](Self::node) for a further [seat](SeatRow).
     pub fn process(&self) -> NodeId {
-        self.seat.and_then(|seat| seat.of).unwrap_or(self.node())
+        self.seat_of.map_or(self.node(), |of| of.node)
     }
 
     /// Size of this ledger row in a datagram, in bytes.
@@ -529,6 +532,7 @@ impl Row {
             updates: None,
             residency: None,
             seat: None,
+            seat_of: None,
             listing: None,
         }
     }

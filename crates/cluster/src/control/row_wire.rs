@@ -9,7 +9,7 @@ use distkv_codec::at_most;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::authority::Proof;
-use super::residency_row::{ResidencyRow, SeatRow};
+use super::residency_row::{ResidencyRow, SeatOf, SeatRow};
 use super::row::{GuestRow, ListingRow, MAX_GUESTS, OtherModels, Row, UpdateRow};
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -18,6 +18,7 @@ struct OptionalFields {
     is_unloading: bool,
     residency: Option<Box<ResidencyRow>>,
     seat: Option<SeatRow>,
+    seat_of: Option<SeatOf>,
     #[serde(deserialize_with = "at_most::<MAX_GUESTS, _, _>")]
     guests: Vec<GuestRow>,
     is_isolated: bool,
@@ -45,6 +46,7 @@ impl Serialize for Row {
             is_isolated,
             is_recalling,
             seat: self.seat,
+            seat_of: self.seat_of,
             index_span: self.index_span,
             listing: self.listing,
             clear_proof: self.clear_proof,
@@ -64,12 +66,13 @@ impl<'de> Deserialize<'de> for Row {
             is_isolated,
             is_recalling,
             seat,
+            seat_of,
             index_span,
             listing,
             clear_proof,
         } = fields.unwrap_or_default();
         (row.updates, row.residency, row.seat, row.index_span) = (updates, residency, seat, index_span);
-        (row.listing, row.clear_proof, row.is_unloading) = (listing, clear_proof, is_unloading);
+        (row.listing, row.clear_proof, row.is_unloading, row.seat_of) = (listing, clear_proof, is_unloading, seat_of);
         row.others = OtherModels { guests, is_isolated, is_recalling, ..row.others };
         Ok(row)
     }

@@ -178,7 +178,7 @@ pub(super) fn of(
         row_age_ms: 0,
     });
     view.debts.extend(debt_entries(own));
-    for member in creditors.peers.swim.up().values() {
+    for member in creditors.peers.members.up().values() {
         let row = creditors.peers.gossip.ledger().node(member.node);
         view.instances.push(InstanceEntry {
             id: row.map_or(member.node.first_instance(), |row| row.instance).to_string(),

@@ -42,6 +42,7 @@ pub(crate) fn row(instance: u64) -> Row {
         index_span: None,
         residency: None,
         seat: None,
+        seat_of: None,
         listing: None,
         instance: InstanceId(instance),
         stamp: Stamp::default(),

@@ -83,10 +83,9 @@ impl Residency {
         Some((stage, resident.is_retiring, resident.model))
     }
 
-    /// What the seat with this number adds to its own row, if it is a seat of `node`.
-    pub fn seat_row(&self, node: NodeId, seat: usize) -> SeatRow {
+    /// What the seat with this number adds to its own row.
+    pub fn seat_row(&self, seat: usize) -> SeatRow {
         SeatRow {
-            of: (seat > 0).then_some(node),
             is_retiring: self.residents.iter().any(|resident| resident.seat == seat && resident.is_retiring),
             lendable: self.seats.get(seat).map(|seat| seat.lendable).unwrap_or_default(),
         }

@@ -48,6 +48,11 @@ pub use self::intake::Intake;
 
 /// Capacity of the command queue.
 pub(super) const INBOX: usize = 4096;
+/// How long an engine without a step waits for a command: if the scheduler polls, if it may have timers, and once it has had
+/// neither requests nor commands for [`LONG_WAIT`].
+const POLL_WAIT: Duration = Duration::from_micros(200);
+const TIMER_WAIT: Duration = Duration::from_millis(50);
+const LONG_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
@@ -75,6 +80,8 @@ pub struct Engine<B> {
     next_seq: SeqId,
     /// Requests received since the statistics were last published.
     received: usize,
+    /// When it last had a command or a request.
+    active_at: Duration,
     stopped: bool,
     /// False if the engine has stopped by itself, because its device is lost.
     was_told_to_stop: bool,
@@ -184,6 +191,7 @@ impl<B: Backend> Engine<B> {
             intake: parts.intake,
             next_seq: 1,
             received: 0,
+            active_at: Duration::ZERO,
             stopped: false,
             was_told_to_stop: false,
         };
@@ -244,14 +252,25 @@ impl<B: Backend> Engine<B> {
     fn idle(&mut self) {
         let loads = self.worker.host_loads.as_ref().is_some_and(HostLoads::is_busy);
         let polls = loads || self.steps.iteration.needs_polling();
-        match self.inbox.recv_timeout(if polls { Duration::from_micros(200) } else { Duration::from_millis(50) }) {
+        if self.has_requests() {
+            self.active_at = self.worker.now();
+        }
+        let wait = if self.worker.now() < self.active_at + LONG_WAIT { TIMER_WAIT } else { LONG_WAIT };
+        match self.inbox.recv_timeout(if polls { POLL_WAIT } else { wait }) {
             Ok(command) => self.handle(command),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => self.stopped = true,
         }
     }
 
+    /// Its own, or a share of another instance's prompt.
+    fn has_requests(&self) -> bool {
+        let stats = self.worker.shared.lock_stats();
+        stats.running + stats.waiting > 0 || self.steps.iteration.scheduler.stats().is_helping
+    }
+
     fn handle(&mut self, command: Command) {
+        self.active_at = self.worker.now();
         let (iteration, worker) = (&mut self.steps.iteration, &mut self.worker);
         match command {
             Command::Submit(submission) => self.receive(submission),

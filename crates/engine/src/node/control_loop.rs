@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::controller::{
     Config, ConfigError, ControlAction, Controller, Input, Loan, LocalStats, Note, Report,
 };
+use distkv_cluster::control::members::Relay;
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::lane::iteration::with_control_input;
 use distkv_fabric::{Address, PeerId, Transport, Waker};
@@ -67,6 +69,22 @@ impl NodeLink {
         // Sending fails if the control loop has already stopped.
         if self.commands.send(command).is_ok() {
             self.waker.wake();
+        }
+    }
+}
+
+/// The control loops that get the [`ControlAction::Relay`]s of one.
+#[derive(Clone, Default)]
+pub(super) struct Relays(Arc<Mutex<Vec<NodeLink>>>);
+
+impl Relays {
+    pub(super) fn add(&self, link: NodeLink) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(link);
+    }
+
+    fn send(&self, relay: &Relay) {
+        for link in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            link.send(NodeCommand::Input(Input::Relay(relay.clone())));
         }
     }
 }
@@ -135,6 +153,7 @@ pub(super) struct ControlLoop {
     pub(super) controller: Controller,
     /// The commands of the node.
     pub(super) inbox: Receiver<NodeCommand>,
+    pub(super) relays: Relays,
     pub(super) hooks: Hooks,
     pub(super) host: u64,
     pub(super) view: ClusterView,
@@ -183,7 +202,9 @@ impl ControlLoop {
                 published = now + Duration::from_millis(50);
             }
             let until = self.controller.deadline().unwrap_or(now).max(now) - now;
-            if let Err(error) = self.transport.wait(until.min(state.polling.pause(now, self.controller.members()))) {
+            let pause = until.min(state.polling.pause(now, self.controller.members()));
+            let rest = state.polling.long_pause(now).filter(|_| self.controller.can_rest());
+            if let Err(error) = self.transport.wait(rest.unwrap_or(pause)) {
                 tracing::error!(%error, "the control transport failed; this node is disconnected from the cluster");
                 break;
             }
@@ -195,7 +216,10 @@ impl ControlLoop {
         // An instance's last commands, such as its repayments, precede the node's command that ends it.
         while let Some(command) = self.next_command(state) {
             let now = state.start.elapsed();
-            state.polling.note_activity(now);
+            match command {
+                NodeCommand::Input(Input::Relay(_) | Input::Residency(_)) => state.polling.note_news(now),
+                _ => state.polling.note_activity(now),
+            }
             match command {
                 NodeCommand::Engine(action) => with_control_input(action, |input| self.feed(now, state, input)),
                 NodeCommand::Input(input) => self.feed(now, state, input),
@@ -281,6 +305,10 @@ impl ControlLoop {
     fn execute(&mut self, now: Duration, state: &mut State, output: ControlAction) {
         match output {
             ControlAction::Datagram { to, bytes } => self.datagrams.send(to, &bytes),
+            ControlAction::Relay(relay) => {
+                state.polling.note_news(now);
+                self.relays.send(&relay);
+            }
             ControlAction::Connect { address } => match self.transport.connect(&Address(address.clone()), b"") {
                 Ok(peer) => {
                     state.dialing.insert(peer.0, address);

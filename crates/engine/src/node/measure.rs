@@ -23,8 +23,8 @@ use crate::attention::probe::{PathCost, measure};
 
 /// Time limit for measuring latency and bandwidth to one memory lender over one transport.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between checks for new nodes that lend memory (creditors).
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The least time between checks for new creditors.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// State of the measuring thread.
 pub(super) struct PathProber<F> {
@@ -55,6 +55,9 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
             }
             let Some((creditor, addresses)) = table.next_due(creditors(&view, host), start.elapsed()) else {
                 std::thread::park_timeout(POLL_INTERVAL);
+                if !stop.load(Ordering::Acquire) {
+                    view.park_until_published();
+                }
                 continue;
             };
             transports.extend(open.take().into_iter().flat_map(|open| open()));

@@ -13,11 +13,11 @@ use distkv_cluster::control::rmanager::{PoolSource, RManager};
 use distkv_cluster::control::row::{ListingRow, Location, Profile};
 use distkv_fabric::Transport;
 use distkv_fabric::tcp::TcpTransport;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 
 use super::assembly::Threads;
 use super::clear::{self, ClearReport, start_disk_clearer};
-use super::control_loop::{ControlLoop, Hooks, NodeCommand, NodeLink, Occupant};
+use super::control_loop::{ControlLoop, Hooks, NodeCommand, NodeLink, Occupant, Relays};
 use super::datagrams::Datagrams;
 use super::identity::{host_id, new_node};
 use super::listen::{listen, parse};
@@ -36,6 +36,9 @@ struct Shared {
     directory: Directory,
     view: ClusterView,
     link: NodeLink,
+    /// Set for a further seat.
+    seat_of: Option<NodeId>,
+    relays: Relays,
     next_instance: Mutex<InstanceId>,
     phase: Mutex<Phase>,
 }
@@ -59,6 +62,10 @@ impl fmt::Debug for Node {
 impl Node {
     /// Takes the node's port. It appears in the cluster with its first instance, or when it is [vacated](Self::vacate).
     pub fn bind(config: &NodeConfig) -> Result<Self, NodeError> {
+        Self::bind_seat(config, None)
+    }
+
+    fn bind_seat(config: &NodeConfig, seat_of: Option<NodeId>) -> Result<Self, NodeError> {
         let security = config.security();
         let (control, gossip) = match config.ports {
             Some(Ports(first, last)) if config.fabric_listen.port() == 0 => {
@@ -75,23 +82,25 @@ impl Node {
             directory: Directory::new(first),
             view: ClusterView::new(first),
             link,
+            seat_of,
+            relays: Relays::default(),
             next_instance: Mutex::new(first),
             phase: Mutex::new(Phase::Bound(Box::new((control, gossip, inbox)))),
         })))
     }
 
-    /// Starts the member for a further [seat](SeatRow) of this node. It has no instance yet.
+    /// Starts the control plane of a further [seat](SeatRow) of this node. It has no instance yet.
     pub fn add_seat(&self) -> Result<Self, NodeError> {
-        let seat = Self::bind(&NodeConfig {
-            join: vec![self.control_address().into()],
+        let config = NodeConfig {
+            join: Vec::new(),
             job: self.0.config.job.map(|job| super::Job { ports: 1, ..job }),
             fabric_listen: SocketAddr::new(self.0.config.fabric_listen.ip(), 0),
             peers: None,
-            // The node reports the members that are lost.
-            is_transient: true,
             ..self.0.config.clone()
-        })?;
-        seat.publish_seat(SeatRow { of: Some(self.view().read(|own, _| own.node())), ..SeatRow::default() });
+        };
+        let seat = Self::bind_seat(&config, Some(self.view().read(|own, _| own.node())))?;
+        self.0.relays.add(seat.0.link.clone());
+        seat.0.relays.add(self.0.link.clone());
         seat.vacate()?;
         Ok(seat)
     }
@@ -202,7 +211,7 @@ impl Node {
 
     /// The configuration of the control plane for an `instance` that has no pool yet.
     pub(super) fn control_config(&self, instance: InstanceId, role: Role) -> Result<Config, NodeError> {
-        let Shared { config, control_address, gossip_address, host, directory, .. } = &*self.0;
+        let Shared { config, control_address, gossip_address, host, directory, seat_of, .. } = &*self.0;
         let (cluster, key) = config.credentials();
         let profile = Profile {
             role,
@@ -220,6 +229,7 @@ impl Node {
         };
         Ok(Config {
             job: config.job.map(|job| job.id),
+            seat_of: *seat_of,
             key,
             authority: config.authority(),
             join: config.join.iter().map(|address| parse(address)).collect::<Result<_, _>>()?,
@@ -253,8 +263,8 @@ impl Node {
         let (datagrams, receiving) = Datagrams::start(gossip, control.waker(), threads.stop.clone())?;
         let (controller, hooks) = occupant.into_controller()?;
         let (view, host, is_transient) = (self.view().clone(), self.0.host, self.0.config.is_transient);
-        let transport = Box::new(control);
-        let control = ControlLoop { transport, datagrams, controller, inbox, hooks, host, view, is_transient };
+        let (transport, relays) = (Box::new(control), self.0.relays.clone());
+        let control = ControlLoop { transport, datagrams, controller, inbox, relays, hooks, host, view, is_transient };
         threads.handles.extend([receiving, control.start()?]);
         *phase = Phase::Member { threads, is_vacant };
         Ok(())

@@ -1,5 +1,6 @@
 //! How often the control loop checks for newly cached blocks. A conversation's next turn may arrive at another node at
-//! once, so a busy instance checks often. One that rests leaves it to the rounds of gossip.
+//! once, so a busy instance checks often. One that rests leaves it to the rounds of gossip, and a further seat skips
+//! most of those while the ledger does not change.
 
 use std::time::Duration;
 
@@ -11,15 +12,29 @@ const INTERVAL: Duration = Duration::from_millis(10);
 /// An instance rests after this time without a step, a command or a message about loans.
 const REST_AFTER: Duration = STEP_NOTICE_INTERVAL.saturating_mul(2);
 
+/// The longest that a resting seat sleeps.
+const LONG_PAUSE: Duration = Duration::from_secs(2);
+
 #[derive(Default)]
 pub(super) struct Polling {
     active_at: Duration,
+    news_at: Duration,
     next: Duration,
 }
 
 impl Polling {
     pub fn note_activity(&mut self, now: Duration) {
         self.active_at = now;
+    }
+
+    /// The ledger has changed.
+    pub fn note_news(&mut self, now: Duration) {
+        self.news_at = now;
+    }
+
+    /// How long a seat whose controller can rest may sleep. It first acts on news in its usual rounds.
+    pub fn long_pause(&self, now: Duration) -> Option<Duration> {
+        (self.rests(now) && now >= self.news_at + 2 * ROUND).then_some(LONG_PAUSE)
     }
 
     pub fn rests(&self, now: Duration) -> bool {
@@ -60,5 +75,14 @@ mod tests {
         assert_eq!(seconds, [(100, 100), (100, 100), (0, 10), (0, 10)]);
         polling.note_activity(Duration::from_secs(4));
         assert_eq!(second(&mut polling, Duration::from_secs(4)), (100, 100));
+    }
+
+    #[test]
+    fn a_seat_sleeps_long_only_without_activity_and_news() {
+        let (mut polling, at) = (Polling::default(), Duration::from_millis);
+        polling.note_news(at(5000));
+        assert_eq!([5100, 5200].map(|ms| polling.long_pause(at(ms))), [None, Some(LONG_PAUSE)]);
+        polling.note_activity(at(6000));
+        assert_eq!([7900, 8000].map(|ms| polling.long_pause(at(ms))), [None, Some(LONG_PAUSE)]);
     }
 }

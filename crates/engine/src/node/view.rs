@@ -1,6 +1,7 @@
 //! What other threads can read of the control plane.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, Thread};
 use std::time::Duration;
 
 use distkv_cluster::control::controller::{ControlStats, Controller};
@@ -25,6 +26,8 @@ struct Snapshot {
     knows_all_members: bool,
     /// See [`Controller::latest_clear`].
     latest_clear: u64,
+    /// The threads that are [waiting](ClusterView::park_until_published) for the next snapshot.
+    waiting: Vec<Thread>,
 }
 
 impl ClusterView {
@@ -37,6 +40,7 @@ impl ClusterView {
             drained: false,
             knows_all_members: false,
             latest_clear: 0,
+            waiting: Vec::new(),
         })))
     }
 
@@ -73,16 +77,10 @@ impl ClusterView {
         self.snapshot().knows_all_members
     }
 
-    /// True if this member and `other` have each other's rows.
-    pub fn knows(&self, other: &Self) -> bool {
-        let [own, theirs] = [self, other].map(|view| view.read(|own, _| own.node()));
-        self.read(|_, ledger| ledger.node(theirs).is_some()) && other.read(|_, ledger| ledger.node(own).is_some())
-    }
-
-    /// True if this member has the rows of all that `other` has.
+    /// True if `other` has this member's row, and this member has the rows of all that `other` has.
     pub fn knows_all_of(&self, other: &Self) -> bool {
         let members = other.read(|_, ledger| Vec::from_iter(ledger.rows().map(Row::node)));
-        self.read(|_, ledger| members.iter().all(|member| ledger.node(*member).is_some()))
+        self.read(|own, ledger| members.contains(&own.node()) && members.iter().all(|it| ledger.node(*it).is_some()))
     }
 
     /// Number of live nodes that have a model or can load one, including this one.
@@ -124,11 +122,19 @@ impl ClusterView {
         self.snapshot().drained
     }
 
+    /// Returns at the next snapshot, which a resting seat takes seldom, or when the thread is unparked.
+    pub(super) fn park_until_published(&self) {
+        self.snapshot().waiting.push(thread::current());
+        thread::park();
+    }
+
     pub(super) fn publish(&self, now: Duration, controller: &Controller) {
         let (own, ledger, view) = (controller.own(), controller.ledger().clone(), controller.view(now));
         let (drained, knows_all_members) = (controller.is_drained(), controller.knows_all_members());
-        *self.snapshot() =
-            Snapshot { own, ledger, view, drained, knows_all_members, latest_clear: controller.latest_clear() };
+        let latest_clear = controller.latest_clear();
+        let next = Snapshot { own, ledger, view, drained, knows_all_members, latest_clear, waiting: Vec::new() };
+        let previous = std::mem::replace(&mut *self.snapshot(), next);
+        previous.waiting.iter().for_each(Thread::unpark);
     }
 
     fn snapshot(&self) -> MutexGuard<'_, Snapshot> {

@@ -17,7 +17,6 @@ use distkv_cluster::residency::price::Survey;
 use distkv_cluster::residency::{Grant, Input, Listed, Request, Residency, ResidencyAction, Ticket};
 use distkv_engine::engine::Rejected;
 use distkv_error::Problem;
-use distkv_kv::rblock::NodeId;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::loading::LoadProgress;
@@ -108,7 +107,6 @@ pub struct Residence {
     pub(crate) is_fixed: bool,
     can_sleep: bool,
     progress: Arc<LoadProgress>,
-    node: NodeId,
     publish: Box<dyn Fn(ResidencyRow) + Send + Sync>,
     /// Origin of the state machine's clock.
     start: Instant,
@@ -135,7 +133,6 @@ impl Residence {
     pub fn new(config: ResidenceConfig, node: usize, nodes: usize) -> (Arc<Self>, mpsc::UnboundedReceiver<Order>) {
         let ResidenceConfig { models, room, key, max_waiting, is_fixed, can_sleep, has_ranks, progress, seat, publish } =
             config;
-        let own = seat.directory.read().own.node();
         let residency = Residency::new(models.iter().map(|model| model.listed(&key)), room, max_waiting);
         let inner = Inner {
             residency: if has_ranks { residency.without_load_deadline() } else { residency },
@@ -151,7 +148,6 @@ impl Residence {
             is_fixed,
             can_sleep,
             progress,
-            node: own,
             publish,
             start: Instant::now(),
             inner: Mutex::new(inner),
@@ -383,7 +379,7 @@ impl Residence {
 
     fn publish(&self, Inner { residency, seats, published, .. }: &mut Inner) {
         for (number, (seat, published)) in seats.iter_mut().enumerate() {
-            let row = residency.seat_row(self.node, number);
+            let row = residency.seat_row(number);
             if published.replace(row) != Some(row) {
                 (seat.publish)(row);
             }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distkv_cluster::control::members::Relay;
 use distkv_cluster::dispatch::message::Output;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::sequence::SeqId;
@@ -97,6 +98,8 @@ pub enum SimAction {
         time: Duration,
         reason: String,
     },
+    /// For the other seats of its node.
+    Relay(Relay),
     /// A member was declared dead. Lost datagrams can cause that without a fault.
     MemberDown,
     /// An instance ends although this many of its rBlocks are still on loan.

@@ -245,9 +245,8 @@ impl Lifecycle {
         let waits = self.residency.waiting().any(|(_, name, _)| !self.openings.contains(&name));
         self.neglected_since = (is_free && waits).then(|| self.neglected_since.unwrap_or(now));
         if !self.is_fixed {
-            let node = cx.instance.id.node();
             for (number, seat) in cx.seats_mut().enumerate() {
-                seat.feed(now, ControlInput::Seat(self.residency.seat_row(node, number)));
+                seat.feed(now, ControlInput::Seat(self.residency.seat_row(number)));
             }
             cx.instance.feed(now, ControlInput::Residency(row.into()));
         }

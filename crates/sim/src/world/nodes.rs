@@ -5,7 +5,6 @@ use std::mem::take;
 use std::time::Duration;
 
 use distkv_cluster::control::controller::Input;
-use distkv_cluster::control::residency_row::SeatRow;
 use distkv_cluster::residency::Grant;
 use distkv_error::Problem;
 use distkv_kv::rblock::InstanceId;
@@ -63,6 +62,7 @@ impl World {
             let (actions, for_clients, for_trainer, change) = of_path.unwrap_or_default();
             actions.into_iter().try_for_each(|action| self.apply_action(id, action))?;
             has_news = false;
+            let mut has_relayed = false;
             for seat in self.config.seats_of(slot) {
                 let Some((id, actions)) = self.nodes[seat].instance.as_mut().map(|it| (it.id, it.take_actions()))
                 else {
@@ -70,6 +70,7 @@ impl World {
                 };
                 let has_path = self.nodes[slot].path.is_some();
                 has_news |= has_path && actions.iter().any(|action| matches!(action, SimAction::Output { .. }));
+                has_relayed |= actions.iter().any(|action| matches!(action, SimAction::Relay(_)));
                 actions.into_iter().try_for_each(|action| self.apply_action(id, action))?;
             }
             for_clients.into_iter().try_for_each(|action| self.tell_client(slot, action))?;
@@ -82,6 +83,7 @@ impl World {
                 }
                 Some(Change::Exit(back)) => self.end_process(slot, back),
                 None if has_news => {}
+                None if has_relayed => continue,
                 None => break,
             }
             has_news = true;
@@ -123,6 +125,12 @@ impl World {
                 self.network.send(now, since.unwrap_or(now), rng, conn, bytes, payload);
             }
             SimAction::Datagram { to, bytes } => self.network.datagram(now, rng, slot, to, bytes),
+            SimAction::Relay(relay) => {
+                let (node, seat) = self.config.place_of(slot);
+                let to = if seat == 0 { self.config.further_slots(node) } else { node..node + 1 };
+                let instances = self.nodes[to].iter_mut().flat_map(|it| &mut it.instance);
+                instances.for_each(|it| it.feed(now, Input::Relay(relay.clone())));
+            }
             SimAction::Close { conn } => self.network.close(now, rng, conn),
             SimAction::Wake { at, what } => {
                 let life = self.nodes[slot].life;
@@ -187,7 +195,7 @@ impl World {
         self.drive_path(slot, Path::on_timer)
     }
 
-    /// Without an `earlier` instance, it is a new member of the cluster.
+    /// Without an `earlier` instance, it is a new node or seat.
     fn start_instance(
         &mut self,
         slot: Slot,
@@ -195,6 +203,7 @@ impl World {
         earlier: Option<Instance>,
     ) -> &mut Instance {
         let (seed, owner) = (self.rng.random(), &self.nodes[self.config.place_of(slot).0]);
+        let seat_of = owner.instance.as_ref().filter(|_| self.config.place_of(slot).1 > 0).map(|it| it.id.node());
         let (disk, device, node) = (owner.disk.clone(), owner.device.clone(), &mut self.nodes[slot]);
         (node.life, node.rows) = (node.life + 1, 0);
         if earlier.is_none() {
@@ -204,16 +213,14 @@ impl World {
         let earlier = earlier.map(|earlier| (earlier, self.now));
         node.instance.insert(Instance::new(
             &self.config,
-            Start { slot, life: node.life, seed, disk, name, grant, device, earlier },
+            Start { slot, life: node.life, seed, disk, name, grant, device, seat_of, earlier },
         ))
     }
 
     fn add_seat(&mut self, node: Slot) {
-        let (now, of) = (self.now, self.nodes[node].instance.as_ref().map(|it| it.id.node()));
+        let now = self.now;
         let slot = self.config.further_slots(node).find(|slot| self.nodes[*slot].instance.is_none());
-        let seat = self.start_instance(slot.expect("a node has a slot for each seat"), Default::default(), None);
-        seat.feed(now, Input::Seat(SeatRow { of, ..SeatRow::default() }));
-        seat.tick(now);
+        self.start_instance(slot.expect("a node has a slot for each seat"), Default::default(), None).tick(now);
     }
 
     /// Ends the instance in a seat whose process goes on, and starts one of `name`, or none.

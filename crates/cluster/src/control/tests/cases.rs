@@ -433,6 +433,7 @@ impl MockPeer {
             index_span: None,
             residency: None,
             seat: None,
+            seat_of: None,
             listing: None,
             host_tier: None,
             backlog: Default::default(),

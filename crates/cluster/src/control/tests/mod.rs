@@ -15,6 +15,7 @@ mod membership;
 mod network;
 mod pins;
 mod plan;
+mod seats;
 mod seeds;
 
 use distkv_kv::name::{BlockHash, BlockName, Chain, Salt};

@@ -16,6 +16,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::shape;
 use crate::control::controller::{Config, ControlAction, Controller, Input, Loan, Note};
+use crate::control::members::Relay;
 use crate::control::message::Role;
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::Profile;
@@ -33,6 +34,8 @@ use crate::control::authority::Authority;
 pub struct NodeSpec {
     pub address: String,
     pub join: Vec<String>,
+    /// For a further seat: the index of its node.
+    pub seat_of: Option<usize>,
     pub cluster: u8,
     pub job: Option<u64>,
     /// Pool size in blocks; for a memory-only lender, in blocks of `shape(2)`.
@@ -55,6 +58,7 @@ impl NodeSpec {
         Self {
             address: address.into(),
             join,
+            seat_of: None,
             cluster: 1,
             layers: 2,
             is_isolated: false,
@@ -126,6 +130,7 @@ enum Event {
     ConnectFailed { node: usize, address: String },
     Message { conn: u64, bytes: Vec<u8> },
     Closed { conn: u64 },
+    Relay { node: usize, relay: Relay },
     Datagram { from: SocketAddr, to: SocketAddr, bytes: Vec<u8> },
 }
 
@@ -207,6 +212,7 @@ impl World {
         let config = Config {
             shape: (!plan.lender).then_some(shape),
             join: plan.join.iter().map(|address| gossip(address)).collect(),
+            seat_of: plan.seat_of.map(|node| self.nodes[node].instance.node()),
             job: plan.job,
             is_isolated: plan.is_isolated,
             disk: plan.disk.clone(),
@@ -346,6 +352,8 @@ impl World {
                     self.input(node, Input::PeerAccepted { conn });
                 }
             }
+            Event::Relay { node, relay } if self.nodes[node].alive => self.input(node, Input::Relay(relay)),
+            Event::Relay { .. } => {}
             Event::Dial { node, address } => self.dial(node, address),
             Event::ConnectFailed { node, address } => {
                 if self.nodes[node].alive {
@@ -407,6 +415,13 @@ impl World {
     fn output(&mut self, node: usize, output: ControlAction) {
         let now = self.now;
         match output {
+            ControlAction::Relay(relay) => {
+                let is_seat = |other: &usize| self.nodes[*other].plan.seat_of == Some(node);
+                for node in Vec::from_iter((0..self.nodes.len()).filter(is_seat).chain(self.nodes[node].plan.seat_of)) {
+                    let key = (now, self.next_id());
+                    self.events.insert(key, Event::Relay { node, relay: relay.clone() });
+                }
+            }
             ControlAction::Datagram { to, bytes } => {
                 assert!(bytes.len() <= 1400, "a datagram of {} bytes exceeds the MTU", bytes.len());
                 let from = gossip(&self.nodes[node].plan.address);
@@ -510,6 +525,7 @@ impl World {
             }
             ControlAction::ClearCache { at_ms } => node.clears.push(at_ms),
             ControlAction::Datagram { .. }
+            | ControlAction::Relay(_)
             | ControlAction::Connect { .. }
             | ControlAction::Send { .. }
             | ControlAction::Disconnect { .. } => {

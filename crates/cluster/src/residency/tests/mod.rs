@@ -52,7 +52,7 @@ impl Node {
     }
 
     fn is_retiring(&self) -> bool {
-        self.residency.seat_row(NodeId(1), 0).is_retiring
+        self.residency.seat_row(0).is_retiring
     }
 }
 
