@@ -51,6 +51,7 @@ fn main() {
             index_span: None,
             residency: None,
             seat: None,
+            seat_of: None,
             listing: None,
             host_tier: None,
             backlog: Default::default(),

@@ -195,7 +195,7 @@ fn assert_matches_beside_a_tower(model: &GoldenModel, mut config: Value, of_towe
     let files = load::open(dir.path()).unwrap();
     let difference = difference_to_golden(model, &logits(model, &files, KvDtype::F32));
     assert!(difference <= 1e-3, "{}: {difference}", model.name);
-    let error = vision::read_config(&files).unwrap_err().to_string();
+    let error = vision::read_size(&files).unwrap_err().to_string();
     assert!(error.contains(&format!("the tower of {} is not supported", config["model_type"])), "{error}");
 }
 
@@ -329,7 +329,7 @@ fn deepseek_v4_loads_as_it_is_published_with_fp4_experts_and_beside_a_tower() {
     });
     let files = load::open(dir.path()).unwrap();
     assert!(files.weights.unused_head_bytes() > 0);
-    assert!(vision::read_config(&files).unwrap_err().to_string().contains("tower of \"deepseek_v4\" is not supported"));
+    assert!(vision::read_size(&files).unwrap_err().to_string().contains("tower of \"deepseek_v4\" is not supported"));
     let found = logits(&model, &files, KvDtype::F32);
     drop(files);
     tensors::edit_stored(dir.path(), dequantize_fp4);

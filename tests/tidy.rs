@@ -441,7 +441,7 @@ fn modules_import_downwards_only() {
 
 /// The modules of the model crate, from the lowest layer up. Each may import those before it. `declarations` stands for
 /// the files in `blocks/` that declare tensors, which the layers below the other files of a block rely on.
-const MODEL_LAYERS: &str = "splitmix generator fields mapping rope owned sampler hook linear config routing weights \
+const MODEL_LAYERS: &str = "allocator splitmix generator fields mapping rope owned sampler hook linear config routing weights \
     order naming params spec declarations kv_scales share buffers work fingerprint stream sites loader residual blocks layer forward \
     gguf_file families safetensors hf gguf vision encoder load adapter transformer synth";
 
@@ -452,8 +452,8 @@ fn the_modules_of_the_model_form_layers() {
     for file in tree().into_iter().filter(|file| !file.path.contains("test")) {
         let Some(path) = file.path.strip_prefix("model/src/").filter(|path| *path != "lib.rs") else { continue };
         let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
-        let declares =
-            ["blocks", "blocks/outer"].contains(&path) || path.starts_with("blocks/") && path.ends_with("/tensors");
+        let declares = ["blocks", "blocks/memory", "blocks/outer"].contains(&path)
+            || path.starts_with("blocks/") && path.ends_with("/tensors");
         let module = if declares { "declarations" } else { path.split('/').next().unwrap() };
         let own = rank(module).unwrap_or_else(|| panic!("{module} is not in MODEL_LAYERS"));
         let (code, root) = (file.code.split("#[cfg(test)]\nmod tests {").next().unwrap(), path.split('/').count());

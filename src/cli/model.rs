@@ -280,7 +280,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "state_bytes": groups.state_bytes(),
         "kv_bytes_per_token": token_bytes * (1 + groups.windows().groups),
         "kv_bytes_per_token_beyond_window": token_bytes,
-        "vision_tower": match vision::read_config(model) {
+        "vision_tower": match vision::read_size(model).map(|size| size.map(|it| it.config)) {
             Ok(tower) => json!(tower.map(|it| json!({"layers": it.layers, "hidden": it.hidden, "patch": it.patch, "merge": it.merge}))),
             Err(error) => json!({"error": error.to_string()}),
         },

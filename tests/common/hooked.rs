@@ -6,20 +6,16 @@ use std::time::Duration;
 
 use distkv_compute::device::adapters::{AdapterLimits, SiteShape, SiteUpdate};
 use distkv_compute::device::cpu::{Buffer, CpuDevice, Matrix, Vector};
-use distkv_compute::device::experts::{Experts, Gating};
+use distkv_compute::device::experts::Gating;
 use distkv_compute::device::mailbox::LanePort;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
-    AttentionShape, Balancing, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf,
-    NgramBuffers, NgramState, NgramTable, Norm, PartOrder, Pass, Pooling, PositionEncoding, Result, StateLayer,
-    StepImages, StepInput, StreamWrite, Window,
+    AttentionShape, Gelu, HeadNorms, KvLayer, LaneRows, Norm, PartOrder, Pass, PositionEncoding, Result, StepImages,
+    StepInput, Window,
 };
-use distkv_compute::device::{Compressor, EndRotation, SelectedSlots, StateRows, WindowAttention};
 use distkv_engine::node::device::EngineDevice;
 use distkv_engine::node::{Instance, ModelParts, NodeError};
-use distkv_kv::entries::EntryLayer;
-use distkv_kv::index::IndexLayer;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::step::TokenPart;
@@ -100,11 +96,8 @@ impl Storage for Hooked {
 
     forward! {
         fn load_matrix(parts: &[RawTensor<'_>]) -> Result<Matrix>;
-        fn load_heads(heads: usize, tensor: RawTensor<'_>) -> Result<Vec<Matrix>>;
         fn load_vector(parts: &[RawTensor<'_>]) -> Result<Vector>;
         fn buffer(rows: usize, cols: usize) -> Result<Buffer>;
-        fn reserve_experts(rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()>;
-        fn reserve_latent(rows: usize, layer: &LatentOf<Self>) -> Result<()>;
         fn download(x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
         fn upload(src: &[f32], rows: usize, x: &mut Buffer) -> Result<()>;
     }
@@ -136,12 +129,10 @@ impl LayerKernels for Hooked {
         fn copy_slice(x: &Buffer, rows: usize, first: usize, out: &mut Buffer);
         fn reorder_parts(x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer);
         fn sigmoid_gate(gate: &Buffer, rows: usize, x: &mut Buffer);
-        fn weigh_by_best(scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer);
         fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
         fn scale(x: &mut Buffer, rows: usize, factor: f32);
         fn place_columns(x: &Buffer, rows: usize, first: usize, out: &mut Buffer);
         fn softcap(x: &mut Buffer, rows: usize, limit: f32);
-        fn experts(x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer);
     }
 }
 
@@ -155,42 +146,19 @@ impl MixerKernels for Hooked {
         fn qk_norm(shape: &AttentionShape, rows: usize, norms: [Norm<'_, Vector>; 2], mean_squares: Option<&Buffer>,
             qkv: &mut Buffer);
         fn apply_sinks(rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer);
-        fn latent_append(latent: &LatentOf<Self>, rope: usize, layer: KvLayer, pool: &KvPool, q: &mut Buffer,
-            kv: &mut Buffer);
         fn weigh_partial(lse: &Buffer, rows: usize, part: TokenPart, sinks: Option<&Vector>, o: &mut Buffer);
-        fn scale_heads(slope: &Vector, bias: &Vector, q: &mut Buffer);
-        fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
-        fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
-        fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);
     }
 }
 
-impl SparseKernels for Hooked {
-    forward! {
-        fn reserve_index(rows: usize, shape: &IndexShape) -> Result<()>;
-        fn index_append(shape: &IndexShape, rope: usize, layer: &IndexLayer, pool: &KvPool, q: &mut Buffer, k: &Buffer);
-        fn select_keys(shape: &IndexShape, layer: &IndexLayer, pool: &KvPool, q: &Buffer, weights: Option<&Buffer>,
-            selection: &mut Buffer);
-        fn append_pooled(shape: &IndexShape, pooling: Pooling<'_, Vector, Buffer>, layer: &IndexLayer, pool: &KvPool,
-            k: &Buffer);
-        fn expand_selection(shape: &IndexShape, layer: &IndexLayer, groups: &Buffer, selection: &mut Buffer);
-        fn append_by_token(shape: &AttentionShape, rope: usize, norms: Option<HeadNorms<'_, Vector>>, layer: KvLayer,
-            pool: &KvPool, qkv: &mut Buffer);
-        fn merge_selections(layer: &IndexLayer, all: &Buffer, rows: usize, selection: &mut Buffer);
-        fn attend_selected(shape: &AttentionShape, layer: KvLayer, pool: &KvPool, q: &Buffer, selection: &Buffer,
-            o: &mut Buffer, lse: &mut Buffer);
-    }
-}
-
-impl CompressedKernels for Hooked {
-    forward! {
-        fn rotate_ends(rope: usize, how: EndRotation<'_, Vector>, dim: usize, x: &mut Buffer);
-        fn compress(compressor: &Compressor<Vector>, rope: usize, state: StateRows, pool: &KvPool, x: &Buffer,
-            entries: &mut Buffer);
-        fn store_entries(layer: &EntryLayer, pool: &KvPool, entries: &Buffer);
-        fn select_slots(slots: SelectedSlots, selection: &mut Buffer);
-        fn attend_window(attention: &WindowAttention, pool: &KvPool, q: &Buffer, keys: &Buffer, o: &mut Buffer,
-            lse: &mut Buffer);
+impl BlockKernels for Hooked {
+    distkv_compute::provide_kernels! {
+        find_mixture: ExpertKernels in cpu,
+        find_latent: LatentKernels in cpu,
+        find_recurrent: DeltaKernels in cpu,
+        find_sparse: SparseKernels in cpu,
+        find_compressed: CompressedKernels in cpu,
+        find_streams: StreamKernels in cpu,
+        find_ngrams: NgramKernels in cpu,
     }
 }
 
@@ -225,28 +193,6 @@ impl Exchange for Hooked {
         fn send_queries(shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer);
         fn merge_partials(shape: &AttentionShape, creditor: InstanceId, layer: usize, o: &mut Buffer,
             lse: &mut Buffer);
-    }
-}
-
-impl StreamKernels for Hooked {
-    forward! {
-        fn norm_streams(streams: &Buffer, rows: usize, count: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
-        fn scaled_silu(x: &mut Buffer, rows: usize, factor: f32);
-        fn mix_streams(gates: &Buffer, normed: &Buffer, rows: usize, out: &mut Buffer);
-        fn balance_streams(balancing: &Balancing<Vector>, rows: usize, scores: &mut Buffer);
-        fn sum_streams(streams: &Buffer, rows: usize, weights: Option<&Buffer>, out: &mut Buffer);
-        fn write_streams(x: &Buffer, rows: usize, how: StreamWrite<'_, Buffer>, streams: &mut Buffer);
-    }
-}
-
-impl NgramKernels for Hooked {
-    type Table = NgramTable;
-
-    forward! {
-        fn load_table(table: NgramTable) -> Result<NgramTable>;
-        fn embed_ngrams(table: &NgramTable, state: &NgramState, pool: &KvPool, out: &mut Buffer);
-        fn gate_ngrams(rows: usize, norms: [Norm<'_, Vector>; 3], buffers: NgramBuffers<'_, Buffer>);
-        fn convolve_ngrams(weights: &Vector, state: &NgramState, pool: &KvPool, gated: &Buffer, streams: &mut Buffer);
     }
 }
 

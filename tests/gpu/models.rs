@@ -6,7 +6,7 @@ use std::sync::Arc;
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_kv::rblock::KvDtype;
-use distkv_model::config::{Family, Mixer};
+use distkv_model::config::{Family, LatentKind, Mixer};
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth::{self, Scaling};
 use distkv_model::weights::{LayerParam, Param, WeightSource};
@@ -167,7 +167,7 @@ pub fn condition(files: &mut ModelFiles) {
     config.select_tokens(SELECTED_KEYS);
     let mut latent_scale = None;
     for mixer in &mut config.mixers {
-        if let Mixer::Latent { shape, .. } = mixer {
+        if let Mixer::Latent(LatentKind { shape, .. }) = mixer {
             shape.scale = *latent_scale.insert(1.0 / (variance * (shape.qk_dim() as f32).sqrt()));
         }
     }

@@ -15,15 +15,15 @@ const GIB: f64 = (1u64 << 30) as f64;
 const PINNED: &str = "pinned host memory for the GPU";
 
 /// A host with GPUs of one kind.
-struct Host {
-    folder: TempDir,
+pub(super) struct Host {
+    pub folder: TempDir,
     libraries: PathBuf,
     gpu: &'static str,
     gpus: usize,
 }
 
 impl Host {
-    fn new(gpu: &'static str, gpus: usize, free_gib: usize) -> Self {
+    pub fn new(gpu: &'static str, gpus: usize, free_gib: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("meminfo"), format!("MemAvailable: {} kB\n", free_gib << 20)).unwrap();
         Self { libraries: libraries(folder.path(), &[]), folder, gpu, gpus }
@@ -39,7 +39,7 @@ impl Host {
     }
 
     /// Serves `model` in a mount namespace that has this host's memory and no cgroup.
-    fn serve(&self, model: &str, options: &str) -> Command {
+    pub fn serve(&self, model: &str, options: &str) -> Command {
         let mut command = Command::new("unshare");
         command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
         let script = r#"mount --bind "$0" /proc/meminfo && mount -t tmpfs none /sys/fs/cgroup && exec "$@""#;
@@ -85,7 +85,7 @@ fn wait_until_pinned(server: &mut Server) {
 }
 
 /// The tokens in the pool of the node at `url`.
-fn pool_tokens(url: &str) -> usize {
+pub(super) fn pool_tokens(url: &str) -> usize {
     let cluster = cluster(url);
     let own = cluster["instances"].as_array().unwrap().iter().find(|it| it["id"] == cluster["self"]);
     let number = |name: &str| own.and_then(|own| own[name].as_u64()).unwrap_or_else(|| panic!("{cluster}")) as usize;
@@ -93,10 +93,15 @@ fn pool_tokens(url: &str) -> usize {
     number("blocks_total") * number("block_tokens")
 }
 
+/// The plan that the node has printed, and the tokens of its pool.
+pub(super) fn printed_plan(server: &Server) -> (&str, usize) {
+    let plan = between(&server.said, "memory plan for ", "\n");
+    (plan, between(plan, "KV pool ", " tokens)").split('(').nth(1).unwrap().parse().unwrap())
+}
+
 /// The pool takes what the driver has left, so it shows by how much the plan has missed everything else.
 fn assert_plan_holds(server: &Server, token_bytes: usize) {
-    let plan = between(&server.said, "memory plan for ", "\n");
-    let planned: usize = between(plan, "KV pool ", " tokens)").split('(').nth(1).unwrap().parse().unwrap();
+    let (plan, planned) = printed_plan(server);
     let gpu = plan.split(" tokens) of ").nth(1).unwrap().split(';').next().unwrap().parse::<Bytes>().unwrap().0;
     let found = pool_tokens(&server.url);
     let error = (planned as f64 - found as f64) * token_bytes as f64 / gpu as f64;

@@ -78,6 +78,35 @@ fn capacity(site: &SiteShape, limits: AdapterLimits) -> usize {
     limits.rank_of(site).next_multiple_of(4)
 }
 
+/// The offset of each site's records in a slot, and the bytes of a slot.
+fn slot_layout(sites: &[SiteShape], limits: AdapterLimits) -> (Vec<[u64; MAX_PARTS]>, usize) {
+    let (mut offsets, mut slot_bytes) = (vec![[0; MAX_PARTS]; sites.len()], 0);
+    for (site, offsets) in sites.iter().zip(&mut offsets).filter(|(site, _)| limits.rank_of(site) > 0) {
+        assert!(site.parts.len() <= MAX_PARTS, "a site has too many parts");
+        for (columns, offset) in site.parts.iter().zip(offsets) {
+            *offset = slot_bytes as u64;
+            let per_rank = size_of::<f32>() + size_of::<half::f16>() * (site.inputs + columns.len());
+            slot_bytes += (HEADER_BYTES + capacity(site, limits) * per_rank).next_multiple_of(HEADER_BYTES);
+        }
+    }
+    (offsets, slot_bytes)
+}
+
+/// The results of the first kernel for one part of `site`.
+fn reduced_bytes(site: &SiteShape, limits: AdapterLimits, (rows, picks): (usize, usize)) -> usize {
+    (if site.is_expert { picks } else { rows }) * capacity(site, limits) * size_of::<f32>()
+}
+
+/// The bytes of all slots, and of the scratch space for steps of `rows` rows that each select `top_k` experts. `sites` may
+/// yet be stacked.
+pub fn adapter_bytes(sites: &[SiteShape], limits: AdapterLimits, rows: usize, top_k: usize) -> usize {
+    let rows = Linears::row_capacity(rows);
+    // An expert stacks only its gate and up projections.
+    let parts = |site: &SiteShape| if site.is_expert { 2 } else { MAX_PARTS };
+    let reduced = sites.iter().map(|site| parts(site) * reduced_bytes(site, limits, (rows, rows * top_k)));
+    limits.slots * slot_layout(sites, limits).1 + reduced.max().unwrap_or(0)
+}
+
 impl Adapters {
     /// `rows` and `picks` are the most that a step has.
     fn new(
@@ -86,21 +115,11 @@ impl Adapters {
         limits: AdapterLimits,
         (rows, picks): (usize, usize),
     ) -> Result<Self> {
-        let (mut offsets, mut slot_bytes) = (vec![[0; MAX_PARTS]; sites.len()], 0);
-        for (site, offsets) in sites.iter().zip(&mut offsets).filter(|(site, _)| limits.rank_of(site) > 0) {
-            assert!(site.parts.len() <= MAX_PARTS, "a site has too many parts");
-            for (columns, offset) in site.parts.iter().zip(offsets) {
-                *offset = slot_bytes as u64;
-                let per_rank = size_of::<f32>() + size_of::<half::f16>() * (site.inputs + columns.len());
-                slot_bytes += (HEADER_BYTES + capacity(site, limits) * per_rank).next_multiple_of(HEADER_BYTES);
-            }
-        }
+        let (offsets, slot_bytes) = slot_layout(&sites, limits);
         let memory = GpuMemory::new(context, limits.slots * slot_bytes, "adapters (--max-loras, --max-lora-rank)")?;
         memory.fill(stream, 0)?;
         tracing::info!(slots = limits.slots, slot_bytes, "reserved GPU memory for adapters");
-        let reduced = |site: &SiteShape| {
-            (if site.is_expert { picks } else { rows }) * site.parts.len() * capacity(site, limits) * size_of::<f32>()
-        };
+        let reduced = |site: &SiteShape| site.parts.len() * reduced_bytes(site, limits, (rows, picks));
         Ok(Self {
             shrink: kernels.typed("low_rank_shrink", 0)?,
             expand: kernels.typed("low_rank_expand", 0)?,

@@ -7,8 +7,9 @@ use distkv_compute::device::Result;
 use distkv_compute::device::cpu::affine::CodeFormat;
 
 use super::driver::Context;
-use super::driver::memory::GpuMemory;
+use super::driver::memory::{GpuMemory, allocation_bytes};
 use super::element::Element;
+use super::gemm::linear::Linears;
 use super::gemm::quantized::QuantParams;
 
 /// Maximum batch size of the GEMV chain (`gemm/chain.rs`), and the rows for which RMSNorm sums of squares are stored.
@@ -26,7 +27,17 @@ pub struct Buffer {
     pub(super) deferred_norm: Option<f32>,
 }
 
+/// The bytes of a buffer for steps of up to `rows` rows.
+pub fn buffer_bytes(rows: usize, cols: usize, is_f32: bool) -> usize {
+    Buffer::sizes(Element::Bf16, Linears::row_capacity(rows), cols, is_f32).map(allocation_bytes).iter().sum()
+}
+
 impl Buffer {
+    /// The bytes of its values, and of its sums of squares.
+    fn sizes(element: Element, rows: usize, cols: usize, is_f32: bool) -> [usize; 2] {
+        [rows * cols * if is_f32 { 4 } else { element.size() }, GEMV_MAX_ROWS.min(rows) * cols.div_ceil(32) * 4]
+    }
+
     /// Allocates `rows` rows, uninitialized. The device fills its buffers with NaN to expose reads before writes.
     pub(super) fn new(
         context: &Arc<Context>,
@@ -35,10 +46,9 @@ impl Buffer {
         cols: usize,
         is_f32: bool,
     ) -> Result<Self> {
-        let size = if is_f32 { 4 } else { element.size() };
-        let memory = GpuMemory::new(context, rows * cols * size, "activations")?;
-        let squares = GpuMemory::new(context, GEMV_MAX_ROWS.min(rows) * cols.div_ceil(32) * 4, "activations")?;
-        Ok(Self { memory, rows, cols, is_f32, squares, deferred_norm: None })
+        let [memory, squares] =
+            Self::sizes(element, rows, cols, is_f32).map(|bytes| GpuMemory::new(context, bytes, "activations"));
+        Ok(Self { memory: memory?, rows, cols, is_f32, squares: squares?, deferred_norm: None })
     }
 
     pub fn address(&self) -> u64 {

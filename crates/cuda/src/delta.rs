@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use distkv_compute::device::{DeltaBuffers, DeltaNet, DeltaShape, DeviceError, Result, StateLayer, UpdateRule};
+use distkv_compute::device::{
+    DeltaBuffers, DeltaKernels, DeltaNet, DeltaShape, DeviceError, Result, StateLayer, UpdateRule,
+};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 
@@ -12,7 +14,7 @@ use super::driver::kernels::{Grid, Kernel, Kernels};
 use super::driver::memory::GpuMemory;
 use super::driver::{Context, Stream};
 use super::step::{Addresses, StepInfo};
-use super::{Buffer, CudaOptions, Feature, Vector, api};
+use super::{Buffer, CudaDevice, CudaOptions, Feature, Vector, api, pool_address};
 
 const THREADS: u32 = 128;
 /// Elements that a thread loads at once.
@@ -26,6 +28,11 @@ struct Chunked {
     prepare: Kernel,
     scan: Kernel,
     scratch: Option<GpuMemory>,
+}
+
+/// The scratch space of a recurrent layer in steps of up to `rows` rows.
+pub fn delta_bytes(rows: usize, shape: &DeltaShape) -> usize {
+    if Chunked::supports(shape) { Chunked::scratch_bytes(rows, shape) } else { 0 }
 }
 
 impl Chunked {
@@ -62,7 +69,7 @@ fn grid(x: usize, y: usize, z: usize) -> Grid {
     Grid { blocks: (x.max(1) as u32, y as u32, z.max(1) as u32), threads: THREADS, cluster: 1 }
 }
 
-pub struct DeltaKernels {
+pub struct DeltaLauncher {
     convolve: Kernel,
     recur: Kernel,
     recur_by_channel: Kernel,
@@ -94,7 +101,7 @@ pub fn check_state(info: &StepInfo, layer: StateLayer, kv: &KvShape, (rows, row_
     Ok(())
 }
 
-impl DeltaKernels {
+impl DeltaLauncher {
     pub fn new(kernels: &Kernels, options: &CudaOptions) -> Result<Self> {
         let chunked = Chunked {
             prepare: kernels.typed("delta_chunk_prepare", api::DELTA_PREPARE_SHARED)?,
@@ -113,7 +120,7 @@ impl DeltaKernels {
         })
     }
 
-    /// See [`Storage::reserve_delta`](distkv_compute::device::Storage::reserve_delta).
+    /// See [`DeltaKernels::reserve_delta`].
     pub fn reserve(&mut self, context: &Arc<Context>, rows: usize, shape: &DeltaShape) -> Result<()> {
         check(shape)?;
         if let Some(chunked) = self.chunked.as_mut().filter(|_| rows >= CHUNKED_FROM && Chunked::supports(shape))
@@ -127,7 +134,7 @@ impl DeltaKernels {
         Ok(())
     }
 
-    /// See [`MixerKernels::gated_delta`](distkv_compute::device::MixerKernels::gated_delta). `at` and `info` describe the
+    /// See [`DeltaKernels::gated_delta`]. `at` and `info` describe the
     /// state's layer group, and `rows` may include padding.
     pub fn run(
         &self,
@@ -221,5 +228,26 @@ impl DeltaKernels {
                 }
             }
         }
+    }
+}
+
+impl DeltaKernels for CudaDevice {
+    fn reserve_delta(&mut self, rows: usize, shape: &DeltaShape) -> Result<()> {
+        self.delta.reserve(&self.context, rows, shape)
+    }
+
+    fn gated_delta(
+        &mut self,
+        net: &DeltaNet<Vector>,
+        layer: StateLayer,
+        pool: &KvPool,
+        buffers: DeltaBuffers<'_, Buffer>,
+    ) {
+        let rows = self.padded_rows();
+        self.try_launch(|d| {
+            // A state is loaded before its step, so it need not wait for `kv_loads`.
+            let (at, info) = d.step.group(StateLayer::GROUP)?;
+            d.delta.run(&d.stream, (&at, &info), rows, net, layer, (pool_address(pool)?, pool), buffers)
+        });
     }
 }

@@ -8,8 +8,8 @@ use distkv_compute::device::mailbox::LanePort;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, PartOrder,
-    Pass, PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime, Window,
+    AttentionShape, HeadNorms, KvLayer, LaneRows, Norm, PartOrder, Pass, PositionEncoding, Result, SampleRequest,
+    SampledToken, StepInput, StepTime, Window,
 };
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
@@ -18,12 +18,11 @@ use distkv_kv::step::TokenPart;
 
 use super::adapters::Adapted;
 use super::attention::expansion::Expansion;
-use super::attention::latent;
 use super::attention::paged::{self, AttentionIo};
 use super::attention::short::NormAddresses;
 use super::gemm::job::{Epilogue, LinearOp};
 use super::gemm::linear::{Linears, NormFusion};
-use super::{Buffer, CudaDevice, Feature, LOGIT_ROWS, Matrix, Vector, pool_address};
+use super::{Buffer, CudaDevice, Feature, LOGIT_ROWS, Matrix, Vector};
 
 impl Storage for CudaDevice {
     type Matrix = Matrix;
@@ -47,14 +46,6 @@ impl Storage for CudaDevice {
         self.matrix(parts)
     }
 
-    fn load_expert(&mut self, layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<Matrix> {
-        self.expert(layer, experts, parts)
-    }
-
-    fn load_heads(&mut self, _: usize, tensor: RawTensor<'_>) -> Result<Matrix> {
-        self.matrix(&[tensor])
-    }
-
     fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
         self.vector(parts)
     }
@@ -73,27 +64,6 @@ impl Storage for CudaDevice {
 
     fn row_bytes(x: &Buffer) -> usize {
         x.cols() * if x.is_f32() { size_of::<f32>() } else { size_of::<u16>() }
-    }
-
-    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
-        self.context.bind()?;
-        self.moe.reserve(&self.stream, rows, layer)
-    }
-
-    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()> {
-        latent::check(&layer.shape)?;
-        // Sparse attention has only the absorbed form.
-        if self.indexer.is_none()
-            && !self.expansion.as_ref().is_some_and(|expansion| expansion.is_for(rows, &layer.shape))
-        {
-            self.context.bind()?;
-            self.expansion = Expansion::new(self, rows, layer.shape)?;
-        }
-        Ok(())
-    }
-
-    fn reserve_delta(&mut self, rows: usize, shape: &distkv_compute::device::DeltaShape) -> Result<()> {
-        self.delta.reserve(&self.context, rows, shape)
     }
 
     fn finish_loading(&mut self) -> Result<()> {
@@ -286,11 +256,6 @@ impl LayerKernels for CudaDevice {
         self.try_launch(|d| d.rows.sigmoid_gate(&d.stream, d.counts(), rows, gate, x));
     }
 
-    fn weigh_by_best(&mut self, scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
-        out.deferred_norm = None;
-        self.try_launch(|d| d.rows.weigh_by_best(&d.stream, d.counts(), rows, scores, x, out));
-    }
-
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
         out.deferred_norm = None;
         self.try_launch(|d| d.rows.downcast(&d.stream, d.counts(), rows, x, out));
@@ -317,6 +282,34 @@ impl LayerKernels for CudaDevice {
 
     fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
         self.try_launch(|d| d.rows.softcap(&d.stream, d.counts(), rows, x, limit));
+    }
+}
+
+impl BlockKernels for CudaDevice {
+    distkv_compute::provide_kernels! {
+        find_mixture: ExpertKernels,
+        find_latent: LatentKernels,
+        find_recurrent: DeltaKernels,
+        find_sparse: SparseKernels,
+        find_compressed: CompressedKernels,
+        find_streams: StreamKernels,
+        find_ngrams: NgramKernels,
+    }
+}
+
+impl ExpertKernels for CudaDevice {
+    fn load_expert(&mut self, layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        self.expert(layer, experts, parts)
+    }
+
+    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
+        self.context.bind()?;
+        self.moe.reserve(&self.stream, rows, layer)
+    }
+
+    fn weigh_by_best(&mut self, scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.weigh_by_best(&d.stream, d.counts(), rows, scores, x, out));
     }
 
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
@@ -442,69 +435,6 @@ impl MixerKernels for CudaDevice {
         // That kernel stores every row. Its use also depends on a rank's own pages, and ranks must capture alike.
         self.attention.disable_short();
         self.try_launch(|d| d.rows.weigh_partial(&d.stream, d.counts(), rows, (lse, sinks), part, o));
-    }
-
-    fn latent_append(
-        &mut self,
-        latent: &LatentOf<Self>,
-        rope: usize,
-        layer: KvLayer,
-        pool: &KvPool,
-        q: &mut Buffer,
-        kv: &mut Buffer,
-    ) {
-        let rows = self.padded_rows();
-        self.try_launch(|d| {
-            let (address, (at, _)) = (d.layer(pool, &latent.shape.absorbed(), layer)?, d.step.group(layer.group)?);
-            d.latent.append(&d.stream, &at, rows, latent, d.ropes.table(rope)?, (address, pool.shape()), q, kv)?;
-            let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, q.cols(), scaling, q);
-            d.ropes.query_scaling(rope).map_or(Ok(()), scale)
-        });
-    }
-
-    fn scale_heads(&mut self, slope: &Vector, bias: &Vector, q: &mut Buffer) {
-        let rows = self.padded_rows();
-        self.try_launch(|d| d.latent.scale_heads(&d.stream, &d.metadata, rows, [slope, bias], q));
-    }
-
-    fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
-        let (heads, weights) = (latent.shape.heads, &latent.absorb);
-        self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, q, weights, absorbed));
-    }
-
-    fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
-        let (heads, weights) = (latent.shape.heads, &latent.project);
-        self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, o, weights, values));
-    }
-
-    fn latent_attention(
-        &mut self,
-        latent: &LatentOf<Self>,
-        layer: KvLayer,
-        pool: &KvPool,
-        q: &Buffer,
-        rows: usize,
-        buffers: LatentBuffers<'_, Buffer>,
-    ) {
-        match self.expansion.as_ref().is_some_and(Expansion::is_planned) {
-            true => self.try_launch(|d| d.attend_expanded(latent, layer, pool, q, &buffers)),
-            false => self.attend_absorbed(latent, layer, pool, q, rows, buffers),
-        }
-    }
-
-    fn gated_delta(
-        &mut self,
-        net: &DeltaNet<Vector>,
-        layer: StateLayer,
-        pool: &KvPool,
-        buffers: DeltaBuffers<'_, Buffer>,
-    ) {
-        let rows = self.padded_rows();
-        self.try_launch(|d| {
-            // A state is loaded before its step, so it need not wait for `kv_loads`.
-            let (at, info) = d.step.group(StateLayer::GROUP)?;
-            d.delta.run(&d.stream, (&at, &info), rows, net, layer, (pool_address(pool)?, pool), buffers)
-        });
     }
 }
 

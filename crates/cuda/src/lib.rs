@@ -44,13 +44,13 @@ use adapters::Adapters;
 use attention::compressed::Compressed;
 use attention::expansion::Expansion;
 use attention::index::Indexer;
-use attention::latent::LatentKernels;
+use attention::latent::LatentLauncher;
 use attention::paged::Attention;
 use attention::qk_norm::QkNorm;
 use attention::shared_prefixes::Sharing;
 use attention::short::ShortStep;
 use copier::{Loads, Overlaps};
-use delta::DeltaKernels;
+use delta::DeltaLauncher;
 use driver::clock::Clock;
 use driver::graphs::{GraphCache, MAX_GRAPH_ROWS};
 use driver::kernels::Kernels;
@@ -72,12 +72,15 @@ use step::{Addresses, Capacity, StepInfo, StepMemory};
 use streams::Streams;
 use vision::Images;
 
+pub use adapters::adapter_bytes;
 pub use attention::expansion::expansion_bytes;
+pub use attention::index::selection_bytes;
 pub use attention::pools::memory_reserve;
-pub use buffer::{Buffer, Matrix, Vector};
+pub use buffer::{Buffer, Matrix, Vector, buffer_bytes};
+pub use delta::delta_bytes;
 pub use driver::graphs::{MAX_GRAPHS, graph_batch_sizes};
 pub use driver::images;
-pub use driver::memory::ExportableMemory;
+pub use driver::memory::{ExportableMemory, allocation_bytes};
 pub use element::Element;
 pub use exchange::holder::CudaHolder;
 pub use exchange::host_tier::TierHolder;
@@ -86,8 +89,11 @@ pub use features::{Feature, Features};
 pub use gemm::cublaslt::check_available as matrix_library;
 pub use gemm::fp8_trial;
 pub use gemm::repack::matrix_bytes;
+pub use moe::experts::experts_bytes;
 pub use options::{CudaOptions, LendingOptions};
 pub use ranks::{BareGpu, Part, RankLinks};
+pub use step::metadata_bytes;
+pub use vision::tower_head_dim;
 
 /// Query rows times GQA group size that fit one tile of the decode kernel. Sequences within this limit use the decode
 /// kernel, all others the prefill kernel (`cuda/attention/paged_kv.cuh`).
@@ -112,12 +118,12 @@ pub struct CudaDevice {
     moe: Moe,
     attention: Attention,
     qk_norm: QkNorm,
-    latent: LatentKernels,
+    latent: LatentLauncher,
     sharing: Option<Sharing>,
     expansion: Option<Expansion>,
     /// Set for a model with sparse attention.
     indexer: Option<Indexer>,
-    delta: DeltaKernels,
+    delta: DeltaLauncher,
     streams: Streams,
     compressed: Compressed,
     images: Images,
@@ -215,11 +221,11 @@ impl CudaDevice {
             moe: Moe::new(&context, &kernels, &stream, &options)?,
             attention,
             qk_norm: QkNorm::new(&kernels)?,
-            latent: LatentKernels::new(&kernels)?,
+            latent: LatentLauncher::new(&kernels)?,
             sharing,
             expansion: None,
             indexer: None,
-            delta: DeltaKernels::new(&kernels, &options)?,
+            delta: DeltaLauncher::new(&kernels, &options)?,
             streams: Streams::new(&kernels)?,
             compressed: Compressed::new(&kernels)?,
             images: Images::new(&context, &kernels)?,

@@ -3,7 +3,9 @@
 #![allow(unsafe_code)]
 
 use distkv_compute::device::tensor::DType;
-use distkv_compute::device::{NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable, Norm, Result, StateRows};
+use distkv_compute::device::{
+    LoadedTable, NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable, Norm, Result, StateRows,
+};
 use distkv_kv::pool::KvPool;
 
 use super::driver::kernels::Grid;
@@ -15,7 +17,7 @@ const _: () = assert!(NgramHash::MAX_TOKENS == api::NGRAM_MAX_TOKENS as usize);
 const _: () = assert!(NgramHash::MAX_HEADS == api::NGRAM_MAX_HEADS as usize);
 
 /// A table that the GPU reads at its host address.
-pub struct PinnedTable {
+struct PinnedTable {
     table: NgramTable,
     _pinned: Registered,
 }
@@ -26,14 +28,13 @@ fn padded<T: Copy + Default, const N: usize>(values: &[T]) -> [T; N] {
 }
 
 impl NgramKernels for CudaDevice {
-    type Table = PinnedTable;
-
-    fn load_table(&mut self, table: NgramTable) -> Result<PinnedTable> {
+    fn load_table(&mut self, table: NgramTable) -> Result<LoadedTable> {
         assert!(table.is_consistent(), "the n-gram table has wrong sizes");
-        Ok(PinnedTable { _pinned: Registered::exclusively(&self.context, &table.memory)?, table })
+        Ok(Box::new(PinnedTable { _pinned: Registered::exclusively(&self.context, &table.memory)?, table }))
     }
 
-    fn embed_ngrams(&mut self, table: &PinnedTable, state: &NgramState, pool: &KvPool, out: &mut Buffer) {
+    fn embed_ngrams(&mut self, table: &LoadedTable, state: &NgramState, pool: &KvPool, out: &mut Buffer) {
+        let table: &PinnedTable = table.downcast_ref().expect("a GPU has loaded the table");
         let (NgramTable { hash, rows: held, dim, dtype, scale, memory }, rows) = (&table.table, self.padded_rows());
         let heads = hash.head_rows.len();
         assert!(hash.tokens() <= state.row_len && holds(out, rows, heads * dim, true), "n-grams: shape mismatch");

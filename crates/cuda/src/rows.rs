@@ -302,7 +302,7 @@ impl RowKernels {
         unsafe { self.sigmoid_gate.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
     }
 
-    /// See [`LayerKernels::weigh_by_best`](distkv_compute::device::LayerKernels::weigh_by_best).
+    /// See [`ExpertKernels::weigh_by_best`](distkv_compute::device::ExpertKernels::weigh_by_best).
     pub fn weigh_by_best(
         &self,
         stream: &Stream,

@@ -147,6 +147,11 @@ impl StepInfo {
     }
 }
 
+/// The metadata of steps of up to `rows` rows, without their sequences and pages.
+pub fn metadata_bytes(rows: usize) -> usize {
+    Layout::new(Capacity { rows, seqs: 0, logits: 0, pages: 0, groups: 1, saved_rows: None }).end
+}
+
 /// The GPU copy of a [`StepInput`] and its pinned staging buffers.
 pub struct StepMemory {
     context: Arc<Context>,

@@ -79,6 +79,11 @@ impl Images {
     }
 }
 
+/// See [`ImageKernels::tower_head_dim`].
+pub fn tower_head_dim(head_dim: usize) -> usize {
+    HEAD_DIMS.into_iter().find(|&tiled| tiled >= head_dim).unwrap_or(head_dim)
+}
+
 impl ImageKernels for CudaDevice {
     fn place_images(&mut self, images: &StepImages, level: usize, residual: &mut Buffer) {
         let (count, cols) = (images.rows.len(), residual.cols());
@@ -195,7 +200,7 @@ impl ImageKernels for CudaDevice {
     }
 
     fn tower_head_dim(&self, head_dim: usize) -> usize {
-        HEAD_DIMS.into_iter().find(|&tiled| tiled >= head_dim).unwrap_or(head_dim)
+        tower_head_dim(head_dim)
     }
 
     fn tower_pool(&mut self, heads: &AttentionShape, patches: usize) -> Result<KvPool> {

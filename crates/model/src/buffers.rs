@@ -1,7 +1,8 @@
 //! Activation buffers that layers share: a block asks for each by its role and width.
 
-use distkv_compute::device::{self, Device};
+use distkv_compute::device;
 
+use crate::allocator::Allocator;
 use crate::share::Share;
 use crate::weights::{Param, WeightSource};
 
@@ -32,12 +33,12 @@ impl BufferPlan {
         }))
     }
 
-    /// Of all buffers, if the compute dtype has 16 bits.
-    pub fn row_bytes(&self) -> usize {
-        self.buffers.iter().map(|&(_, cols, is_f32)| cols * if is_f32 { 4 } else { 2 }).sum()
+    /// True if both have the same buffers, in any order.
+    pub fn equals(&self, other: &Self) -> bool {
+        self.buffers.len() == other.buffers.len() && self.buffers.iter().all(|buffer| other.buffers.contains(buffer))
     }
 
-    pub fn allocate<D: Device>(&self, device: &mut D, rows: usize) -> device::Result<Buffers<D>> {
+    pub fn allocate<D: Allocator>(&self, device: &mut D, rows: usize) -> device::Result<Buffers<D>> {
         let allocate =
             |&(_, cols, is_f32): &_| if is_f32 { device.buffer_f32(rows, cols) } else { device.buffer(rows, cols) };
         self.buffers.iter().map(allocate).collect::<device::Result<_>>().map(Buffers)
@@ -64,15 +65,11 @@ impl<'a> LayerBuffers<'a> {
     pub fn has(&self, param: Param) -> bool {
         self.share.locate(param).is_some_and(|param| self.source.get(param).is_some())
     }
-
-    pub fn row_bytes(&self) -> usize {
-        self.scratch.row_bytes() + self.kept.row_bytes()
-    }
 }
 
-pub(super) struct Buffers<D: Device>(Vec<D::Buffer>);
+pub(super) struct Buffers<D: Allocator>(Vec<D::Buffer>);
 
-impl<D: Device> Buffers<D> {
+impl<D: Allocator> Buffers<D> {
     pub fn get<const N: usize>(&mut self, slots: [Slot; N]) -> [&mut D::Buffer; N] {
         self.0.get_disjoint_mut(slots.map(|slot| slot.0)).expect("a kernel's buffers have different roles")
     }

@@ -3,7 +3,6 @@
 
 mod compressed;
 pub(crate) mod encoder;
-mod memory;
 mod stage;
 mod streams;
 
@@ -91,12 +90,20 @@ pub enum Family {
 pub enum Mixer {
     /// With the heads of [`ModelConfig::layer_attention`].
     Attention(AttentionKind),
-    /// Multi-head latent attention. With `query_rank`, queries too pass through a bottleneck of that size.
-    Latent { shape: LatentShape, query_rank: Option<usize>, sparse: Option<Sparse> },
+    Latent(LatentKind),
     /// A gated delta net or a Mamba-2 layer, which stores no KV.
     Recurrent(DeltaShape),
     /// Attention to a window, and to entries that stand for groups of earlier tokens. A model has it in all layers or in none.
     Compressed(Compressed),
+}
+
+/// Multi-head latent attention.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LatentKind {
+    pub shape: LatentShape,
+    /// Set if the queries too pass through a bottleneck, of this size.
+    pub query_rank: Option<usize>,
+    pub sparse: Option<Sparse>,
 }
 
 /// A layer attends only to the keys that an indexer selects.
@@ -130,7 +137,7 @@ impl Mixer {
     /// The shape of the layer's own indexer.
     pub fn indexer(&self) -> Option<IndexShape> {
         match *self {
-            Self::Latent { sparse: Some(Sparse { index, is_shared: false }), .. } => Some(index),
+            Self::Latent(LatentKind { sparse: Some(Sparse { index, is_shared: false }), .. }) => Some(index),
             Self::Attention(kind) => kind.index,
             Self::Compressed(layer) => layer.indexer(),
             _ => None,
@@ -144,7 +151,7 @@ impl Mixer {
     /// False if the layer has only a recurrent state, and what it keeps in index blocks.
     pub fn has_kv(&self) -> bool {
         match self {
-            Self::Attention(_) | Self::Latent { .. } => true,
+            Self::Attention(_) | Self::Latent(_) => true,
             Self::Recurrent(_) => false,
             Self::Compressed(layer) => layer.pooled_ratio().is_some(),
         }
@@ -152,7 +159,7 @@ impl Mixer {
 
     /// True if the layer depends on the previous layer's selection.
     pub fn shares_selection(&self) -> bool {
-        matches!(self, Self::Latent { sparse: Some(Sparse { is_shared: true, .. }), .. })
+        matches!(self, Self::Latent(LatentKind { sparse: Some(Sparse { is_shared: true, .. }), .. }))
     }
 }
 
@@ -496,7 +503,7 @@ impl ModelConfig {
         self.attention_by_layer().flatten()
     }
 
-    fn attention_by_layer(&self) -> impl Iterator<Item = Option<LayerAttention>> + '_ {
+    pub(crate) fn attention_by_layer(&self) -> impl Iterator<Item = Option<LayerAttention>> + '_ {
         (0..self.layers).map(move |layer| self.mixers[layer].has_kv().then(|| self.layer_attention(layer)))
     }
 
@@ -514,7 +521,7 @@ impl ModelConfig {
     pub fn select_tokens(&mut self, tokens: usize) {
         let pooling = self.index_shape().map(|index| index.pooling);
         for mixer in &mut self.mixers {
-            if let Mixer::Latent { sparse: Some(Sparse { index, .. }), .. }
+            if let Mixer::Latent(LatentKind { sparse: Some(Sparse { index, .. }), .. })
             | Mixer::Attention(AttentionKind { index: Some(index), .. }) = mixer
             {
                 index.top_k = tokens / index.pooling;
@@ -534,7 +541,7 @@ impl ModelConfig {
         let index = |layer: usize| {
             let rope = match self.mixers[layer] {
                 Mixer::Attention(AttentionKind { rope: false, .. }) => &none,
-                Mixer::Latent { shape: LatentShape { padding: 1.., .. }, .. } => &none,
+                Mixer::Latent(LatentKind { shape: LatentShape { padding: 1.., .. }, .. }) => &none,
                 Mixer::Compressed(Compressed { history: History::Nothing | History::Tokens, .. }) => {
                     self.extras.local_rope.as_ref().unwrap_or(&self.rope)
                 }

@@ -8,8 +8,8 @@ use distkv_compute::device::{
 };
 
 use crate::config::{
-    AttentionKind, Compressed, Extras, Family, FeedForwardKind, History, KvScales, Mixer, Mixing, Mixture, ModelConfig,
-    Ngrams, Sparse, Streams, TokenInputs,
+    AttentionKind, Compressed, Extras, Family, FeedForwardKind, History, KvScales, LatentKind, Mixer, Mixing, Mixture,
+    ModelConfig, Ngrams, Sparse, Streams, TokenInputs,
 };
 use crate::order::possible_params;
 use crate::weights::{Param, WeightSource};
@@ -238,10 +238,10 @@ impl Feed for Mixer {
     fn feed(&self, hasher: &mut blake3::Hasher) {
         match *self {
             Self::Attention(kind) => (0u32, kind).feed(hasher),
-            Self::Latent { shape, query_rank, sparse: None } => (1u32, (shape, query_rank)).feed(hasher),
+            Self::Latent(LatentKind { shape, query_rank, sparse: None }) => (1u32, (shape, query_rank)).feed(hasher),
             Self::Recurrent(shape @ DeltaShape { rule: UpdateRule::Delta, .. }) => (2u32, shape).feed(hasher),
             Self::Recurrent(shape @ DeltaShape { rule: UpdateRule::Mamba2, .. }) => (3u32, shape).feed(hasher),
-            Self::Latent { shape, query_rank, sparse: Some(sparse) } => {
+            Self::Latent(LatentKind { shape, query_rank, sparse: Some(sparse) }) => {
                 (4u32, ((shape, query_rank), sparse)).feed(hasher);
             }
             Self::Recurrent(shape @ DeltaShape { rule: UpdateRule::DeltaByChannel, .. }) => (5u32, shape).feed(hasher),

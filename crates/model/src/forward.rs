@@ -9,12 +9,13 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
 use self::head::Head;
+use super::allocator::Allocator;
 use super::buffers::{BufferPlan, Buffers};
 use super::config::ModelConfig;
 use super::layer::{Layer, Residual};
 use super::loader::{LoadError, Loader, NormWeights};
 use super::residual::{Input, Stream, all_reduce};
-use super::share::{Collectives, GatheredLogits, StageRanks};
+use super::share::{Collectives, GatheredLogits, Share, StageRanks};
 use super::weights::Param;
 use crate::blocks::mixer::MixerPass;
 use crate::blocks::per_layer_inputs::PerLayerInputs;
@@ -138,7 +139,7 @@ pub(super) fn expect_collectives<'a, D: Device>(
 }
 
 /// Activations that are not needed while a layer waits for creditors, so the halves of a split step share them.
-pub(super) struct Scratch<D: Device> {
+pub(super) struct Scratch<D: Allocator> {
     pub normed: D::Buffer,
     /// With several residual streams: a block's output, in f32.
     pub block: Option<D::Buffer>,
@@ -151,8 +152,31 @@ pub(super) struct Scratch<D: Device> {
     pub head: Option<HeadBuffers<D>>,
 }
 
+impl<D: Allocator> Scratch<D> {
+    /// For steps of up to `rows` rows and `logits` rows of logits, on a device that may `sample` by itself.
+    pub fn new(
+        device: &mut D,
+        share: &Share,
+        plan: &BufferPlan,
+        [rows, logits]: [usize; 2],
+        samples: bool,
+    ) -> device::Result<Self> {
+        let (config, logits) = (&share.config, if share.is_last_stage() { logits } else { 0 });
+        let gathers = samples && share.is_last_stage() && share.tensor_rank().is_some();
+        Ok(Self {
+            normed: device.buffer(rows, config.hidden)?,
+            block: config.extras.streams.map(|_| device.buffer_f32(rows, config.hidden)).transpose()?,
+            layers: plan.allocate(device, rows)?,
+            selected: device.buffer_f32(logits, config.stream_width())?,
+            logits: device.buffer_f32(logits, share.vocab.len())?,
+            all_logits: gathers.then(|| GatheredLogits::new(device, share, logits)).transpose()?,
+            head: None,
+        })
+    }
+}
+
 /// The activations that a step's rows keep while a layer waits for creditors.
-pub(super) struct RowState<D: Device> {
+pub(super) struct RowState<D: Allocator> {
     /// All residual streams.
     pub residual: D::Buffer,
     layers: Buffers<D>,
@@ -160,7 +184,7 @@ pub(super) struct RowState<D: Device> {
     pub picks: Vec<Option<D::Buffer>>,
 }
 
-impl<D: Device> RowState<D> {
+impl<D: Allocator> RowState<D> {
     pub fn new(device: &mut D, plan: &BufferPlan, width: usize, rows: usize) -> device::Result<Self> {
         Ok(Self { layers: plan.allocate(device, rows)?, residual: device.buffer_f32(rows, width)?, picks: Vec::new() })
     }
@@ -211,7 +235,7 @@ impl<D: Device> Forward<'_, D> {
                 inputs.prepare(*device, stream, &mut scratch.layers, &mut state.layers);
             }
             if has_streams {
-                device.write_streams(
+                device.streams().write_streams(
                     scratch.block.as_ref().expect(STREAMS),
                     rows,
                     StreamWrite::Fill,
@@ -284,7 +308,7 @@ impl<D: Device> Forward<'_, D> {
             feed_forward(device, layer, stream, buffers, next);
         }
         if let Some(Some(picks)) = state.picks.get_mut(index) {
-            device.copy_picks(rows, picks);
+            device.mixture().copy_picks(rows, picks);
         }
     }
 

@@ -41,7 +41,7 @@ impl<D: Device> Layer<D> {
     /// `rope` is the layer's index into the model's position encoding.
     pub fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(index, param);
-        let output = if loader.has(at(P::DeltaOut)) { P::DeltaOut } else { P::O };
+        let output = loader.config.mixers[index].spec().output();
         let of_mixer = Connection::load(loader, index, ConnectionParams::MIXER)?;
         let of_mlp = Connection::load(loader, index, ConnectionParams::MLP)?;
         let connections = of_mixer.zip(of_mlp).map(<[_; 2]>::from);

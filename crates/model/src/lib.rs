@@ -1,6 +1,7 @@
 //! Models: their files, configuration and weights, the transformer and the sampler.
 
 pub mod adapter;
+mod allocator;
 pub mod blocks;
 mod buffers;
 pub mod config;

@@ -1,10 +1,65 @@
-//! What a block declares about each of its tensors, and a mixer about its work.
+//! What a block declares about each of its tensors, and a mixer about its state, its work and its ranks.
 
 use std::ops::Add;
 
 use distkv_compute::device::IndexShape;
+use distkv_error::Problem;
 
+use crate::config::ModelConfig;
 use crate::params::OptionalParams;
+use crate::weights::LayerParam;
+
+/// What one kind of mixer declares, as `layer` of a model.
+pub(crate) trait MixerSpec {
+    fn tensor(&self, config: &ModelConfig, layer: usize, param: LayerParam) -> Option<TensorSpec>;
+
+    /// The projection of its output to the residual stream.
+    fn output(&self) -> LayerParam {
+        LayerParam::O
+    }
+
+    /// What it keeps for each sequence besides KV.
+    fn state(&self, config: &ModelConfig) -> Option<State> {
+        let _ = config;
+        None
+    }
+
+    fn work(&self, config: &ModelConfig, layer: usize) -> MixerWork;
+
+    /// The error says why this many tensor-parallel ranks cannot divide it.
+    fn check_ranks(&self, config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), Problem>;
+
+    /// Reduces the sizes that it does not take from the model's attention heads to those of one of `ranks`.
+    fn narrow(&mut self, ranks: usize) {
+        let _ = ranks;
+    }
+
+    /// Shortens spans of tokens, so that the short sequences of a self-test exceed them.
+    fn shorten(&mut self) {}
+}
+
+/// Rows of f32 in a sequence's recurrent state. All mixers of a model have the same `row_len`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct State {
+    pub rows: usize,
+    pub row_len: usize,
+}
+
+/// Checks that `ranks` can have equal parts of `count` of `what`.
+pub(crate) fn divides(count: usize, what: &str, ranks: usize) -> Result<(), Problem> {
+    match count.is_multiple_of(ranks) {
+        true => Ok(()),
+        false => Err(Problem(format!("it does not divide the model's {count} {what}"))),
+    }
+}
+
+/// KV heads are replicated if there are fewer than `groups` of ranks.
+pub(crate) fn check_kv_heads(kv_heads: usize, groups: usize) -> Result<(), Problem> {
+    match kv_heads.is_multiple_of(groups) || groups.is_multiple_of(kv_heads) {
+        true => Ok(()),
+        false => Err(Problem(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"))),
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Work {
@@ -60,6 +115,8 @@ pub struct TensorSpec {
     /// The same in GGUF files. It is empty for the LM head, and if they have no such tensor.
     pub gguf_name: &'static str,
     pub split: Split,
+    /// LoRA adapters may update it. An adapter's id counts these tensors, so the set must not change for a released model.
+    pub is_adapted: bool,
     /// Whether a checkpoint has the tensor.
     pub exists: fn(&OptionalParams) -> bool,
 }
@@ -112,7 +169,7 @@ impl Axis {
 
 impl TensorSpec {
     pub(crate) fn new(kind: TensorKind, name: &'static str, shape: (usize, usize)) -> Self {
-        Self { kind, shape, name, gguf_name: "", split: Split::Whole, exists: |_| true }
+        Self { kind, shape, name, gguf_name: "", split: Split::Whole, is_adapted: false, exists: |_| true }
     }
 
     pub(crate) fn gguf(self, gguf_name: &'static str) -> Self {
@@ -127,6 +184,10 @@ impl TensorSpec {
         Self { split: Split::Columns(axis), ..self }
     }
 
+    pub(crate) fn adapted(self) -> Self {
+        Self { is_adapted: true, ..self }
+    }
+
     pub(crate) fn on_first_rank(self) -> Self {
         Self { split: Split::FirstRank, ..self }
     }
@@ -138,6 +199,11 @@ impl TensorSpec {
 
 pub(crate) fn linear(name: &'static str, outputs: usize, inputs: usize) -> TensorSpec {
     TensorSpec::new(TensorKind::Linear, name, (outputs, inputs))
+}
+
+/// A linear layer that adapters may update.
+pub(crate) fn projection(name: &'static str, outputs: usize, inputs: usize) -> TensorSpec {
+    linear(name, outputs, inputs).adapted()
 }
 
 pub(crate) fn matrix(name: &'static str, rows: usize, columns: usize) -> TensorSpec {

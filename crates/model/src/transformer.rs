@@ -14,14 +14,51 @@ use super::config::ModelConfig;
 use super::forward::{Forward, HeadBuffers, RowState, Scratch, Weights, expect_collectives};
 use super::loader::Loader;
 use super::routing::RoutingShape;
-use super::share::{Alone, Collectives, GatheredLogits, Lockstep, Share, Traffic};
+use super::share::{Alone, Collectives, Lockstep, Share, Traffic};
 use super::sites::Sites;
 use super::stream::WeightStream;
 use super::weights::{LayerParam, WeightSource};
-use crate::blocks::activations::row_bytes;
+use crate::allocator::{BufferBytes, Tally};
+use crate::blocks::activations;
 use crate::hook::{LayerHook, SplitHook};
 
 pub use super::loader::LoadError;
+
+/// What a [`Transformer`] on a GPU is going to be asked for.
+#[derive(Clone, Copy, Debug)]
+pub struct StepLimits {
+    pub rows: usize,
+    pub logits: usize,
+    /// See [`Transformer::reserve_head`].
+    pub saved_rows: usize,
+    /// See [`Transformer::reserve_halves`].
+    pub has_halves: bool,
+}
+
+impl StepLimits {
+    /// The bytes of the activations of `share`.
+    pub fn activation_bytes(self, share: &Share, source: &dyn WeightSource, buffer_bytes: BufferBytes) -> usize {
+        let (LayerBuffers { scratch, kept, .. }, config) = (declared_buffers(share, source, true), &share.config);
+        Tally::count(buffer_bytes, |tally| {
+            Scratch::new(tally, share, &scratch, [self.rows, self.logits], true)?;
+            RowState::new(tally, &kept, config.stream_width(), self.rows)?;
+            if self.has_halves {
+                RowState::new(tally, &kept, config.stream_width(), self.rows.div_ceil(2))?;
+            }
+            config.has_head().then(|| HeadBuffers::new(tally, config, self.rows, self.saved_rows)).transpose()
+        })
+    }
+}
+
+fn declared_buffers<'a>(
+    share: &'a Share,
+    source: &'a dyn WeightSource,
+    reduces_in_compute_dtype: bool,
+) -> LayerBuffers<'a> {
+    let mut buffers = LayerBuffers::new(share, source, reduces_in_compute_dtype);
+    activations::declare(&mut buffers);
+    buffers
+}
 
 /// A model, or one rank's share of it, loaded on a device.
 pub struct Transformer<D: Device> {
@@ -99,21 +136,12 @@ impl<D: Device> Transformer<D> {
         let _load = range(c"load");
         let weights = Weights::load(&mut loader)?;
         let Loader { device, share, config, groups, local_groups, rows: max_rows, buffers, sites, .. } = loader;
-        debug_assert_eq!(buffers.row_bytes(), row_bytes(share, source, buffers.reduces_in_compute_dtype));
         let LayerBuffers { scratch, kept, .. } = buffers;
-        let logit_rows = if share.is_last_stage() { max_logits } else { 0 };
-        let scratch = Scratch {
-            normed: device.buffer(max_rows, config.hidden)?,
-            block: config.extras.streams.map(|_| device.buffer_f32(max_rows, config.hidden)).transpose()?,
-            layers: scratch.allocate(device, max_rows)?,
-            selected: device.buffer_f32(logit_rows, config.stream_width())?,
-            logits: device.buffer_f32(logit_rows, share.vocab.len())?,
-            all_logits: match D::SAMPLES_ON_DEVICE && share.is_last_stage() && share.tensor_rank().is_some() {
-                true => Some(GatheredLogits::new(device, share, logit_rows)?),
-                false => None,
-            },
-            head: None,
-        };
+        debug_assert!({
+            let declared = declared_buffers(share, source, device.reduces_in_compute_dtype());
+            scratch.equals(&declared.scratch) && kept.equals(&declared.kept)
+        });
+        let scratch = Scratch::new(device, share, &scratch, [max_rows, max_logits], D::SAMPLES_ON_DEVICE)?;
         let state = RowState::new(device, &kept, config.stream_width(), max_rows)?;
         Ok(Self {
             share: share.clone(),
@@ -150,6 +178,7 @@ impl<D: Device> Transformer<D> {
     /// Call it before the first step.
     pub fn reserve_head(&mut self, device: &mut D, saved_rows: usize) -> device::Result<()> {
         if self.weights.head.is_some() {
+            device.reserve_head(saved_rows)?;
             self.scratch.head = Some(HeadBuffers::new(device, &self.share.config, self.max_rows, saved_rows)?);
         }
         Ok(())
@@ -158,7 +187,7 @@ impl<D: Device> Transformer<D> {
     /// Makes steps keep what [`routing`](Self::routing) returns. All ranks of a stage must call it alike, before
     /// [`reserve_halves`](Self::reserve_halves) and the first step.
     pub fn record_routing(&mut self, device: &mut D) -> device::Result<()> {
-        device.keep_picks()?;
+        device.find_mixture()?.keep_picks()?;
         self.state.reserve_picks(device, &self.share.config, self.max_rows)
     }
 

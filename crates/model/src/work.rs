@@ -37,7 +37,8 @@ impl StepWork {
         }
         let own_tokens = f64::from(share.token_part().count).recip();
         for layer in 0..share.config.layers {
-            let (MixerWork { key, index_key, sequence }, total) = (share.config.mixer_work(layer), &mut work.mixers);
+            let (MixerWork { key, index_key, sequence }, total) =
+                (share.config.mixers[layer].spec().work(&share.config, layer), &mut work.mixers);
             total.key = total.key + key.times(own_tokens);
             total.index_key = total.index_key + index_key.times(own_tokens);
             total.sequence = total.sequence + sequence;

@@ -42,7 +42,7 @@ impl ModelCosts {
         ensure!(model.encoder.is_none(), "--model must generate text, and {} is an encoder", model.name);
         let (weights, n) = (model.expected_weights()?, f64::from(ranks));
         let host = HostMemory { available: 0, cgroup: None };
-        let planner = Planner::new(&model.config, &*weights, (gpu.memory, Some(HOST_GPUS)), host);
+        let planner = Planner::new(&model, &*weights, (gpu.memory, Some(HOST_GPUS)), host);
         let partition = planner.partition(Layout { tensor: ranks.into(), pipeline: 1 })?;
         let (plan, _) = planner.plan(partition.clone(), 1)?;
         ensure!(plan.pool_tokens > 0, "{} does not fit; raise --tensor-parallel-size", model.name);

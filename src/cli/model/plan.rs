@@ -6,11 +6,12 @@ use std::fmt;
 use anyhow::Context;
 use distkv_command::args::requests::token_count;
 use distkv_engine::node::host::HostMemory;
-use distkv_engine::node::memory_plan::{self, MemoryPlan, Needs, Peers};
+use distkv_engine::node::memory_plan::{self, Additions, MemoryPlan, Needs, Peers};
 use distkv_kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use distkv_model::config::ModelConfig;
 use distkv_model::load::ModelFiles;
 use distkv_model::share::{Division, Layout, LayoutError, Partition, Share, max_stages, tensor_sizes};
+use distkv_model::vision;
 use distkv_model::weights::WeightSource;
 use distkv_schedule::interface::SchedulerConfig;
 use distkv_support::Bytes;
@@ -115,6 +116,8 @@ impl Plan {
 pub struct Planner<'a> {
     config: ModelConfig,
     weights: &'a dyn WeightSource,
+    /// The bytes of the vision tower, which is on the first rank.
+    tower: usize,
     gpu: usize,
     gpus: Option<usize>,
     host: HostMemory,
@@ -123,14 +126,16 @@ pub struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// For a host with this many `gpus`, each of which has `gpu` bytes.
     pub fn new(
-        config: &ModelConfig,
+        model: &ModelFiles,
         weights: &'a dyn WeightSource,
         (gpu, gpus): (usize, Option<usize>),
         host: HostMemory,
     ) -> Self {
-        let mut config = config.clone();
+        // A node serves the text of a model whose tower it cannot read.
+        let tower = vision::read_size(model).ok().flatten().map_or(0, |it| memory_plan::tower_bytes(&it));
+        let mut config = model.config.clone();
         config.extras.keeps_all_kv = !config.windows.is_empty();
-        Self { config, weights, gpu, gpus, host }
+        Self { config, weights, tower, gpu, gpus, host }
     }
 
     pub fn partition(&self, layout: Layout) -> Result<Partition, LayoutError> {
@@ -148,6 +153,7 @@ impl<'a> Planner<'a> {
                 share: &share,
                 source: self.weights,
                 weights: memory_plan::weight_bytes(&share, self.weights, 0),
+                additions: Additions { vision_tower: if stage == 0 { self.tower } else { 0 }, ..Additions::default() },
                 shape: share.config.kv_shape(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16),
                 schedule: &SchedulerConfig::GPU,
                 kv_bytes: None,
@@ -209,7 +215,7 @@ impl PlanOptions {
         let context =
             self.max_model_len.filter(|tokens| *tokens > 0).map_or(config.max_positions, |tokens| tokens as usize);
         let (host_weights, host_memory) = (Share::whole(config).host_bytes(&*weights) as usize, host.usable());
-        let planner = Planner::new(config, &*weights, (gpu, self.gpus.map(usize::from)), host);
+        let planner = Planner::new(model, &*weights, (gpu, self.gpus.map(usize::from)), host);
         let [tensor, pipeline, token_ranks] =
             [self.tensor_parallel_size, self.pipeline_parallel_size, self.decode_context_parallel_size]
                 .map(|size| size.map_or(1, usize::from));

@@ -122,8 +122,8 @@ fn describe(index: Option<usize>, args: &Args) -> Result<(Entry, Result<()>)> {
 
 /// For the first model of a node. `files` need no weights.
 pub fn entry(args: &Args, files: &ModelFiles, images: Option<ImageLayout>) -> Result<Entry> {
+    let sizes = group::sizes(args, files, images.as_ref())?;
     let (own, packed) = (description::own_model(args, files)?, description::parts(args, files, images)?.pack()?);
-    let sizes = group::sizes(args, files)?;
     let known = KnownModel {
         footprint: sizes.footprint,
         weight_bytes: sizes.weights,

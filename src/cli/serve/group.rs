@@ -5,16 +5,17 @@ use distkv_cluster::residency::{Footprint, Kind, Room};
 use distkv_cuda::driver;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host::{self, HostMemory};
-use distkv_engine::node::memory_plan::{self, MemoryPlan, Needs, Peers};
+use distkv_engine::node::memory_plan::{self, Additions, DraftSizes, MemoryPlan, Needs, Peers};
 use distkv_engine::node::{EncoderParts, ModelParts, NodeConfig, rank::Rank};
 use distkv_kv::rblock::KvDtype;
 use distkv_lifecycle::{Allotment, Sizes};
 use distkv_model::encoder::Memory;
 use distkv_model::load::ModelFiles;
 use distkv_model::share::Share;
+use distkv_model::vision::{self, ImageLayout, TowerSize};
 use distkv_schedule::interface::{DEFAULT_LEND, SharePrompts};
 
-use super::Args;
+use super::{Args, updates};
 
 /// A model keeps the KV memory for this many tokens to itself, unless its context is shorter.
 const FLOOR_TOKENS: usize = 8192;
@@ -50,7 +51,7 @@ pub fn room(models: &[Args], rank: Option<&Rank>) -> Result<Room> {
 }
 
 /// What a model needs of a device. `files` need no weights.
-pub fn sizes(args: &Args, files: &ModelFiles) -> Result<Sizes> {
+pub fn sizes(args: &Args, files: &ModelFiles, images: Option<&ImageLayout>) -> Result<Sizes> {
     if !args.can_unload() || args.parallel.has_several_ranks() {
         return Ok(Sizes { weights: files.weights.total_bytes(), ..Sizes::default() });
     }
@@ -63,26 +64,33 @@ pub fn sizes(args: &Args, files: &ModelFiles) -> Result<Sizes> {
     }
     let (engine, config) = (&args.engine, args.engine.with_kv_layout(&files.config));
     let (share, is_gpu) = (Share::whole(&config), engine.device != DeviceName::Cpu);
-    let on_device = |files: &ModelFiles, host_experts| {
-        let weights = files.expected_weights()?;
-        let share = Share::whole(&files.config);
-        let planned = memory_plan::weight_bytes(&share, &*weights, host_experts);
-        // The plan has no vision tower, but the files do.
-        let stored = weights.total_bytes() - if is_gpu { share.host_bytes(&*weights) } else { 0 };
-        anyhow::Ok(if is_gpu && host_experts > 0 { planned } else { planned.max(stored as usize) })
+    let (source, kv) = (files.expected_weights()?, (engine.block_tokens, KvDtype::from(engine.kv_dtype)));
+    let schedule = engine.schedule(None, config.mixture.is_some());
+    let planned = memory_plan::weight_bytes(&share, &*source, if is_gpu { engine.layers_on_host() } else { 0 });
+    // The check of the options reports a draft model that cannot be opened, and the load a tower that cannot.
+    let draft_model = engine.speculation.preview_draft(files).ok().flatten().map_or(Ok(0), |draft| {
+        let sizes = DraftSizes::new(&draft.config, kv, schedule.max_rows, engine.max_model_len(&config));
+        draft.expected_weights().map(|weights| memory_plan::draft_bytes(&draft.config, &*weights, sizes))
+    })?;
+    let tower = images.and_then(|layout| {
+        Some(TowerSize { max_tokens: layout.max_frame_tokens(), ..vision::read_size(files).ok()?? })
+    });
+    let additions = Additions {
+        adapters: updates::adapter_limits(args)
+            .map_or(0, |limits| memory_plan::slot_bytes(&share, &*source, limits, schedule.max_rows)),
+        draft_model,
+        vision_tower: tower.as_ref().map_or(0, memory_plan::tower_bytes),
     };
-    // The check of the options reports a draft model that cannot be opened.
-    let draft = engine.speculation.preview_draft(files).ok().flatten().map_or(Ok(0), |draft| on_device(&draft, 0))?;
     let given = args.kv_tokens.map(|tokens| engine.kv_bytes(&config, tokens)).or(args.kv_memory.map(|bytes| bytes.0));
     let floor = engine.kv_bytes(&config, FLOOR_TOKENS.min(engine.max_model_len(&config)));
     let neighbors = usize::from(args.residency.max_resident) - 1;
-    let source = files.expected_weights()?;
     let needs = Needs {
         share: &share,
         source: &*source,
-        weights: on_device(files, engine.layers_on_host())? + draft,
-        shape: config.kv_shape(engine.block_tokens, KvDtype::from(engine.kv_dtype)),
-        schedule: &engine.schedule(None, config.mixture.is_some()),
+        weights: if is_gpu { planned } else { planned.max(source.total_bytes() as usize) },
+        additions,
+        shape: config.kv_shape(kv.0, kv.1),
+        schedule: &schedule,
         kv_bytes: given,
         spare_bytes: 0,
         host_tier: 0,

@@ -140,24 +140,29 @@ fn check_routing(args: &Args, files: &ModelFiles) -> Result<()> {
     Ok(())
 }
 
+/// `None` if the node takes no adapters.
+pub fn adapter_limits(args: &Args) -> Option<AdapterLimits> {
+    let options @ UpdateOptions { max_lora_rank: rank, .. } = &args.updates;
+    // Slots for all experts can take more of a GPU than the KV cache.
+    let expert_rank =
+        options.max_expert_lora_rank.unwrap_or(if args.engine.device == DeviceName::Cpu { *rank } else { 0 });
+    options.enable_lora.then_some(AdapterLimits { slots: options.max_loras, rank: *rank, expert_rank })
+}
+
 /// What every rank needs. `None` if the node takes no updates.
 pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
-    let options @ UpdateOptions { enable_lora, enable_training_api, max_lora_rank: rank, .. } = &args.updates;
+    let options @ UpdateOptions { enable_lora, enable_training_api, .. } = &args.updates;
     let records_routing = options.enable_return_routed_experts;
     check_routing(args, files)?;
     if !enable_lora && !enable_training_api || files.encoder.is_some() {
         return Ok(None);
     }
-    // Slots for all experts can take more of a GPU than the KV cache.
-    let expert_rank =
-        options.max_expert_lora_rank.unwrap_or(if args.engine.device == DeviceName::Cpu { *rank } else { 0 });
-    let limits = AdapterLimits { slots: options.max_loras, rank: *rank, expert_rank };
     let name = args.served_model_name.first().cloned();
     let (config, overrides, params) =
         (files.config.clone(), files.overrides.clone(), files.path.is_dir().then_some(files.params));
     let checkpoint = || files.path.canonicalize().map(|path| Checkpoint { path, config, name, overrides, params });
     Ok(Some(UpdateConfig {
-        adapters: enable_lora.then(|| Arc::new(AdapterReader::new(files, limits))),
+        adapters: adapter_limits(args).map(|limits| Arc::new(AdapterReader::new(files, limits))),
         initial_adapters: Vec::new(),
         checkpoint: enable_training_api.then(checkpoint).transpose()?,
         records_routing,

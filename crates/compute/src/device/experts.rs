@@ -3,6 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::tensor::RawTensor;
+use super::{DeviceError, Result, Storage};
+
 /// How router scores select and weight experts.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Routing {
@@ -106,4 +109,43 @@ pub struct Expert<M, V> {
     pub gate_up_bias: Option<V>,
     pub down: M,
     pub down_bias: Option<V>,
+}
+
+pub trait ExpertKernels: Storage {
+    /// Like [`load_matrix`](Storage::load_matrix), for one of the `experts` that the device holds of `layer`: MoE kernels may
+    /// need a different weight layout.
+    fn load_expert(&mut self, layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<Self::Matrix> {
+        let _ = (layer, experts);
+        self.load_matrix(parts)
+    }
+
+    /// Allocates the scratch space that [`experts`](Self::experts) needs for up to `rows` rows of `layer`.
+    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Self::Matrix, Self::Vector>) -> Result<()>;
+
+    /// `out[r] = x[r] · sigmoid(max(scores[r]))`, where `scores` is f32: the input of the one expert that a row selects, if
+    /// the routing weight applies to that.
+    fn weigh_by_best(&mut self, scores: &Self::Buffer, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
+
+    /// An MoE layer: routes each row by `routed[r]` and adds the weighted expert outputs for `x[r]` to `out[r]`.
+    /// Selected experts that `layer` does not hold add nothing.
+    fn experts(
+        &mut self,
+        x: &Self::Buffer,
+        routed: &Self::Buffer,
+        rows: usize,
+        layer: &Experts<Self::Matrix, Self::Vector>,
+        out: &mut Self::Buffer,
+    );
+
+    /// Prepares the device for [`copy_picks`](Self::copy_picks). Call it before the first step.
+    fn keep_picks(&mut self) -> Result<()> {
+        Err(DeviceError::Unsupported("this device does not report the selected experts".into()))
+    }
+
+    /// Writes the experts that the last [`experts`](Self::experts) call has selected for each row into an f32 buffer,
+    /// whose elements then hold the bits of integers.
+    fn copy_picks(&mut self, rows: usize, out: &mut Self::Buffer) {
+        let _ = (rows, out);
+        unreachable!("this device does not keep the selected experts");
+    }
 }

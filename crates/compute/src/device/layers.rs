@@ -1,7 +1,7 @@
 //! The kernels that treat each row by itself.
 
-use super::experts::{Experts, Gating};
-use super::{DeviceError, Result, Storage};
+use super::Storage;
+use super::experts::Gating;
 
 /// The parameters of an RMSNorm.
 #[derive(Debug)]
@@ -122,10 +122,6 @@ pub trait LayerKernels: Storage {
     /// `x[r] *= sigmoid(gate[r])`. If `gate` is narrower, each of its elements applies to an equal slice of the row.
     fn sigmoid_gate(&mut self, gate: &Self::Buffer, rows: usize, x: &mut Self::Buffer);
 
-    /// `out[r] = x[r] · sigmoid(max(scores[r]))`, where `scores` is f32: the input of the one expert that a row selects, if
-    /// the routing weight applies to that.
-    fn weigh_by_best(&mut self, scores: &Self::Buffer, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
-
     /// `out[r] = x[r]`, cast to the device's compute dtype.
     fn copy(&mut self, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
 
@@ -145,27 +141,4 @@ pub trait LayerKernels: Storage {
 
     /// Logit soft-capping: `x[r] = limit · tanh(x[r] / limit)`.
     fn softcap(&mut self, x: &mut Self::Buffer, rows: usize, limit: f32);
-
-    /// An MoE layer: routes each row by `routed[r]` and adds the weighted expert outputs for `x[r]` to `out[r]`.
-    /// Selected experts that `layer` does not hold add nothing.
-    fn experts(
-        &mut self,
-        x: &Self::Buffer,
-        routed: &Self::Buffer,
-        rows: usize,
-        layer: &Experts<Self::Matrix, Self::Vector>,
-        out: &mut Self::Buffer,
-    );
-
-    /// Prepares the device for [`copy_picks`](Self::copy_picks). Call it before the first step.
-    fn keep_picks(&mut self) -> Result<()> {
-        Err(DeviceError::Unsupported("this device does not report the selected experts".into()))
-    }
-
-    /// Writes the experts that the last [`experts`](Self::experts) call has selected for each row into an f32 buffer,
-    /// whose elements then hold the bits of integers.
-    fn copy_picks(&mut self, rows: usize, out: &mut Self::Buffer) {
-        let _ = (rows, out);
-        unreachable!("this device does not keep the selected experts");
-    }
 }

@@ -4,12 +4,9 @@
 //! |---|---|
 //! | [`Storage`] | weights and activation buffers, in the device's own types |
 //! | [`Steps`] | the start and end of a forward pass |
-//! | [`LayerKernels`] | the kernels that treat each row by itself: linear layers, norms, experts |
-//! | [`MixerKernels`] | the kernels that mix tokens through the pool: attention and recurrences |
-//! | [`SparseKernels`] | the indexer of sparse attention, and attention to the keys that it selects |
-//! | [`CompressedKernels`] | compressors, and attention to a window in the recurrent state |
-//! | [`StreamKernels`] | the kernels of a model with several residual streams |
-//! | [`NgramKernels`] | the kernels of hashed n-gram embeddings |
+//! | [`LayerKernels`] | the kernels that treat each row by itself: linear layers, norms, activations |
+//! | [`MixerKernels`] | attention over the pool's KV |
+//! | [`BlockKernels`] | finds the kernels of one kind of block, such as experts or latent attention, if it has them |
 //! | [`ImageKernels`] | the kernels that only images need |
 //! | [`AdapterKernels`] | LoRA adapters: their slots, and the updates that they add to linear layers |
 //! | [`HeadKernels`] | the kernels that only a prediction head needs |
@@ -27,8 +24,10 @@
 //! when it is the first to need a cuBLASLt shape, an attention plan, or a larger scratch or staging buffer.
 
 pub mod adapters;
+mod blocks;
 mod compressed;
 pub mod cpu;
+mod delta;
 pub mod disk;
 mod encoders;
 mod exchange;
@@ -39,6 +38,7 @@ mod head;
 mod holder;
 mod images;
 pub mod inbox;
+mod latent;
 mod layers;
 pub mod mailbox;
 mod mixers;
@@ -56,10 +56,12 @@ pub mod turns;
 use distkv_kv::error::MemoryError;
 
 pub use adapters::AdapterKernels;
+pub use blocks::BlockKernels;
 pub use compressed::{
     CompressedKernels, Compressor, CompressorShape, EndRotation, MAX_COMPRESSED_DIM, SelectedSlots, StateRows,
     WindowAttention,
 };
+pub use delta::{DeltaBuffers, DeltaKernels, DeltaNet, DeltaShape, StateLayer, UpdateRule};
 pub use distkv_kv::groups::KvLayer;
 pub use distkv_kv::heads::{AttentionShape, LayerAttention, Window};
 pub use distkv_kv::index::Pooler;
@@ -69,15 +71,14 @@ pub use encoders::{
     Visibility,
 };
 pub use exchange::{Exchange, LaneRows, LayerCopier};
+pub use experts::ExpertKernels;
 pub use head::{HeadKernels, MAX_DRAFTS};
 pub use holder::{DirectEndpoints, HeldStep, HolderKernel, SlotBody};
 pub use images::{Gelu, ImageKernels};
+pub use latent::{Latent, LatentBuffers, LatentKernels, LatentOf, LatentShape};
 pub use layers::{LayerKernels, Norm, PartOrder};
-pub use mixers::{
-    DeltaBuffers, DeltaNet, DeltaShape, HeadNorms, Latent, LatentBuffers, LatentOf, LatentShape, MixerKernels,
-    StateLayer, UpdateRule,
-};
-pub use ngrams::{NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable};
+pub use mixers::{HeadNorms, MixerKernels};
+pub use ngrams::{LoadedTable, NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable};
 pub use positions::{PositionEncoding, QueryScaling, Rope};
 pub use sampling::{Logprobs, SampleRequest, SampledToken, Sampling};
 pub use sparse::{IndexShape, Pooling, SparseKernels, selected_positions};
@@ -132,18 +133,7 @@ pub type Result<T> = std::result::Result<T, DeviceError>;
 
 /// A CPU or a GPU that runs a model.
 pub trait Device:
-    Steps
-    + LayerKernels
-    + MixerKernels
-    + SparseKernels
-    + CompressedKernels
-    + StreamKernels
-    + NgramKernels
-    + ImageKernels
-    + AdapterKernels
-    + HeadKernels
-    + Exchange
-    + Sampling
+    Steps + LayerKernels + MixerKernels + BlockKernels + ImageKernels + AdapterKernels + HeadKernels + Exchange + Sampling
 {
 }
 
@@ -151,10 +141,7 @@ impl<
     D: Steps
         + LayerKernels
         + MixerKernels
-        + SparseKernels
-        + CompressedKernels
-        + StreamKernels
-        + NgramKernels
+        + BlockKernels
         + ImageKernels
         + AdapterKernels
         + HeadKernels
@@ -167,7 +154,8 @@ impl<
 /// The traits of a [`Device`], for code that calls a particular one.
 pub mod prelude {
     pub use super::{
-        AdapterKernels, CompressedKernels, Exchange, HeadKernels, ImageKernels, LayerKernels, MixerKernels,
-        NgramKernels, Sampling, SparseKernels, Steps, Storage, StreamKernels,
+        AdapterKernels, BlockKernels, CompressedKernels, DeltaKernels, Exchange, ExpertKernels, HeadKernels,
+        ImageKernels, LatentKernels, LayerKernels, MixerKernels, NgramKernels, Sampling, SparseKernels, Steps, Storage,
+        StreamKernels,
     };
 }

@@ -126,15 +126,15 @@ pub struct NgramBuffers<'a, B> {
     pub gated: &'a mut B,
 }
 
-pub trait NgramKernels: Storage {
-    /// An [`NgramTable`] that the device can read.
-    type Table: Send + Sync;
+/// An [`NgramTable`] that a device can read, in that device's own type.
+pub type LoadedTable = Box<dyn std::any::Any + Send + Sync>;
 
-    fn load_table(&mut self, table: NgramTable) -> Result<Self::Table>;
+pub trait NgramKernels: Storage {
+    fn load_table(&mut self, table: NgramTable) -> Result<LoadedTable>;
 
     /// Sets `out`, f32 `[heads, dim]`, to the rows that the step's tokens select, or to zeros where the table lacks them.
     /// Advances the tokens in the sequences' states.
-    fn embed_ngrams(&mut self, table: &Self::Table, state: &NgramState, pool: &KvPool, out: &mut Self::Buffer);
+    fn embed_ngrams(&mut self, table: &LoadedTable, state: &NgramState, pool: &KvPool, out: &mut Self::Buffer);
 
     /// Adds `sigmoid(sign(s) · √|s|) · value` to each stream, where `s` is the product of its key and itself, both
     /// normalized, divided by the square root of their length. `norms` are for the keys, the streams and the gated values,

@@ -77,7 +77,7 @@ pub fn selected_positions(row: &[f32]) -> impl Iterator<Item = u32> + '_ {
 }
 
 pub trait SparseKernels: Storage {
-    /// Allocates the scratch space for up to `rows` rows. Call it before [`reserve_latent`](Storage::reserve_latent).
+    /// Allocates the scratch space for up to `rows` rows. Call it before [`reserve_latent`](super::LatentKernels::reserve_latent).
     fn reserve_index(&mut self, rows: usize, shape: &IndexShape) -> Result<()>;
 
     /// Applies the step's RoPE with index `rope` to the queries `q`, `[heads, dim]`, in place, and to the key `k`, `[dim]`.

@@ -1,8 +1,7 @@
 //! A device's memory: weights in its own layouts, and activation buffers.
 
-use super::experts::Experts;
+use super::Result;
 use super::tensor::RawTensor;
-use super::{LatentOf, Result};
 
 pub trait Storage: Send {
     /// A linear layer's weights `[out, in]`, in a device-specific layout.
@@ -21,16 +20,6 @@ pub trait Storage: Send {
     /// and up projections, take one GEMM. The tensors may differ in dtype.
     fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Matrix>;
 
-    /// Like [`load_matrix`](Self::load_matrix), for one of the `experts` that the device holds of `layer`: MoE kernels may
-    /// need a different weight layout.
-    fn load_expert(&mut self, layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<Self::Matrix> {
-        let _ = (layer, experts);
-        self.load_matrix(parts)
-    }
-
-    /// Loads an f32, f16 or bf16 tensor `[heads · out, in]`.
-    fn load_heads(&mut self, heads: usize, tensor: RawTensor<'_>) -> Result<Self::HeadMatrices>;
-
     /// Loads `parts`, concatenated, as one f32 vector.
     fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Vector>;
 
@@ -43,19 +32,9 @@ pub trait Storage: Send {
     }
 
     /// Bytes of one row of `x`.
-    fn row_bytes(x: &Self::Buffer) -> usize;
-
-    /// Allocates the scratch space that [`experts`](super::LayerKernels::experts) needs for up to `rows` rows of `layer`.
-    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Self::Matrix, Self::Vector>) -> Result<()>;
-
-    /// Allocates the scratch space that the latent attention kernels need for up to `rows` rows of `layer`.
-    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()>;
-
-    /// Allocates the scratch space that a gated delta net needs for up to `rows` rows.
-    fn reserve_delta(&mut self, rows: usize, shape: &super::DeltaShape) -> Result<()> {
-        let _ = (rows, shape);
-        Ok(())
-    }
+    fn row_bytes(x: &Self::Buffer) -> usize
+    where
+        Self: Sized;
 
     /// Waits until all weights are on the device, and frees what loading them took.
     fn finish_loading(&mut self) -> Result<()> {
@@ -64,7 +43,10 @@ pub trait Storage: Send {
 
     /// Waits for the device, calls `drop_weights`, and discards everything that refers to the weights. Their memory is
     /// then free for others of the same shapes.
-    fn unload(&mut self, drop_weights: impl FnOnce()) -> Result<()> {
+    fn unload(&mut self, drop_weights: impl FnOnce()) -> Result<()>
+    where
+        Self: Sized,
+    {
         drop_weights();
         Ok(())
     }

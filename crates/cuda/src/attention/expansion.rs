@@ -20,7 +20,7 @@ use crate::element::Element;
 use crate::gemm::job::{Epilogue, LinearOp};
 use crate::gemm::linear::Linears;
 use crate::step::{Capacity, StepMemory};
-use crate::{Buffer, CudaDevice, api};
+use crate::{Buffer, CudaDevice, allocation_bytes, api, buffer_bytes, metadata_bytes};
 
 const PAGE: u32 = api::EXPANDED_PAGE;
 /// For a smaller chunk, the extra launches outweigh the operations saved.
@@ -68,14 +68,22 @@ fn slab(rows: usize, shape: LatentShape, dtype: KvDtype) -> Option<(KvShape, usi
     Some((kv, (rows / PAGE as usize).min(SLAB_BYTES / kv.block_bytes()).max(1)))
 }
 
-/// About what the expanded form of latent attention takes for steps of up to `rows` rows: a slab, and the f32 sums.
+/// What the expanded form of latent attention takes for steps of up to `rows` rows: a slab, and the f32 sums.
 pub fn expansion_bytes(rows: usize, shape: LatentShape) -> usize {
     let LatentShape { heads, rank, nope_dim, value_dim, .. } = shape;
     slab(rows, shape, KvDtype::Bf16).map_or(0, |(kv, pages)| {
-        let projected = 2 * PAGE as usize * (rank + heads * (nope_dim + value_dim));
-        let sums = rows * heads * value_dim * size_of::<f32>();
-        pages * (kv.block_bytes() + projected) + sums + sums / 8
+        let buffers =
+            [rank, heads * (nope_dim + value_dim)].map(|cols| buffer_bytes(pages * PAGE as usize, cols, false));
+        let others =
+            sum_sizes(rows, shape).into_iter().chain([pages * kv.block_bytes()]).chain([metadata_bytes(rows); 3]);
+        others.map(allocation_bytes).chain(buffers).sum()
     })
+}
+
+/// The bytes of the f32 sums, of their log-sum-exps, and of a slab's.
+fn sum_sizes(rows: usize, LatentShape { heads, value_dim, .. }: LatentShape) -> [usize; 3] {
+    let sums = rows * heads * value_dim * size_of::<f32>();
+    [sums, sums / 8, rows * heads * size_of::<f32>()]
 }
 
 impl Expansion {
@@ -100,7 +108,8 @@ impl Expansion {
             || StepMemory::new(context, Capacity { rows, seqs, logits: 1, groups: 1, pages, saved_rows: None }, 0);
         let [gather, scatter, pad, accumulate] =
             ["gather", "scatter", "pad", "accumulate"].map(|name| kernels.typed(&format!("latent_{name}"), 0));
-        let sums = rows * heads * value_dim * size_of::<f32>();
+        let [sums, sum_lse, slab_lse] =
+            sum_sizes(rows, shape).map(|bytes| GpuMemory::new(context, bytes, "activations"));
         Ok(Some(Self {
             shape,
             padded,
@@ -110,9 +119,9 @@ impl Expansion {
             pool,
             latents,
             projected,
-            sums: GpuMemory::new(context, sums, "activations")?,
-            sum_lse: GpuMemory::new(context, sums / 8, "activations")?,
-            slab_lse: GpuMemory::new(context, rows * heads * size_of::<f32>(), "activations")?,
+            sums: sums?,
+            sum_lse: sum_lse?,
+            slab_lse: slab_lse?,
             absorbed_step: step()?,
             source_step: step()?,
             slab_step: step()?,
@@ -271,7 +280,7 @@ impl Expansion {
 }
 
 impl CudaDevice {
-    /// [`latent_attention`](distkv_compute::device::MixerKernels::latent_attention) for a step with a planned [`Expansion`].
+    /// [`latent_attention`](distkv_compute::device::LatentKernels::latent_attention) for a step with a planned [`Expansion`].
     pub(crate) fn attend_expanded(
         &mut self,
         latent: &LatentOf<Self>,

@@ -45,6 +45,11 @@ pub struct Indexer {
     token_pages: GpuMemory,
 }
 
+/// The scratch space of sparse attention that grows with the `rows` of a step: a page for each selected token.
+pub fn selection_bytes(rows: usize, shape: &IndexShape) -> usize {
+    Linears::row_capacity(rows) * shape.selected_tokens() * size_of::<api::Page>()
+}
+
 impl Indexer {
     fn new(context: &Arc<Context>, kernels: &Kernels, rows: usize, shape: IndexShape) -> Result<Self> {
         let (select, [heads, dim]) = match shape.pooling > 1 && shape.dim > api::INDEX_MAX_DIM as usize {
@@ -74,7 +79,7 @@ impl Indexer {
             list_pages: kernels.plain("selected_pages", 0)?,
             candidates: memory(max_blocks * shape.top_k * size_of::<u64>())?,
             token_seqs: memory(size_of::<api::Step>() + rows * size_of::<api::Seq>())?,
-            token_pages: memory(rows * shape.selected_tokens() * size_of::<api::Page>())?,
+            token_pages: memory(selection_bytes(rows, &shape))?,
         })
     }
 

@@ -4,9 +4,14 @@
 
 use std::sync::Arc;
 
-use distkv_compute::device::{AttentionShape, DeviceError, LatentOf, LatentShape, Result};
+use distkv_compute::device::tensor::RawTensor;
+use distkv_compute::device::{
+    AttentionShape, DeviceError, KvLayer, LatentBuffers, LatentKernels, LatentOf, LatentShape, Result,
+};
+use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{KvDtype, KvShape};
 
+use super::expansion::Expansion;
 use super::kernel_set::kv_suffix;
 use super::paged::AttentionIo;
 use crate::driver::kernels::{Grid, Kernel, Kernels};
@@ -49,13 +54,13 @@ fn check_sizes(rank: usize, rope_dim: usize) -> Result<()> {
 }
 
 /// The kernels around the attention, which need a layer's weights.
-pub struct LatentKernels {
+pub struct LatentLauncher {
     append: Kernel,
     scale_heads: Kernel,
     multiply_heads: Kernel,
 }
 
-impl LatentKernels {
+impl LatentLauncher {
     pub fn new(kernels: &Kernels) -> Result<Self> {
         Ok(Self {
             append: kernels.typed("latent_append", 0)?,
@@ -311,6 +316,72 @@ impl LatentAttention {
             }
             tile.kernel.launch_pdl(stream, Grid::new(query_tiles + max_parts, THREADS), &arguments)?;
             self.merge.launch_pdl(stream, Grid::new(MERGE_BLOCKS * sms, THREADS), &arguments)
+        }
+    }
+}
+
+impl LatentKernels for CudaDevice {
+    fn load_heads(&mut self, _: usize, tensor: RawTensor<'_>) -> Result<Matrix> {
+        self.matrix(&[tensor])
+    }
+
+    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()> {
+        check(&layer.shape)?;
+        // Sparse attention has only the absorbed form.
+        if self.indexer.is_none()
+            && !self.expansion.as_ref().is_some_and(|expansion| expansion.is_for(rows, &layer.shape))
+        {
+            self.context.bind()?;
+            self.expansion = Expansion::new(self, rows, layer.shape)?;
+        }
+        Ok(())
+    }
+
+    fn latent_append(
+        &mut self,
+        latent: &LatentOf<Self>,
+        rope: usize,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &mut Buffer,
+        kv: &mut Buffer,
+    ) {
+        let rows = self.padded_rows();
+        self.try_launch(|d| {
+            let (address, (at, _)) = (d.layer(pool, &latent.shape.absorbed(), layer)?, d.step.group(layer.group)?);
+            d.latent.append(&d.stream, &at, rows, latent, d.ropes.table(rope)?, (address, pool.shape()), q, kv)?;
+            let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, q.cols(), scaling, q);
+            d.ropes.query_scaling(rope).map_or(Ok(()), scale)
+        });
+    }
+
+    fn scale_heads(&mut self, slope: &Vector, bias: &Vector, q: &mut Buffer) {
+        let rows = self.padded_rows();
+        self.try_launch(|d| d.latent.scale_heads(&d.stream, &d.metadata, rows, [slope, bias], q));
+    }
+
+    fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
+        let (heads, weights) = (latent.shape.heads, &latent.absorb);
+        self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, q, weights, absorbed));
+    }
+
+    fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
+        let (heads, weights) = (latent.shape.heads, &latent.project);
+        self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, o, weights, values));
+    }
+
+    fn latent_attention(
+        &mut self,
+        latent: &LatentOf<Self>,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Buffer,
+        rows: usize,
+        buffers: LatentBuffers<'_, Buffer>,
+    ) {
+        match self.expansion.as_ref().is_some_and(Expansion::is_planned) {
+            true => self.try_launch(|d| d.attend_expanded(latent, layer, pool, q, &buffers)),
+            false => self.attend_absorbed(latent, layer, pool, q, rows, buffers),
         }
     }
 }

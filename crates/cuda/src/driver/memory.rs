@@ -185,6 +185,11 @@ impl Drop for GpuMemory {
 /// with others (seen on an H200) and need not be aligned to a host page.
 const GPU_PAGE: usize = 2 << 20;
 
+/// What an allocation takes. The driver gives a large one whole pages.
+pub fn allocation_bytes(len: usize) -> usize {
+    if len > GPU_PAGE / 2 { len.next_multiple_of(GPU_PAGE) } else { len }
+}
+
 /// GPU memory rounded up to whole large pages, so that all of it can be exported as a dma-buf.
 pub struct ExportableMemory {
     memory: GpuMemory,

@@ -36,7 +36,7 @@ impl CudaDevice {
         Ok(Matrix::new(memory, elements(parts) / cols.max(1), cols, Layout::Plain))
     }
 
-    /// See [`Storage::load_expert`].
+    /// See [`load_expert`](distkv_compute::device::ExpertKernels::load_expert).
     pub(crate) fn expert(&mut self, layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let (element, cols) = (self.options.element, width(parts)?);
         let stays_fp8 = cols > 0 && self.options.features.has(Feature::Fp8Experts) && parts.iter().all(is_fp8_expert);

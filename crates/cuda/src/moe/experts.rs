@@ -18,6 +18,7 @@ use super::slabs::Slabs;
 use super::tiled_gemv::TiledGemv;
 use crate::adapters::{Adapters, Picks, StepRows};
 use crate::api;
+use crate::buffer::buffer_bytes;
 use crate::buffer::{Buffer, ExpertFormat, Fp8Scaling, Matrix, Vector};
 use crate::driver::kernels::{Grid, Kernel, Kernels, TensorMap};
 use crate::driver::memory::{GpuMemory, Pinned, copy_within};
@@ -180,6 +181,28 @@ pub struct Moe {
     slabs: Slabs,
 }
 
+/// The rows, columns and type of each buffer of a [`Scratch`], and the bytes of its lists. `padded` counts the assignments.
+fn scratch_sizes(
+    rows: usize,
+    padded: usize,
+    experts: usize,
+    top_k: usize,
+    (gate_up, activated, out): (usize, usize, usize),
+) -> ([(usize, usize, bool); 4], [usize; 2]) {
+    let assignments = rows * top_k;
+    let buffers =
+        [(rows, experts, true), (padded, gate_up, false), (assignments, activated, false), (padded, out, false)];
+    (buffers, [assignments * 4, (3 * assignments + experts + 1) * 4])
+}
+
+/// The scratch space of MoE layers in steps of up to `rows` rows. `widths` are the outputs of an expert's first matrix, and
+/// the inputs and outputs of its second.
+pub fn experts_bytes(rows: usize, experts: usize, top_k: usize, widths: (usize, usize, usize)) -> usize {
+    let rows = Linears::row_capacity(rows);
+    let (buffers, lists) = scratch_sizes(rows, rows * top_k, experts, top_k, widths);
+    buffers.map(|(rows, cols, is_f32)| buffer_bytes(rows, cols, is_f32)).iter().chain(&lists).sum()
+}
+
 impl Moe {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, options: &CudaOptions) -> Result<Self> {
         let CudaOptions { element, batch_invariant, .. } = *options;
@@ -275,17 +298,19 @@ impl Moe {
                 && (scratch.gate_up.cols(), scratch.activated.cols(), scratch.expert_out.cols()) == widths
         };
         if !self.scratch.as_ref().is_some_and(fits) {
-            let buffer = |rows, cols, is_f32| Buffer::new(&self.context, self.element, rows, cols, is_f32);
+            let ([scores, gate_up, activated, expert_out], lists) = scratch_sizes(rows, padded, experts, top_k, widths);
+            let buffer = |(rows, cols, is_f32)| Buffer::new(&self.context, self.element, rows, cols, is_f32);
+            let list = |index: usize| GpuMemory::new(&self.context, lists[index], "activations");
             self.scratch = Some(Scratch {
                 rows,
                 experts,
                 top_k,
-                scores: buffer(rows, experts, true)?,
-                weights: GpuMemory::new(&self.context, assignments * 4, "activations")?,
-                assignments: GpuMemory::new(&self.context, (3 * assignments + experts + 1) * 4, "activations")?,
-                gate_up: buffer(padded, widths.0, false)?,
-                activated: buffer(assignments, widths.1, false)?,
-                expert_out: buffer(padded, widths.2, false)?,
+                scores: buffer(scores)?,
+                weights: list(0)?,
+                assignments: list(1)?,
+                gate_up: buffer(gate_up)?,
+                activated: buffer(activated)?,
+                expert_out: buffer(expert_out)?,
             });
         }
         weights.has_fp8_gemm = wants_fp8 && self.reserve_fp8(stream, rows, layer, &weights)?;
@@ -465,7 +490,7 @@ impl Moe {
         unsafe { kernel.launch_pdl(stream, grid, &combine) }
     }
 
-    /// See [`LayerKernels::copy_picks`](distkv_compute::device::LayerKernels::copy_picks).
+    /// See [`ExpertKernels::copy_picks`](distkv_compute::device::ExpertKernels::copy_picks).
     pub fn copy_picks(&self, stream: &Stream, rows: usize, out: &Buffer) -> Result<()> {
         let scratch = self.scratch.as_ref().filter(|_| self.keeps_picks).expect("a layer has kept its picks");
         let fits = rows <= scratch.rows.min(out.rows()) && out.cols() == scratch.top_k && out.is_f32();

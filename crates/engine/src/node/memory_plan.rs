@@ -6,19 +6,25 @@
 
 use std::fmt;
 
+use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::gpudirect::GpuDirectLayout;
 use distkv_compute::device::inbox::InboxSize;
 use distkv_compute::device::mailbox::Geometry;
-use distkv_cuda::{MAX_GRAPHS, RESPONDER_BYTES, driver, expansion_bytes, matrix_bytes, memory_reserve};
+use distkv_cuda::{
+    MAX_GRAPHS, RESPONDER_BYTES, adapter_bytes, allocation_bytes, buffer_bytes, delta_bytes, driver, expansion_bytes,
+    experts_bytes, matrix_bytes, memory_reserve, metadata_bytes, selection_bytes, tower_head_dim,
+};
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::rblock::KvShape;
-use distkv_model::blocks::activations;
+use distkv_model::adapter::planned_sites;
 use distkv_model::config::{Mixer, ModelConfig};
 use distkv_model::order::possible_params;
 use distkv_model::share::Share;
+use distkv_model::transformer::StepLimits;
+use distkv_model::vision::TowerSize;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
 use distkv_schedule::head::SAVED_PER_SEQUENCE;
-use distkv_schedule::interface::SchedulerConfig;
+use distkv_schedule::interface::{SchedulerConfig, SplitSteps};
 use distkv_support::Bytes;
 use distkv_support::log::status_line;
 use serde::Serialize;
@@ -26,22 +32,24 @@ use serde::Serialize;
 use super::device::DeviceName;
 use super::host::HostMemory;
 use super::rank::Rank;
-use super::{ModelParts, NodeConfig, NodeError};
+use super::{ModelParts, NodeConfig, NodeError, tower};
 use crate::attention::creditor::ring_slots;
+
+pub use super::draft::DraftSizes;
 
 /// A CUDA context with its kernels and libraries takes about this much.
 const CONTEXT_BYTES: usize = 512 << 20;
 /// The driver maps pinned memory with 8 bytes per page of 4 KiB, and keeps those page tables on the GPU.
 const PAGE_TABLE_DIVISOR: usize = 512;
-/// Scratch space that does not depend on the model: cuBLASLt's, attention's, and the rounding to whole pages.
+/// Scratch space that does not depend on the model: cuBLASLt's, attention's, and the pages of a step.
 const SCRATCH_BYTES: usize = 256 << 20;
+/// The same for a draft model or a vision tower, each of which has its own.
+const FURTHER_SCRATCH_BYTES: usize = 64 << 20;
 /// What a launch adds to a CUDA graph.
 const GRAPH_NODE_BYTES: usize = 8 << 10;
 /// A default pool has at most this many blocks. A step's metadata has an entry for each, which must fit into the reserve.
 /// Only a model with about 2 KiB of KV per token, or less, has so many on an H200.
 pub(super) const MAX_DEFAULT_BLOCKS: usize = 1 << 22;
-/// Activations have room for a multiple of this many rows.
-const ROW_MULTIPLE: usize = 512;
 /// Lanes get at most the memory that is left for KV divided by this. Those that do not fit use host memory.
 const MAX_LANES_DIVISOR: usize = 10;
 /// Lanes to other hosts are planned for at most this many peers, because creditors on the same host are preferred.
@@ -90,12 +98,30 @@ impl HostMemory {
     }
 }
 
+/// The bytes of what a node may have besides its model.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Additions {
+    /// See [`slot_bytes`].
+    pub adapters: usize,
+    /// See [`draft_bytes`].
+    pub draft_model: usize,
+    /// See [`tower_bytes`].
+    pub vision_tower: usize,
+}
+
+impl Additions {
+    pub fn total(self) -> usize {
+        self.adapters + self.draft_model + self.vision_tower
+    }
+}
+
 /// What one rank has to fit on its GPU.
 pub struct Needs<'a> {
     pub share: &'a Share,
     pub source: &'a dyn WeightSource,
     /// See [`weight_bytes`].
     pub weights: usize,
+    pub additions: Additions,
     pub shape: KvShape,
     pub schedule: &'a SchedulerConfig,
     /// `None` takes what is left.
@@ -118,6 +144,8 @@ pub struct MemoryPlan {
     pub weights: usize,
     /// Activations, logits and CUDA graphs.
     pub working: usize,
+    #[serde(flatten)]
+    pub additions: Additions,
     pub lanes: usize,
     pub page_tables: usize,
     /// For later allocations by the driver, or for other programs.
@@ -138,7 +166,7 @@ impl MemoryPlan {
     fn within(gpu: usize, usable: usize, needs: &Needs<'_>) -> Self {
         let (weights, working, reserve) = (needs.weights, working_bytes(needs), memory_reserve(gpu));
         let reserve = reserve.max(needs.spare_bytes);
-        let left = usable.saturating_sub(CONTEXT_BYTES + weights + working + reserve);
+        let left = usable.saturating_sub(CONTEXT_BYTES + weights + working + needs.additions.total() + reserve);
         let lanes = lane_bytes(needs).min(left / MAX_LANES_DIVISOR);
         let most_pools = MAX_DEFAULT_TIER_POOLS * needs.ranks * needs.kv_bytes.unwrap_or(left - lanes);
         let host_tier = if needs.is_default_tier { needs.host_tier.min(most_pools) } else { needs.host_tier };
@@ -153,6 +181,7 @@ impl MemoryPlan {
             context: CONTEXT_BYTES,
             weights,
             working,
+            additions: needs.additions,
             lanes,
             page_tables,
             reserve,
@@ -166,7 +195,7 @@ impl MemoryPlan {
     /// its pool, and the part of that which it may allocate long after its load.
     pub fn working_memory(needs: &Needs<'_>, pool: usize) -> (usize, usize) {
         let lanes = lane_bytes(needs).min(pool / MAX_LANES_DIVISOR);
-        (working_bytes(needs) + lanes, graph_bytes(needs.share) + lanes)
+        (working_bytes(needs) + needs.additions.total() + lanes, graph_bytes(needs.share) + lanes)
     }
 
     /// The GPU memory that must be free once the pool is allocated.
@@ -181,6 +210,9 @@ impl fmt::Display for MemoryPlan {
             ("CUDA context", self.context),
             ("weights", self.weights),
             ("working memory", self.working),
+            ("adapter slots", self.additions.adapters),
+            ("draft model", self.additions.draft_model),
+            ("vision tower", self.additions.vision_tower),
             ("lanes", self.lanes),
             ("page tables", self.page_tables),
             ("reserve", self.reserve),
@@ -202,21 +234,57 @@ fn graph_bytes(share: &Share) -> usize {
     MAX_GRAPHS * share.config.layers * launches_per_layer(share) * GRAPH_NODE_BYTES
 }
 
-fn working_bytes(Needs { share, source, schedule, .. }: &Needs<'_>) -> usize {
-    let ModelConfig { hidden, vocab, .. } = &share.config;
-    // The residual streams are f32, and so is a block's output if there are several. The normalized row has 16 bits.
-    let streams = 4 * share.config.stream_width() + share.config.extras.streams.map_or(0, |_| 4 * hidden) + 2 * hidden;
-    let row = streams + activations::row_bytes(share, *source, true);
-    // Ranks gather their logits, and then reorder them.
-    let columns = share.vocab.len() + if share.vocab.len() < *vocab { 2 * vocab } else { 0 };
-    let logits = if share.is_last_stage() { 4 * schedule.max_logits * columns } else { 0 };
-    let rows = schedule.max_rows.next_multiple_of(ROW_MULTIPLE);
-    // A prediction head has its own residual stream, its two inputs side by side, and its saved rows.
-    let width = share.config.final_width();
-    let head =
-        share.config.head_layer().map_or(0, |_| width * (8 * rows + 4 * schedule.max_sequences * SAVED_PER_SEQUENCE));
-    let assistant = share.config.assistant().map_or(0, |it| rows * 6 * it.hidden);
-    SCRATCH_BYTES + kernel_bytes(&share.config, rows) + rows * row + logits + head + assistant + graph_bytes(share)
+fn working_bytes(Needs { share, source, schedule, ranks, .. }: &Needs<'_>) -> usize {
+    let limits = StepLimits {
+        rows: schedule.max_rows,
+        logits: schedule.max_logits,
+        saved_rows: schedule.max_sequences * SAVED_PER_SEQUENCE,
+        has_halves: schedule.split_steps != SplitSteps::Never && *ranks == 1,
+    };
+    SCRATCH_BYTES + step_bytes(share, *source, limits) + graph_bytes(share)
+}
+
+/// The activations, and the scratch space of the kernels.
+fn step_bytes(share: &Share, source: &dyn WeightSource, limits: StepLimits) -> usize {
+    let (config, rows) = (&share.config, limits.rows);
+    let experts = config.mixture.as_ref().map_or(0, |it| {
+        let gate_up = if config.extras.ungated.is_some() { it.ffn } else { 2 * it.ffn };
+        experts_bytes(rows, it.experts, it.routing.chosen, (gate_up, it.ffn, it.latent.unwrap_or(config.hidden)))
+    });
+    let attention = |mixer: &Mixer| match (config.index_shape(), mixer) {
+        (Some(index), _) => selection_bytes(rows, &index),
+        (None, Mixer::Latent(kind)) => expansion_bytes(rows, kind.shape),
+        (None, _) => 0,
+    };
+    let mixers = config.mixers.iter().map(attention).max().unwrap_or(0)
+        + config.delta_shape().map_or(0, |shape| delta_bytes(rows, &shape));
+    // Each RoPE has a table of the step's cosines and sines, and a projection with a bias may need a buffer for its output.
+    let ropes =
+        config.position_encoding().0.ropes.into_iter().map(|it| buffer_bytes(rows, 2 * it.inv_freq.len(), true));
+    let has = |param| source.get(Param::Layer(share.layers.start, param)).is_some();
+    let biased =
+        (has(LayerParam::OBias) || has(LayerParam::DownBias)).then(|| buffer_bytes(rows, config.hidden, false));
+    let of_kernels = [experts, mixers, allocation_bytes(metadata_bytes(rows))].into_iter().chain(ropes).chain(biased);
+    limits.activation_bytes(share, source, buffer_bytes) + of_kernels.sum::<usize>()
+}
+
+/// What `share` takes for adapters, in steps of up to `rows` rows.
+pub fn slot_bytes(share: &Share, source: &dyn WeightSource, limits: AdapterLimits, rows: usize) -> usize {
+    let top_k = share.config.mixture.as_ref().map_or(0, |it| it.routing.chosen);
+    adapter_bytes(&planned_sites(share, source), limits, rows, top_k)
+}
+
+/// All that a draft model takes: its weights, its working memory and its pool.
+pub fn draft_bytes(config: &ModelConfig, source: &dyn WeightSource, sizes: DraftSizes) -> usize {
+    let share = Share::whole(config);
+    let limits = StepLimits { rows: sizes.rows, logits: sizes.logits, saved_rows: 0, has_halves: false };
+    FURTHER_SCRATCH_BYTES + weight_bytes(&share, source, 0) + step_bytes(&share, source, limits) + sizes.pool
+}
+
+/// All that a vision tower takes.
+pub fn tower_bytes(tower: &TowerSize) -> usize {
+    FURTHER_SCRATCH_BYTES
+        + tower.bytes(tower_head_dim(tower.config.heads.head_dim), tower::GPU_ROWS, buffer_bytes, allocation_bytes)
 }
 
 /// Roughly, in a decode step.
@@ -231,18 +299,6 @@ pub fn launches_per_layer(share: &Share) -> usize {
         (share.token_part().count > 1, 4),
     ];
     6 + further.into_iter().filter(|(applies, _)| *applies).map(|(_, launches)| launches).sum::<usize>()
-}
-
-/// The scratch space of the GPU's kernels for steps of up to `rows` rows.
-fn kernel_bytes(config: &ModelConfig, rows: usize) -> usize {
-    let experts = config.mixture.as_ref().map_or(0, |it| 2 * it.routing.chosen * (3 * it.ffn + config.hidden));
-    let attention = |mixer: &Mixer| match (config.index_shape(), mixer) {
-        // A page for each selected token.
-        (Some(index), _) => rows * 12 * index.selected_tokens(),
-        (None, Mixer::Latent { shape, .. }) => expansion_bytes(rows, *shape),
-        (None, _) => 0,
-    };
-    rows * experts + config.mixers.iter().map(attention).max().unwrap_or(0)
 }
 
 /// An instance may be both debtor and creditor of each peer. A host tier that lends is one more of both.
@@ -284,11 +340,18 @@ impl ModelParts {
     /// the number of ranks in its instance, or 0 for a follower, which has no host tier and prints nothing.
     pub(super) fn plan_memory(&mut self, config: &NodeConfig, share: &Share, leads: usize) -> Result<(), NodeError> {
         let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
-        let draft = self.draft.as_ref().map_or(0, |it| weight_bytes(&Share::whole(&it.config), &*it.weights, 0));
+        let additions = Additions {
+            adapters: self
+                .adapter_limits()
+                .map_or(0, |limits| slot_bytes(share, &*self.weights, limits, self.schedule.max_rows)),
+            draft_model: self.draft.as_ref().map_or(0, |it| draft_bytes(&it.config, &*it.weights, DraftSizes::of(it))),
+            vision_tower: self.vision.as_ref().filter(|_| leads > 0).map_or(0, |it| tower_bytes(&it.size())),
+        };
         let needs = Needs {
             share,
             source: &*self.weights,
-            weights: weight_bytes(share, &*self.weights, self.memory.host_experts) + draft,
+            weights: weight_bytes(share, &*self.weights, self.memory.host_experts),
+            additions,
             shape: share.config.kv_shape(self.block_tokens, self.kv_dtype),
             schedule: &self.schedule,
             kv_bytes: self.memory.kv_bytes,

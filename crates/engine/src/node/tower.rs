@@ -10,7 +10,7 @@ use crate::engine::ImageParts;
 
 /// The patches in one piece of the tower's work: few enough for a short piece, and enough for efficient GEMMs.
 const CPU_ROWS: usize = 256;
-const GPU_ROWS: usize = 4096;
+pub(super) const GPU_ROWS: usize = 4096;
 
 /// Call this after the model is loaded on `device`, and before its KV pool takes the remaining memory. A tower that does
 /// not fit is left out, with a warning.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::experts::Gating;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_model::config::{Compressed, Head, History, Mixer, Mixture, ModelConfig, Ngrams};
+use distkv_model::config::{Head, LatentKind, Mixer, Mixture, ModelConfig, Ngrams};
 use distkv_model::params::OptionalParams;
 use distkv_model::weights::{LayerParam, Param, WeightSource};
 use rand::{RngExt, SeedableRng};
@@ -30,8 +30,6 @@ const NGRAM_HEAD_ROWS: u32 = 31;
 const NGRAM_SHARDS: usize = 8;
 /// The longest sliding window and interval of query scaling, in tokens. The test's sequences are longer.
 const SPAN: u32 = 24;
-/// The most tokens per local entry of compressed attention. Some of these groups cross the end of an rBlock.
-const LOCAL_RATIO: usize = 10;
 /// Random activations exceed this limit, and never a published one.
 const ACTIVATION_LIMIT: f32 = 1.5;
 /// Keeps a decay by channel slow, for the reason that `random_tensor` gives for [`LayerParam::DeltaLogRate`].
@@ -189,7 +187,6 @@ fn first_expert(param: Param) -> Param {
 
 /// The `leading` layers, the first of each kind, and the first with each format of dense or expert matrices.
 fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usize) -> Vec<usize> {
-    use LayerParam as P;
     let (config, mut kinds, mut seen) = (&subject.config, HashSet::new(), HashSet::new());
     let is_new = |&layer: &usize| {
         let experts_on_host = config.experts(layer).map(|_| layer < subject.host_experts);
@@ -198,24 +195,13 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
         let feed_forward = (config.has_feed_forward(layer), experts_on_host, config.ngrams(layer).is_some(), is_hashed);
         let has_kv = layer < config.kv_layers() && !config.shares_latents(layer);
         let mut is_new = kinds.insert((mixer, config.window(layer), has_kv, feed_forward));
-        let dense = [
-            P::Q,
-            P::K,
-            P::V,
-            P::O,
-            P::KvDown,
-            P::DeltaQkv,
-            P::DeltaQ,
-            P::MambaX,
-            P::DeltaOut,
-            P::Gate,
-            P::Up,
-            P::Down,
-        ]
-        .map(|param| (param, false));
-        let experts = [P::ExpertGate(0), P::ExpertUp(0), P::ExpertDown(0)].map(|param| (param, true));
-        for (param, is_expert) in dense.into_iter().chain(experts) {
-            is_new |= formats.get(&Param::Layer(layer, param)).is_some_and(|format| seen.insert((*format, is_expert)));
+        for (&param, format) in formats {
+            if let Param::Layer(at, of) = param
+                && at == layer
+                && config.is_linear(param)
+            {
+                is_new |= seen.insert((*format, of.expert().is_some()));
+            }
         }
         is_new || layer < leading
     };
@@ -234,11 +220,7 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     if let Some(mixture) = &mut config.mixture {
         [mixture.dense_layers, mixture.hashed_layers] = [mixture.dense_layers, mixture.hashed_layers].map(count_before);
     }
-    for mixer in &mut config.mixers {
-        if let Mixer::Compressed(Compressed { history: History::All { ratio }, .. }) = mixer {
-            *ratio = (*ratio).min(LOCAL_RATIO);
-        }
-    }
+    config.mixers.iter_mut().for_each(Mixer::shorten);
     if let Some(Mixture { gating: Gating::Limited(limit), .. }) = &mut config.mixture {
         *limit = limit.min(ACTIVATION_LIMIT);
     }
@@ -250,7 +232,8 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     (extras.norm_offset, extras.input_vocab) = (0.0, None);
     extras.least_log_decay = extras.least_log_decay.max(LEAST_LOG_DECAY);
     // A layer whose source is left out takes the first layer without RoPE, which is of a kind of its own.
-    let has_padding = |layer: &usize| matches!(model.mixers[*layer], Mixer::Latent { shape, .. } if shape.padding > 0);
+    let has_padding =
+        |layer: &usize| matches!(model.mixers[*layer], Mixer::Latent(LatentKind { shape, .. }) if shape.padding > 0);
     let source = |source: &usize| layers.binary_search(source).ok().or_else(|| layers.iter().position(has_padding));
     extras.latent_sources =
         layers.iter().filter_map(|&layer| source(model.extras.latent_sources.get(layer)?)).collect();
@@ -308,7 +291,7 @@ fn condition(config: &mut ModelConfig) {
     // Attention scores get a standard deviation of at most 1. A lane carries one scale for all layers.
     let mut dim = config.extras.full_heads.map_or(0, |heads| heads.head_dim).max(config.attention.head_dim);
     for mixer in &mut config.mixers {
-        if let Mixer::Latent { shape, .. } = mixer {
+        if let Mixer::Latent(LatentKind { shape, .. }) = mixer {
             dim = shape.qk_dim();
             shape.scale = (dim as f32).sqrt().recip();
         }

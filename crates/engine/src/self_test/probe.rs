@@ -92,7 +92,9 @@ impl Rules {
 }
 
 /// A device whose activations a probe can overwrite.
-pub trait Probed: Device {
+pub trait Probed:
+    Device + ExpertKernels + LatentKernels + DeltaKernels + SparseKernels + CompressedKernels + StreamKernels + NgramKernels
+{
     /// Copies rows from the host to the beginning of `x`.
     fn write(&mut self, x: &mut Self::Buffer, values: &[f32]) -> Result<()>;
 

@@ -15,7 +15,7 @@ mod tests;
 
 use std::collections::HashMap;
 
-use distkv_compute::device::adapters::{AdapterLimits, LowRank};
+use distkv_compute::device::adapters::{AdapterLimits, LowRank, SiteShape};
 use distkv_error::Problem;
 use distkv_kv::name::AdapterId;
 use half::f16;
@@ -24,7 +24,8 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::config::ModelConfig;
 use crate::order::possible_params;
-use crate::weights::{LayerParam as P, Param, WeightSource};
+use crate::share::Share;
+use crate::weights::{Param, WeightSource};
 
 pub use self::file::{AdapterReader, PEFT_FILES, PEFT_PICKLE, peft_weights};
 
@@ -88,14 +89,21 @@ impl Target {
     }
 }
 
-/// MLA's `kv_b_proj` is absent because it is absorbed into the queries and outputs of all rows alike.
-fn is_adaptable(param: P) -> bool {
-    matches!(param, P::Q | P::K | P::V | P::O | P::QDown | P::KvDown)
-        || matches!(param, P::Gate | P::Up | P::Down | P::SharedGate | P::ExpertsIn | P::ExpertsOut)
-        || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
-        || matches!(param, P::DeltaQ | P::DeltaK | P::DeltaV | P::DeltaADown | P::DeltaZDown)
-        || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
-        || matches!(param, P::MambaC | P::MambaB | P::MambaX)
+fn is_target(config: &ModelConfig, param: Param) -> bool {
+    matches!(param, Param::Layer(layer, _) if layer < config.model_layers()) && config.is_adapted(param)
+}
+
+/// The sites of `share` before it is loaded, as if no matrices were stacked.
+pub fn planned_sites(share: &Share, weights: &dyn WeightSource) -> Vec<SiteShape> {
+    let model = share.model();
+    let site =
+        |inputs, outputs, is_expert| SiteShape { inputs, parts: std::iter::once(0..outputs).collect(), is_expert };
+    let of_param = |param| {
+        let part = share.part_of(weights, param)?;
+        Some(site(part.cols, part.rows, matches!(param, Param::Layer(_, it) if it.expert().is_some())))
+    };
+    let head = share.is_last_stage().then(|| site(model.hidden, share.vocab.len(), false));
+    possible_params(model).filter(|param| is_target(model, *param)).filter_map(of_param).chain(head).collect()
 }
 
 /// The matrices of a model that adapters may update, and this node's limits on their ranks.
@@ -106,9 +114,7 @@ pub struct Targets {
 
 impl Targets {
     pub fn new(config: &ModelConfig, weights: &dyn WeightSource, limits: AdapterLimits) -> Self {
-        let params = possible_params(config).filter(
-            |param| matches!(*param, Param::Layer(layer, it) if layer < config.model_layers() && is_adaptable(it)),
-        );
+        let params = possible_params(config).filter(|param| is_target(config, *param));
         let target = |param| weights.get(param).map(|it| Target { param, outputs: it.rows, inputs: it.cols });
         // The head comes last, because the indices are part of an adapter's id. It is a target even if it is tied.
         let head = Target { param: Param::LmHead, outputs: config.vocab, inputs: config.hidden };

@@ -55,9 +55,7 @@ impl<D: Device> Mixer<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize, rope: usize) -> Result<Self, LoadError> {
         Ok(match loader.config.mixers[layer] {
             config::Mixer::Attention(kind) => Self::Attention(Attention::load(loader, layer, kind, rope)?),
-            config::Mixer::Latent { shape, query_rank, sparse } => {
-                Self::Latent(LatentAttention::load(loader, layer, shape, query_rank, sparse, rope)?)
-            }
+            config::Mixer::Latent(kind) => Self::Latent(LatentAttention::load(loader, layer, kind, rope)?),
             config::Mixer::Recurrent(shape) => Self::Recurrent(Recurrent::load(loader, layer, shape)?),
             config::Mixer::Compressed(shape) => {
                 Self::Compressed(Box::new(CompressedAttention::load(loader, layer, shape, rope)?))

@@ -1,16 +1,18 @@
 //! The kinds of block that a layer consists of, each in its folder.
 //!
-//! A folder's `tensors.rs` declares the block's tensors: their shapes, their names in both file formats, and how ranks
-//! divide them. A mixer also declares its work there. Checking a file, cutting it for ranks, writing synthetic weights and
-//! the simulator's step times follow from that. Its `buffers.rs` declares the activations, for the load and the memory plan.
+//! A folder's `tensors.rs` declares the block's tensors: their shapes, their names in both file formats, how ranks divide
+//! them, and whether adapters update them. A mixer also declares its state and its work there. Checking a file, cutting it
+//! for ranks, writing synthetic weights, the layout of the pool and the simulator's step times follow from that. Its
+//! `buffers.rs` declares the activations, for the load and the memory plan.
 //! The other files load the block onto a device and run it.
 
-pub mod activations;
+pub(crate) mod activations;
 mod attention;
 mod compressed;
 mod divided;
 pub(crate) mod feed_forward;
 mod latent;
+mod memory;
 pub(crate) mod mixer;
 mod outer;
 pub(crate) mod per_layer_inputs;
@@ -20,8 +22,33 @@ pub(crate) mod streams;
 use crate::config::{Mixer, ModelConfig};
 use crate::order::possible_params;
 use crate::params::OptionalParams;
-use crate::spec::{MixerWork, TensorKind, TensorSpec};
+use crate::spec::{MixerSpec, TensorKind, TensorSpec};
 use crate::weights::Param;
+
+impl Mixer {
+    pub(crate) fn spec(&self) -> &dyn MixerSpec {
+        match self {
+            Self::Attention(it) => it,
+            Self::Latent(it) => it,
+            Self::Recurrent(it) => it,
+            Self::Compressed(it) => it,
+        }
+    }
+
+    pub(crate) fn spec_mut(&mut self) -> &mut dyn MixerSpec {
+        match self {
+            Self::Attention(it) => it,
+            Self::Latent(it) => it,
+            Self::Recurrent(it) => it,
+            Self::Compressed(it) => it,
+        }
+    }
+
+    /// Shortens spans of tokens, so that the short sequences of a self-test exceed them.
+    pub fn shorten(&mut self) {
+        self.spec_mut().shorten();
+    }
+}
 
 impl ModelConfig {
     /// `None` if no checkpoint of this model can have `param`.
@@ -30,29 +57,18 @@ impl ModelConfig {
             return (outer::of_model(self, param).or_else(|| streams::tensors::of_model(self, param)))
                 .or_else(|| per_layer_inputs::tensors::of_model(self, param));
         };
-        let mixer = *self.mixers.get(layer)?;
-        let of_mixer = || match mixer {
-            Mixer::Attention(kind) => attention::tensors::declare(self, layer, kind, param),
-            Mixer::Latent { shape, query_rank, .. } => latent::tensors::declare(self, layer, shape, query_rank, param),
-            Mixer::Recurrent(shape) => recurrent::tensors::declare(self.hidden, shape, param),
-            Mixer::Compressed(shape) => compressed::tensors::declare(self, shape, param),
-        };
+        let mixer = self.mixers.get(layer)?;
         // The residual streams are asked first, because they declare wider norms for a layer and a prediction head.
         streams::tensors::declare(self, layer, param)
             .or_else(|| feed_forward::tensors::declare(self, layer, param))
             .or_else(|| outer::of_layer(self, layer, param))
             .or_else(|| outer::of_head(self, layer, param))
             .or_else(|| per_layer_inputs::tensors::declare(self, layer, param))
-            .or_else(of_mixer)
+            .or_else(|| mixer.spec().tensor(self, layer, param))
     }
 
-    pub(crate) fn mixer_work(&self, layer: usize) -> MixerWork {
-        match self.mixers[layer] {
-            Mixer::Attention(kind) => attention::tensors::work(self, layer, kind),
-            mixer @ Mixer::Latent { shape, .. } => latent::tensors::work(shape, mixer.indexer()),
-            Mixer::Recurrent(shape) => recurrent::tensors::work(shape),
-            Mixer::Compressed(shape) => compressed::tensors::work(self, shape),
-        }
+    pub fn is_adapted(&self, param: Param) -> bool {
+        self.tensor(param).is_some_and(|tensor| tensor.is_adapted)
     }
 
     pub fn is_linear(&self, param: Param) -> bool {

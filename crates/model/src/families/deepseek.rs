@@ -3,7 +3,7 @@
 use distkv_compute::device::LatentShape;
 
 use super::*;
-use crate::config::Mixture;
+use crate::config::{LatentKind, Mixture};
 use crate::rope::yarn_mscale;
 
 pub(super) const V2: Description = Description {
@@ -176,11 +176,11 @@ pub(super) fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<Parsed
         (reader.count("num_attention_heads", MAX_HEAD_DIM)?, reader.count("v_head_dim", MAX_HEAD_DIM)?);
     let shape = LatentShape { heads, rank, nope_dim, rope_dim, padding: 0, value_dim, scale: scale as f32 };
     let mut config = reader.decoder(shape.absorbed(), rotary)?;
-    config.model.mixers.fill(Mixer::Latent {
+    config.model.mixers.fill(Mixer::Latent(LatentKind {
         shape,
         query_rank: reader.nullable("q_lora_rank", MAX_DIM)?,
         sparse: None,
-    });
+    }));
     if reader.is_gguf() {
         config.params.router_correction = has_correction(reader);
         config.params.split_kv_up = reader.is_set("attention.key_length_mla");

@@ -5,7 +5,7 @@ use distkv_compute::device::experts::Gating;
 use distkv_compute::device::{DeltaShape, IndexShape, Pooler, UpdateRule};
 
 use super::*;
-use crate::config::Sparse;
+use crate::config::{LatentKind, Sparse};
 
 const RECURRENT: &str = "linear_attention";
 
@@ -70,7 +70,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
         model.mixers.iter_mut().zip(is_recurrent).zip(sparse::indexing_layers(reader)?)
     {
         match mixer {
-            Mixer::Latent { sparse, .. } if !is_recurrent && has_indexer => {
+            Mixer::Latent(LatentKind { sparse, .. }) if !is_recurrent && has_indexer => {
                 *sparse = Some(Sparse { index, is_shared: false })
             }
             _ if is_recurrent => *mixer = Mixer::Recurrent(delta),

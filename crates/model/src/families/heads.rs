@@ -1,6 +1,6 @@
 //! Adds a prediction head to a configuration, and takes it away.
 
-use crate::config::{Assistant, FeedForwardKind, Head, History, Mixer, ModelConfig};
+use crate::config::{Assistant, FeedForwardKind, Head, History, LatentKind, Mixer, ModelConfig};
 
 impl ModelConfig {
     /// The same model with its multi-token prediction (MTP) head, which has one more layer with full attention. `None` if
@@ -8,7 +8,7 @@ impl ModelConfig {
     pub fn with_head(&self) -> Option<Self> {
         super::of(self.family).head.filter(|_| !self.has_head() && self.windows.is_empty())?;
         let mut mixer = *self.mixers.iter().rfind(|mixer| !matches!(mixer, Mixer::Recurrent(_)))?;
-        if let Mixer::Latent { sparse: Some(sparse), .. } = &mut mixer {
+        if let Mixer::Latent(LatentKind { sparse: Some(sparse), .. }) = &mut mixer {
             sparse.is_shared = false;
         }
         if let Mixer::Compressed(layer) = &mut mixer {

@@ -4,6 +4,7 @@
 use distkv_compute::device::LatentShape;
 
 use super::*;
+use crate::config::LatentKind;
 
 pub(super) const MISTRAL_LARGE4: Description = Description {
     family: Family::MistralLarge4,
@@ -45,7 +46,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let has_rope = listed.unwrap_or(reader.all_but_every(reader.count("no_rope_layer_interval", MAX_LAYERS)?)?);
     let model = &mut config.model;
     for (mixer, has_rope) in model.mixers.iter_mut().zip(&has_rope) {
-        if let (Mixer::Latent { shape, .. }, false) = (mixer, has_rope) {
+        if let (Mixer::Latent(LatentKind { shape, .. }), false) = (mixer, has_rope) {
             *shape = LatentShape { nope_dim: shape.qk_dim(), rope_dim: 0, padding: shape.rope_dim, ..*shape };
         }
     }

@@ -3,7 +3,7 @@
 use distkv_compute::device::{IndexShape, Pooler};
 
 use super::*;
-use crate::config::Sparse;
+use crate::config::{LatentKind, Sparse};
 
 pub(super) const DEEPSEEK_V32: Description = Description {
     family: Family::DeepseekV32,
@@ -103,7 +103,7 @@ pub(super) fn with_indexers(
         return Err(reader.fields.error("index_head_dim", problem));
     }
     for (mixer, has_indexer) in model.mixers.iter_mut().zip(has_indexer) {
-        if let Mixer::Latent { sparse, .. } = mixer {
+        if let Mixer::Latent(LatentKind { sparse, .. }) = mixer {
             *sparse = Some(Sparse { index, is_shared: !has_indexer });
         }
     }

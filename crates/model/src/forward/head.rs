@@ -17,6 +17,7 @@ use distkv_compute::device::{self, Device, StepKind, StreamWrite};
 
 use super::assistant::Assistant;
 use super::{Forward, RowState, STREAMS, Scratch, Weights};
+use crate::allocator::Allocator;
 use crate::blocks::mixer::MixerPass;
 use crate::blocks::streams::{ReaderParams, StreamReader};
 use crate::config::ModelConfig;
@@ -85,7 +86,7 @@ impl<D: Device> HeadLayer<D> {
     }
 }
 
-pub(crate) struct HeadBuffers<D: Device> {
+pub(crate) struct HeadBuffers<D: Allocator> {
     hidden: usize,
     /// f32. It holds each of the two inputs in turn, and then the head's residual stream.
     pub(super) residual: D::Buffer,
@@ -97,9 +98,8 @@ pub(crate) struct HeadBuffers<D: Device> {
     pub(super) narrow: Option<[D::Buffer; 2]>,
 }
 
-impl<D: Device> HeadBuffers<D> {
+impl<D: Allocator> HeadBuffers<D> {
     pub fn new(device: &mut D, config: &ModelConfig, rows: usize, saved_rows: usize) -> device::Result<Self> {
-        device.reserve_head(saved_rows)?;
         let (hidden, mut narrow) = (config.hidden, None);
         if let Some(assistant) = config.assistant() {
             narrow = Some([device.buffer_f32(rows, assistant.hidden)?, device.buffer(rows, assistant.hidden)?]);
@@ -131,7 +131,7 @@ impl<D: Device> Forward<'_, D> {
             }
             Some(StreamReader::Summed(slot)) => {
                 let [mean] = self.scratch.layers.get([slot]);
-                self.device.sum_streams(&state.residual, rows, None, mean);
+                self.device.streams().sum_streams(&state.residual, rows, None, mean);
                 normalize(self.device, mean, rows, norm, &mut buffers.residual);
             }
             None => normalize(self.device, &state.residual, rows, norm, &mut buffers.residual),
@@ -214,18 +214,18 @@ impl<D: Device> Forward<'_, D> {
         let count = D::row_bytes(residual) / D::row_bytes(block);
         match head.streams {
             Some((_, StreamReader::Weighed(..))) => {
-                device.norm_streams(residual, rows, count, head.hidden_norm.view(), joined);
+                device.streams().norm_streams(residual, rows, count, head.hidden_norm.view(), joined);
             }
             _ => device.rms_norm(residual, rows, head.hidden_norm.view(), joined),
         }
         weights.embed_next(device, collectives, (rows, kind), block);
         device.rms_norm(block, rows, head.embedding_norm.view(), normed);
         device.linear(normed, rows, &head.projection, None, block);
-        device.write_streams(block, rows, StreamWrite::Fill, residual);
+        device.streams().write_streams(block, rows, StreamWrite::Fill, residual);
         for stream in 0..count {
             device.copy_slice(joined, rows, stream * *hidden, normed);
             device.linear(normed, rows, of_streams, None, block);
-            device.write_streams(block, rows, StreamWrite::AddTo(stream), residual);
+            device.streams().write_streams(block, rows, StreamWrite::AddTo(stream), residual);
         }
         connection.read(*device, &mut Stream { rows, residual, normed, ranks: None }, layers, &mut state.layers);
     }

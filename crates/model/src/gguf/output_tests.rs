@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::family_tests::interleave_rows;
 use super::testing::{Field, write};
 use crate::adapter::AdapterReader;
-use crate::config::{Family, Mixer};
+use crate::config::{Family, LatentKind, Mixer};
 use crate::hf::Overrides;
 use crate::hook::LocalOnly;
 use crate::load::{self, ModelFiles};
@@ -233,7 +233,7 @@ impl Conversion {
     fn add_mixer_keys(&mut self, json: &Value) {
         let (config, is_legacy) = (self.files.config.clone(), self.layout == Layout::Legacy);
         let mut list = None;
-        if let Mixer::Latent { shape, .. } = config.mixers[0] {
+        if let Mixer::Latent(LatentKind { shape, .. }) = config.mixers[0] {
             let [key, value] = match is_legacy {
                 true => ["attention.key_length", "attention.value_length"],
                 false => ["attention.key_length_mla", "attention.value_length_mla"],
@@ -347,7 +347,7 @@ impl Conversion {
             (P::Q | P::K, _) if self.arch == "smollm3" || self.arch.starts_with("granite") => {
                 values = interleave_rows(&values, cols, config.attention.head_dim);
             }
-            (P::KvUp, Mixer::Latent { shape, .. }) if !is_legacy => {
+            (P::KvUp, Mixer::Latent(LatentKind { shape, .. })) if !is_legacy => {
                 for head in values.chunks(values.len() / shape.heads) {
                     let (keys, rest) = head.split_at(shape.nope_dim * cols);
                     let transposed = (0..keys.len()).map(|i| keys[i % shape.nope_dim * cols + i / shape.nope_dim]);

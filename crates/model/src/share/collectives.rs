@@ -6,6 +6,7 @@ use distkv_compute::device::{Device, Result};
 use distkv_kv::step::TokenPart;
 
 use super::Share;
+use crate::allocator::Allocator;
 
 /// Failures are recorded by the implementation and reported after the step, so these methods return nothing.
 pub trait Collectives<D: Device> {
@@ -63,7 +64,7 @@ pub struct StageRanks<'a, D: Device> {
 }
 
 /// The logits of all ranks of a stage, for a device that samples from them.
-pub struct GatheredLogits<D: Device> {
+pub struct GatheredLogits<D: Allocator> {
     /// `[rows, vocab]`.
     pub all: D::Buffer,
     /// Staging buffer for an all-gather, with one slot per rank, each the size of the widest part.
@@ -73,7 +74,7 @@ pub struct GatheredLogits<D: Device> {
     pub tensor_rank: usize,
 }
 
-impl<D: Device> GatheredLogits<D> {
+impl<D: Allocator> GatheredLogits<D> {
     pub(crate) fn new(device: &mut D, share: &Share, rows: usize) -> Result<Self> {
         let columns: Vec<_> = (0..share.split.ranks).map(|rank| share.split.vocab(share.model.vocab, rank)).collect();
         let widest = columns.iter().map(Range::len).max().unwrap_or(0);

@@ -79,7 +79,7 @@ impl Partition {
             reason: reason.0,
             sizes: self.token_sizes(),
         })?;
-        let latent = self.model.mixers.iter().position(|mixer| matches!(mixer, Mixer::Latent { .. }));
+        let latent = self.model.mixers.iter().position(|mixer| matches!(mixer, Mixer::Latent(_)));
         let queries = latent.and_then(|layer| weights.get(Param::Layer(layer, LayerParam::Q)));
         let saved = queries.map_or(0, |q| q.bytes.len() - q.bytes.len() / self.split.ranks);
         self.split.divides_queries = saved as u64 > collective_bytes;

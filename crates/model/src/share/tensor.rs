@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
-use distkv_compute::device::{AttentionShape, UpdateRule};
+use distkv_compute::device::AttentionShape;
 use distkv_error::Problem;
 
 use super::cut::block_len;
-use crate::config::{Head, Mixer, ModelConfig};
+use crate::config::{Head, ModelConfig};
+use crate::spec::check_kv_heads;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 /// Where possible, a matrix is divided at a multiple of this, which fills the GEMM kernels' tiles.
@@ -100,16 +101,7 @@ impl TensorSplit {
         let ranks = self.ranks;
         config.attention = narrow_heads(config.attention, self.head_groups());
         config.extras.full_heads = config.extras.full_heads.map(|heads| narrow_heads(heads, self.head_groups()));
-        for mixer in &mut config.mixers {
-            match mixer {
-                Mixer::Attention(_) | Mixer::Latent { .. } => {}
-                Mixer::Compressed(layer) => layer.output_groups /= ranks,
-                Mixer::Recurrent(shape) => {
-                    shape.key_heads /= ranks;
-                    shape.value_heads /= ranks;
-                }
-            }
-        }
+        config.mixers.iter_mut().for_each(|mixer| mixer.spec_mut().narrow(ranks));
         config.ffn = self.part(config.ffn, self.dense_unit, rank).len();
         if let Some(Head::Assistant(assistant)) = &mut config.extras.head {
             assistant.ffn = self.assistant_ffn(assistant.ffn, rank).len();
@@ -166,13 +158,6 @@ fn narrow_heads(heads: AttentionShape, groups: usize) -> AttentionShape {
     AttentionShape { heads: heads.heads / groups, kv_heads: heads.kv_heads.div_ceil(groups), ..heads }
 }
 
-fn check_kv_heads(kv_heads: usize, groups: usize) -> Result<(), Problem> {
-    match kv_heads.is_multiple_of(groups) || groups.is_multiple_of(kv_heads) {
-        true => Ok(()),
-        false => Err(Problem(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"))),
-    }
-}
-
 /// Narrower layers are packed into the pool layers of the widest.
 fn check_widths(config: &ModelConfig, groups: usize) -> Result<(), Problem> {
     let widths = || config.attention_layers().map(|layer| narrow_heads(layer.heads, groups).kv_width());
@@ -183,22 +168,7 @@ fn check_widths(config: &ModelConfig, groups: usize) -> Result<(), Problem> {
 }
 
 fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), Problem> {
-    let divides = |count: usize, what: &str| match count.is_multiple_of(ranks) {
-        true => Ok(()),
-        false => Err(format!("it does not divide the model's {count} {what}")),
-    };
-    match config.mixers[layer] {
-        Mixer::Recurrent(shape) if shape.rule == UpdateRule::Mamba2 => divides(shape.key_heads, "Mamba groups")?,
-        Mixer::Recurrent(shape) => divides(shape.key_heads, "delta net key heads")?,
-        Mixer::Compressed(layer) => divides(layer.output_groups, "groups of attention heads")?,
-        Mixer::Attention(_) | Mixer::Latent { .. } => {
-            let shape @ AttentionShape { heads, kv_heads, latent, .. } = config.layer_attention(layer).heads;
-            divides(heads, "attention heads")?;
-            // See `KvShape::joined`.
-            latent.map_or(Ok(()), |_| divides(shape.stored_head_dim(), "pairs of elements per latent"))?;
-            check_kv_heads(kv_heads, ranks)?;
-        }
-    }
+    config.mixers[layer].spec().check_ranks(config, layer, ranks)?;
     match config.experts(layer) {
         None => at_least(config.assistant_at(layer).map_or(config.ffn, |it| it.ffn), "feed-forward columns", ranks),
         Some(mixture) if mixture.shared == 0 => at_least(mixture.experts, "experts", ranks),

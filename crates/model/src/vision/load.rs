@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 use super::LanguageModel;
 use super::config::{PositionTable, Shape, Stage, TowerConfig};
 use super::families::{ALL, Description};
+use super::memory::TowerSize;
 use super::options::{FIXED, override_settings};
 use super::processor::{Filter, Processor, Sizing, WHITE};
 use super::tensors::{Tensors, stored_tensors};
@@ -83,10 +84,11 @@ fn open_hf(model: LanguageModel<'_>, overrides: Map<String, Value>) -> Result<Op
     Ok(Some((family, tower, processor, tensors)))
 }
 
-/// The configuration of the tower in a model's safetensors files, which need not be downloaded.
-pub fn read_config<'a>(model: impl Into<LanguageModel<'a>>) -> Result<Option<TowerConfig>> {
+/// The tower in a model's safetensors files, which need not be downloaded.
+pub fn read_size<'a>(model: impl Into<LanguageModel<'a>>) -> Result<Option<TowerSize>> {
     let model = model.into();
-    Ok(read_directory(model, Map::new())?.map(|(_, tower, _)| tower))
+    Ok(read_directory(model, Map::new())?
+        .map(|(_, config, processor)| TowerSize { config, max_tokens: processor.max_frame_tokens() }))
 }
 
 /// The tower of Qwen3-VL 8B, for any language model.

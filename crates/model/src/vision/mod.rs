@@ -8,6 +8,7 @@ mod families;
 mod file;
 mod layout;
 mod load;
+mod memory;
 mod metadata;
 mod miniature;
 mod mmproj;
@@ -43,8 +44,9 @@ use distkv_error::model::Result;
 pub use config::TowerConfig;
 pub use file::{DECODING_BYTES, ImageFile, MAX_FILE_BYTES, MAX_PIXELS, decoding_threads};
 pub use layout::ImageLayout;
-pub use load::{PROCESSOR_FILES, built_in, is_mmproj, open, preferred_mmproj, read_config, read_layout};
+pub use load::{PROCESSOR_FILES, built_in, is_mmproj, open, preferred_mmproj, read_layout, read_size};
 pub(crate) use load::{describe, has_tower};
+pub use memory::TowerSize;
 pub use options::ImageOptions;
 pub use pixels::Pixels;
 pub use processor::Geometry;
@@ -77,6 +79,10 @@ pub struct PromptImage {
 }
 
 impl Vision {
+    pub fn size(&self) -> TowerSize {
+        TowerSize { config: self.config.clone(), max_tokens: self.max_frame_tokens() }
+    }
+
     /// Makes the background of `options` that of requests which set none.
     pub fn with_background(mut self, options: ImageOptions) -> Self {
         self.layout = self.layout.with_background(options);

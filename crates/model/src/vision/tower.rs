@@ -4,6 +4,7 @@
 //! is a step of one sequence that follows all the patches, so that causal attention sees them all. The patches are
 //! ordered by token, so the patches that merge into one token are in the same chunk.
 
+use std::iter::zip;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -15,13 +16,11 @@ use distkv_kv::rblock::KvRun;
 
 use super::Vision;
 use super::config::{Merge, PositionTable, TowerConfig};
+use super::memory::{Scratch, TowerBuffers, patch_columns, piece_sizes};
 use super::pixels::Pixels;
 use super::processor::{Processor, Size};
 use super::weights::{Layer, Linear, Loader, Lookup, Norm, Stage};
 use crate::buffers::Buffers;
-
-/// The input of the patch embedding is padded to a multiple of this, which matrix kernels prefer.
-const PATCH_ALIGNMENT: usize = 32;
 
 /// A [`Tower`] on any device.
 pub trait Encoder: Send {
@@ -82,16 +81,6 @@ pub struct Tower<D: Device> {
     device: D,
 }
 
-struct Scratch<D: Device> {
-    patches: D::Buffer,
-    normed: D::Buffer,
-    attended: D::Buffer,
-    lse: D::Buffer,
-    up: D::Buffer,
-    /// Unused if the MLP has no gate.
-    gated: D::Buffer,
-}
-
 /// The image that is being encoded.
 struct Job {
     pixels: Pixels,
@@ -114,30 +103,20 @@ impl<D: Device> Tower<D> {
 
     pub(super) fn load_from(mut device: D, source: &TowerSource<'_>, max_rows: usize) -> Result<Self> {
         let TowerSource { config, tensors, mean, deviation, max_tokens } = *source;
-        let patches = max_tokens * config.group();
-        let rows = (max_rows - max_rows % config.group()).min(patches);
+        let (patches, rows) = piece_sizes(config, max_tokens, max_rows);
         let heads = AttentionShape { head_dim: device.tower_head_dim(config.heads.head_dim), ..config.heads };
         let mut loader = Loader { device: &mut device, config, tensors, heads, clipping: Default::default() };
-        let patch_cols = (3 * config.patch * config.patch).next_multiple_of(PATCH_ALIGNMENT);
-        let patch_embedding = loader.patch_embedding(patch_cols)?;
+        let patch_embedding = loader.patch_embedding(patch_columns(config))?;
         let table =
             if config.table == PositionTable::None { Vec::new() } else { loader.values("v.position_embd.weight") };
         let pre_norm = config.has_pre_norm.then(|| loader.norm("v.pre_ln", config.eps)).transpose()?;
         let layers = (0..config.layers).map(|index| loader.layer(index)).collect::<Result<_>>()?;
-        let projectors =
-            config.projectors.iter().map(|it| loader.projector(&it.stages, rows)).collect::<Result<_>>()?;
+        let stages = config.projectors.iter().map(|it| loader.projector(&it.stages)).collect::<Result<Vec<_>>>()?;
         let clipping = loader.clipping.allocate(loader.device, rows)?;
 
-        let chunk = |_| Ok([device.buffer_f32(rows, config.hidden)?, device.buffer(rows, heads.qkv_width())?]);
-        let chunks = (0..patches.div_ceil(rows)).map(chunk).collect::<Result<_>>()?;
-        let scratch = Scratch {
-            patches: device.buffer(rows, patch_cols)?,
-            normed: device.buffer(rows, config.hidden)?,
-            attended: device.buffer(rows, heads.q_width())?,
-            lse: device.buffer_f32(rows, heads.heads)?,
-            up: device.buffer(rows, config.ffn * if config.gating.is_some() { 2 } else { 1 })?,
-            gated: device.buffer(rows, config.ffn)?,
-        };
+        let TowerBuffers { chunks, scratch, projected } =
+            TowerBuffers::new(&mut device, config, &heads, patches, rows)?;
+        let projectors = zip(stages, projected).map(|(stages, outputs)| zip(stages, outputs).collect()).collect();
         let normalized =
             [0, 1, 2].map(|c| (0..256).map(|value| (value as f32 / 255.0 - mean[c]) / deviation[c]).collect());
         Ok(Self {
@@ -213,7 +192,7 @@ impl<D: Device> Tower<D> {
     /// Uploads the pixels of these `patches`, and sets their residual stream to their position embeddings.
     fn upload(&mut self, job: &Job, frame: usize, patches: Range<usize>) -> Result<()> {
         let (side, hidden, rows) = (self.config.patch, self.config.hidden, patches.len());
-        let cols = (3 * side * side).next_multiple_of(PATCH_ALIGNMENT);
+        let cols = patch_columns(&self.config);
         let (mut inputs, mut positions) = (vec![0.0; rows * cols], vec![0.0; rows * hidden]);
         let each_row = inputs.chunks_exact_mut(cols).zip(positions.chunks_exact_mut(hidden));
         for (patch, (input, position)) in patches.clone().zip(each_row) {

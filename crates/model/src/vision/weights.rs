@@ -149,10 +149,9 @@ impl<'a, D: Device> Loader<'a, '_, D> {
         Ok(([q?, k?, v?], self.config.eps * share))
     }
 
-    /// The stages of a projector, each with its output buffer for a piece of `rows` patches.
-    pub fn projector(&mut self, stages: &[config::Stage], mut rows: usize) -> Result<Vec<(Stage<D>, D::Buffer)>> {
+    pub fn projector(&mut self, stages: &[config::Stage]) -> Result<Vec<Stage<D>>> {
         let (mut loaded, mut cols) = (Vec::new(), self.config.hidden);
-        for (index, stage) in stages.iter().enumerate() {
+        for stage in stages {
             let on_device = match stage {
                 config::Stage::Norm { name: Some(name), eps, .. } => Stage::Norm(self.norm(name, *eps)?),
                 config::Stage::Norm { name: None, eps, .. } => {
@@ -162,17 +161,12 @@ impl<'a, D: Device> Loader<'a, '_, D> {
                     Stage::Linear(self.linear(&[(name.clone(), Heads::None)])?, *has_gelu)
                 }
                 config::Stage::Merge(merge) => {
-                    rows /= self.config.group();
                     let names = ["v.std_bias", "v.std_scale"];
                     Stage::Merge(*merge, (*merge == Merge::StandardizedMean).then(|| names.map(|it| self.values(it))))
                 }
             };
             cols = self.config.width_after(stage, cols);
-            let buffer = match stages.get(index + 1) {
-                Some(config::Stage::Norm { .. }) => self.device.buffer_f32(rows, cols)?,
-                _ => self.device.buffer(rows, cols)?,
-            };
-            loaded.push((on_device, buffer));
+            loaded.push(on_device);
         }
         Ok(loaded)
     }

@@ -13,7 +13,7 @@ use distkv_cuda::CudaDevice;
 use distkv_engine::engine::by_hand::ByHand;
 use distkv_engine::node::device::{DeviceName, EngineDevice};
 use distkv_engine::qualify::KERNEL_FEATURES;
-use distkv_model::config::{Mixer, Mixture, ModelConfig};
+use distkv_model::config::{LatentKind, Mixer, Mixture, ModelConfig};
 use distkv_model::load::ModelFiles;
 use distkv_model::share::{Division, Layout, Partition, Share, Traffic};
 use distkv_model::synth;
@@ -274,9 +274,9 @@ fn flops(ModelFiles { config, params, .. }: &ModelFiles, tokens: usize) -> f64 {
         params.all(config).filter(|(param, _)| is_mixer(*param)).map(|(_, (rows, cols))| rows * cols).sum();
     let per_pair = |mixer: &Mixer| match mixer {
         Mixer::Attention(_) => 4 * config.attention.q_width(),
-        Mixer::Latent { shape, .. } => 2 * shape.heads * (shape.qk_dim() + shape.value_dim),
-        // Compressed attention has few pairs: a window, and a bounded or much smaller number of entries.
-        Mixer::Recurrent(_) | Mixer::Compressed(_) => 0,
+        Mixer::Latent(LatentKind { shape, .. }) => 2 * shape.heads * (shape.qk_dim() + shape.value_dim),
+        // The others have no pairs, or few: a window, and a bounded or much smaller number of entries.
+        _ => 0,
     };
     let pairs = tokens as f64 * (tokens as f64 + 1.0) / 2.0;
     2.0 * (mixers + config.hidden * features) as f64 * tokens as f64

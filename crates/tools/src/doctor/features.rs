@@ -42,7 +42,10 @@ pub fn check(ordinal: usize, model: Option<&ModelFiles>, time_limit: std::time::
     let subjects = match model {
         Some(files) => {
             let subject = Subject::of_model(&files.config, &*files.weights, Layout::SINGLE, Division::GPU)?;
-            vec![(files.name.clone(), Subject { tower: vision::read_config(files).unwrap_or_default(), ..subject })]
+            vec![(
+                files.name.clone(),
+                Subject { tower: vision::read_size(files).unwrap_or_default().map(|it| it.config), ..subject },
+            )]
         }
         None => SHAPES.iter().map(built_in).collect(),
     };

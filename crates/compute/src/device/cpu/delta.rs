@@ -7,12 +7,13 @@
 use distkv_kv::pool::KvPool;
 use distkv_kv::step::GroupInput;
 
+use super::CpuDevice;
 use super::buffer::{Buffer, Shared, Vector};
 use super::rows::{norm_in_place, sigmoid};
 use super::simd::{Isa, Kernel, Simd, dispatch};
 use super::state::State;
 use super::threads::ThreadPool;
-use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, Norm, StateLayer, UpdateRule};
+use crate::device::{DeltaBuffers, DeltaKernels, DeltaNet, DeltaShape, Norm, StateLayer, UpdateRule};
 
 /// The columns of a head's matrix are independent. This many of them stay in L1 over all tokens.
 const COLUMNS: usize = 64;
@@ -256,5 +257,26 @@ impl Token<'_> {
             }
         }
         out.copy_from_slice(&sum[..len]);
+    }
+}
+
+impl DeltaKernels for CpuDevice {
+    fn gated_delta(
+        &mut self,
+        net: &DeltaNet<Vector>,
+        layer: StateLayer,
+        pool: &KvPool,
+        buffers: DeltaBuffers<'_, Buffer>,
+    ) {
+        run(
+            &mut self.threads,
+            self.isa,
+            self.recurrent_rounding,
+            &self.step.groups[StateLayer::GROUP],
+            net,
+            layer,
+            pool,
+            buffers,
+        );
     }
 }

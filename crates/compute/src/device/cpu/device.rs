@@ -6,16 +6,15 @@ use distkv_kv::step::TokenPart;
 
 use super::attention::Attend;
 use super::lanes::Partials;
-use super::latent::{self, LatentKernels, LatentScratch};
 use super::step::{SMALL_BATCH, decode_sequences};
-use super::{Buffer, CpuDevice, Math, Matrix, Vector, delta, matrix, reference, rows};
+use super::{Buffer, CpuDevice, Math, Matrix, Vector, matrix, reference, rows};
 use crate::device::experts::{Experts, Gating};
 use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm,
-    PartOrder, Pass, PositionEncoding, Result, StateLayer, StepInput, Window,
+    AttentionShape, DeviceError, HeadNorms, KvLayer, LaneRows, Norm, PartOrder, Pass, PositionEncoding, Result,
+    StepInput, Window,
 };
 
 impl CpuDevice {
@@ -29,12 +28,6 @@ impl CpuDevice {
         self.matmul.decoding = self.step.decoding;
         self.matmul.is_small_batch = decode_sequences(step.seqs, self.step.decoding) <= SMALL_BATCH;
         Ok(())
-    }
-
-    fn latent_kernels<'a>(&'a mut self, weights: &'a LatentOf<Self>) -> LatentKernels<'a> {
-        let Self { threads, isa, step, matmul, attention, latent, .. } = self;
-        let scratch = latent.as_mut().expect("the scratch space of latent attention is reserved");
-        LatentKernels { threads, isa: *isa, step, matmul, attention, scratch, weights }
     }
 }
 
@@ -68,12 +61,6 @@ impl Storage for CpuDevice {
         Ok(matrix)
     }
 
-    fn load_heads(&mut self, heads: usize, tensor: RawTensor<'_>) -> Result<Vec<Matrix>> {
-        let head = |bytes| RawTensor { rows: tensor.rows / heads, bytes, stored: None, ..tensor };
-        let heads = tensor.bytes.chunks_exact(tensor.bytes.len() / heads).map(head);
-        heads.map(|head| Matrix::new(&[head], &mut self.weights, &mut self.threads)).collect()
-    }
-
     fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
         let mut data = Vec::new();
         for part in parts {
@@ -89,14 +76,6 @@ impl Storage for CpuDevice {
 
     fn row_bytes(x: &Buffer) -> usize {
         x.cols() * size_of::<f32>()
-    }
-
-    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
-        self.mixture.reserve(&mut self.matmul, rows, layer)
-    }
-
-    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()> {
-        LatentScratch::reserve(&mut self.latent, &mut self.matmul, rows, layer)
     }
 
     fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
@@ -195,10 +174,6 @@ impl LayerKernels for CpuDevice {
         rows::sigmoid_gate(&mut self.threads, gate, rows, x);
     }
 
-    fn weigh_by_best(&mut self, scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
-        rows::weigh_by_best(scores, x, rows, out);
-    }
-
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
         assert!(x.cols() == out.cols(), "source and destination differ in row width");
         let len = rows * x.cols();
@@ -245,6 +220,28 @@ impl LayerKernels for CpuDevice {
     fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
         let cols = x.cols();
         x.as_mut_slice()[..rows * cols].iter_mut().for_each(|x| *x = limit * (*x / limit).tanh());
+    }
+}
+
+impl BlockKernels for CpuDevice {
+    crate::provide_kernels! {
+        find_mixture: ExpertKernels,
+        find_latent: LatentKernels,
+        find_recurrent: DeltaKernels,
+        find_sparse: SparseKernels,
+        find_compressed: CompressedKernels,
+        find_streams: StreamKernels,
+        find_ngrams: NgramKernels,
+    }
+}
+
+impl ExpertKernels for CpuDevice {
+    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
+        self.mixture.reserve(&mut self.matmul, rows, layer)
+    }
+
+    fn weigh_by_best(&mut self, scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
+        rows::weigh_by_best(scores, x, rows, out);
     }
 
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
@@ -349,69 +346,6 @@ impl MixerKernels for CpuDevice {
                 o.iter_mut().for_each(|o| *o *= weight);
             }
         }
-    }
-
-    fn latent_append(
-        &mut self,
-        latent: &LatentOf<Self>,
-        rope: usize,
-        layer: KvLayer,
-        pool: &KvPool,
-        q: &mut Buffer,
-        kv: &mut Buffer,
-    ) {
-        latent::append(&mut self.threads, self.isa, &self.step, latent, rope, layer, pool, q, kv);
-    }
-
-    fn scale_heads(&mut self, slope: &Vector, bias: &Vector, q: &mut Buffer) {
-        let (slots, dim) = (self.step.slots(), q.cols() / slope.as_slice().len());
-        rows::for_each_row(&mut self.threads, slots.len(), q, |row, q| {
-            let log = (slots[row].position as f32 + 1.0).ln();
-            for ((head, slope), bias) in q.chunks_exact_mut(dim).zip(slope.as_slice()).zip(bias.as_slice()) {
-                head.iter_mut().for_each(|x| *x *= slope * log + bias);
-            }
-        });
-    }
-
-    fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
-        self.latent_kernels(latent).absorb(q, 0..rows, absorbed);
-    }
-
-    fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
-        self.latent_kernels(latent).project(o, 0..rows, values);
-    }
-
-    fn latent_attention(
-        &mut self,
-        latent: &LatentOf<Self>,
-        layer: KvLayer,
-        pool: &KvPool,
-        q: &Buffer,
-        _: usize,
-        buffers: LatentBuffers<'_, Buffer>,
-    ) {
-        // The two forms round differently.
-        let may_expand = !self.options.batch_invariant;
-        self.latent_kernels(latent).attend(layer, pool, q, may_expand, buffers);
-    }
-
-    fn gated_delta(
-        &mut self,
-        net: &DeltaNet<Vector>,
-        layer: StateLayer,
-        pool: &KvPool,
-        buffers: DeltaBuffers<'_, Buffer>,
-    ) {
-        delta::run(
-            &mut self.threads,
-            self.isa,
-            self.recurrent_rounding,
-            &self.step.groups[StateLayer::GROUP],
-            net,
-            layer,
-            pool,
-            buffers,
-        );
     }
 }
 

@@ -16,8 +16,9 @@ use super::row_kernels::{Rotation, store_kv};
 use super::simd::{Isa, Kernel, Simd, dispatch};
 use super::step::Step;
 use super::threads::ThreadPool;
-use super::{CpuDevice, Matrix, rows};
-use crate::device::{AttnSeq, DeviceError, KvLayer, LatentBuffers, LatentOf, LatentShape, Norm, Result};
+use super::{CpuDevice, Matrix, Vector, rows};
+use crate::device::tensor::RawTensor;
+use crate::device::{AttnSeq, DeviceError, KvLayer, LatentBuffers, LatentKernels, LatentOf, LatentShape, Norm, Result};
 
 /// Latents are expanded in up to this many pieces at a time, each of up to [`PIECE_TOKENS`] consecutive tokens.
 const PIECES: usize = 16;
@@ -69,7 +70,7 @@ impl LatentScratch {
     }
 }
 
-/// See [`MixerKernels::latent_append`](crate::device::MixerKernels::latent_append).
+/// See [`LatentKernels::latent_append`].
 pub(super) fn append(
     threads: &mut ThreadPool,
     isa: Isa,
@@ -170,7 +171,7 @@ impl Kernel for Upcast<'_> {
 }
 
 /// One layer's latent attention in the current step.
-pub(super) struct LatentKernels<'a> {
+pub(super) struct LatentPass<'a> {
     pub threads: &'a mut ThreadPool,
     pub isa: Isa,
     pub step: &'a Step,
@@ -180,7 +181,7 @@ pub(super) struct LatentKernels<'a> {
     pub weights: &'a LatentOf<CpuDevice>,
 }
 
-impl LatentKernels<'_> {
+impl LatentPass<'_> {
     pub fn absorb(&mut self, q: &Buffer, rows: Range<usize>, absorbed: &mut Buffer) {
         let (shape, cols) = (self.weights.shape, absorbed.cols());
         self.multiply_heads(&self.weights.absorb, q, rows.clone(), absorbed);
@@ -227,7 +228,7 @@ impl LatentKernels<'_> {
         }
     }
 
-    /// See [`MixerKernels::latent_attention`](crate::device::MixerKernels::latent_attention).
+    /// See [`LatentKernels::latent_attention`].
     pub fn attend(
         &mut self,
         layer: KvLayer,
@@ -353,5 +354,69 @@ impl LatentKernels<'_> {
                 }
             }
         });
+    }
+}
+
+impl CpuDevice {
+    fn latent_pass<'a>(&'a mut self, weights: &'a LatentOf<Self>) -> LatentPass<'a> {
+        let Self { threads, isa, step, matmul, attention, latent, .. } = self;
+        let scratch = latent.as_mut().expect("the scratch space of latent attention is reserved");
+        LatentPass { threads, isa: *isa, step, matmul, attention, scratch, weights }
+    }
+}
+
+impl LatentKernels for CpuDevice {
+    fn load_heads(&mut self, heads: usize, tensor: RawTensor<'_>) -> Result<Vec<Matrix>> {
+        let head = |bytes| RawTensor { rows: tensor.rows / heads, bytes, stored: None, ..tensor };
+        let heads = tensor.bytes.chunks_exact(tensor.bytes.len() / heads).map(head);
+        heads.map(|head| Matrix::new(&[head], &mut self.weights, &mut self.threads)).collect()
+    }
+
+    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()> {
+        LatentScratch::reserve(&mut self.latent, &mut self.matmul, rows, layer)
+    }
+
+    fn latent_append(
+        &mut self,
+        latent: &LatentOf<Self>,
+        rope: usize,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &mut Buffer,
+        kv: &mut Buffer,
+    ) {
+        append(&mut self.threads, self.isa, &self.step, latent, rope, layer, pool, q, kv);
+    }
+
+    fn scale_heads(&mut self, slope: &Vector, bias: &Vector, q: &mut Buffer) {
+        let (slots, dim) = (self.step.slots(), q.cols() / slope.as_slice().len());
+        rows::for_each_row(&mut self.threads, slots.len(), q, |row, q| {
+            let log = (slots[row].position as f32 + 1.0).ln();
+            for ((head, slope), bias) in q.chunks_exact_mut(dim).zip(slope.as_slice()).zip(bias.as_slice()) {
+                head.iter_mut().for_each(|x| *x *= slope * log + bias);
+            }
+        });
+    }
+
+    fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
+        self.latent_pass(latent).absorb(q, 0..rows, absorbed);
+    }
+
+    fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
+        self.latent_pass(latent).project(o, 0..rows, values);
+    }
+
+    fn latent_attention(
+        &mut self,
+        latent: &LatentOf<Self>,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Buffer,
+        _: usize,
+        buffers: LatentBuffers<'_, Buffer>,
+    ) {
+        // The two forms round differently.
+        let may_expand = !self.options.batch_invariant;
+        self.latent_pass(latent).attend(layer, pool, q, may_expand, buffers);
     }
 }

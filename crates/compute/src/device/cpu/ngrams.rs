@@ -9,7 +9,9 @@ use super::rows::{for_each_row, sigmoid};
 use super::state::State;
 use super::{Buffer, CpuDevice, Vector};
 use crate::device::tensor::DType;
-use crate::device::{NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable, Norm, Result, StateLayer};
+use crate::device::{
+    LoadedTable, NgramBuffers, NgramHash, NgramKernels, NgramState, NgramTable, Norm, Result, StateLayer,
+};
 use crate::e4m3;
 
 /// Scores below this size count as this size, as in the reference.
@@ -39,14 +41,13 @@ fn inverse_rms(x: &[f32], eps: f32) -> f32 {
 }
 
 impl NgramKernels for CpuDevice {
-    type Table = NgramTable;
-
-    fn load_table(&mut self, table: NgramTable) -> Result<NgramTable> {
+    fn load_table(&mut self, table: NgramTable) -> Result<LoadedTable> {
         assert!(table.is_consistent(), "the n-gram table has wrong sizes");
-        Ok(table)
+        Ok(Box::new(table))
     }
 
-    fn embed_ngrams(&mut self, table: &NgramTable, state: &NgramState, pool: &KvPool, out: &mut Buffer) {
+    fn embed_ngrams(&mut self, table: &LoadedTable, state: &NgramState, pool: &KvPool, out: &mut Buffer) {
+        let table: &NgramTable = table.downcast_ref().expect("the CPU has loaded the table");
         let (input, tokens, hash) = (&self.step.groups[StateLayer::GROUP], &self.step.tokens, &table.hash);
         let kept = hash.tokens() - 1;
         State::check(input, state.layer, pool, (state.rows(), state.row_len));

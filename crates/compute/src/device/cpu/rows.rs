@@ -93,7 +93,7 @@ pub(super) fn sigmoid_gate(threads: &mut ThreadPool, gate: &Buffer, rows: usize,
     });
 }
 
-/// See [`LayerKernels::weigh_by_best`](crate::device::LayerKernels::weigh_by_best).
+/// See [`ExpertKernels::weigh_by_best`](crate::device::ExpertKernels::weigh_by_best).
 pub(super) fn weigh_by_best(scores: &Buffer, x: &Buffer, rows: usize, out: &mut Buffer) {
     assert!(x.cols() == out.cols() && rows <= out.rows());
     for (r, out) in out.as_mut_slice().chunks_exact_mut(x.cols()).take(rows).enumerate() {

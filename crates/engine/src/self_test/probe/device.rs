@@ -47,12 +47,7 @@ impl<D: Probed> Storage for Probe<D> {
 
     forward! {
         fn load_matrix(parts: &[RawTensor<'_>]) -> Result<D::Matrix>;
-        fn load_expert(layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<D::Matrix>;
-        fn load_heads(heads: usize, tensor: RawTensor<'_>) -> Result<D::HeadMatrices>;
         fn load_vector(parts: &[RawTensor<'_>]) -> Result<D::Vector>;
-        fn reserve_experts(rows: usize, layer: &Experts<D::Matrix, D::Vector>) -> Result<()>;
-        fn reserve_latent(rows: usize, layer: &LatentOf<D>) -> Result<()>;
-        fn reserve_delta(rows: usize, shape: &distkv_compute::device::DeltaShape) -> Result<()>;
         fn upload(src: &[f32], rows: usize, x: &mut Self::Buffer [write]) -> Result<()>;
     }
 
@@ -141,18 +136,6 @@ impl<D: Probed> LayerKernels for Probe<D> {
         self.attempt(|probe| probe.run_add_reduced(x, residual, norm));
     }
 
-    fn experts(
-        &mut self,
-        x: &Self::Buffer,
-        routed: &Self::Buffer,
-        _: usize,
-        layer: &Experts<D::Matrix, D::Vector>,
-        out: &mut Self::Buffer,
-    ) {
-        self.attempt(|probe| probe.run_experts(x, routed, layer, out));
-        self.check_output(Stage::Experts, out);
-    }
-
     fn gather(&mut self, x: &Self::Buffer, rows: &[u32], out: &mut Self::Buffer) {
         assert!(self.residual.as_ref().is_some_and(|residual| residual.is(x)), "only the residual stream is gathered");
         self.attempt(|probe| {
@@ -189,8 +172,6 @@ impl<D: Probed> LayerKernels for Probe<D> {
         fn softcap(x: &mut Self::Buffer [write], rows: usize, limit: f32) => Elementwise(x);
         fn add_normed(x: &Self::Buffer [read], rows: usize, norm: Norm<'_, D::Vector>, out: &mut Self::Buffer [write])
             => Norm(out);
-        fn weigh_by_best(scores: &Self::Buffer [read], x: &Self::Buffer [read], rows: usize,
-            out: &mut Self::Buffer [write]) => Elementwise(out);
         fn sigmoid_gate(gate: &Self::Buffer [read], rows: usize, x: &mut Self::Buffer [write]) => Elementwise(x);
     }
 }
@@ -254,6 +235,34 @@ impl<D: Probed> MixerKernels for Probe<D> {
         if layer.group > 0 {
             self.check_attention(o);
         }
+    }
+
+    forward! {
+        fn qk_mean_squares(shape: &AttentionShape, qkv: &Self::Buffer [read], rows: usize, factor: f32,
+            out: &mut Self::Buffer [write]) => Elementwise(out);
+        fn apply_sinks(rows: usize, sinks: &D::Vector, lse: &Self::Buffer [read], o: &mut Self::Buffer [write])
+            => Elementwise(o);
+        fn weigh_partial(lse: &Self::Buffer [read], rows: usize, part: TokenPart, sinks: Option<&D::Vector>,
+            o: &mut Self::Buffer [write]) => Elementwise(o);
+    }
+}
+
+impl<D: Probed> BlockKernels for Probe<D> {
+    distkv_compute::provide_kernels! {
+        find_mixture: ExpertKernels,
+        find_latent: LatentKernels,
+        find_recurrent: DeltaKernels,
+        find_sparse: SparseKernels,
+        find_compressed: CompressedKernels,
+        find_streams: StreamKernels,
+        find_ngrams: NgramKernels,
+    }
+}
+
+impl<D: Probed> LatentKernels for Probe<D> {
+    forward! {
+        fn load_heads(heads: usize, tensor: RawTensor<'_>) -> Result<D::HeadMatrices>;
+        fn reserve_latent(rows: usize, layer: &LatentOf<D>) -> Result<()>;
     }
 
     fn scale_heads(&mut self, slope: &D::Vector, bias: &D::Vector, q: &mut Self::Buffer) {
@@ -324,6 +333,18 @@ impl<D: Probed> MixerKernels for Probe<D> {
         self.attend_absorbed(latent, layer, pool, q, rows, LatentBuffers { absorbed, o, lse, values });
     }
 
+    // `project_values` ends no stage: it precedes the attention stage's end in a local step, and follows it in others.
+    forward! {
+        fn project_values(latent: &LatentOf<D>, o: &Self::Buffer [read], rows: usize,
+            values: &mut Self::Buffer [write]);
+    }
+}
+
+impl<D: Probed> DeltaKernels for Probe<D> {
+    forward! {
+        fn reserve_delta(rows: usize, shape: &distkv_compute::device::DeltaShape) -> Result<()>;
+    }
+
     fn gated_delta(
         &mut self,
         net: &DeltaNet<D::Vector>,
@@ -354,17 +375,29 @@ impl<D: Probed> MixerKernels for Probe<D> {
             probe.check_and_force(Stage::Recurrence, out, out.cols)
         });
     }
+}
 
-    // `project_values` ends no stage: it precedes the attention stage's end in a local step, and follows it in others.
+impl<D: Probed> ExpertKernels for Probe<D> {
     forward! {
-        fn qk_mean_squares(shape: &AttentionShape, qkv: &Self::Buffer [read], rows: usize, factor: f32,
+        fn load_expert(layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<D::Matrix>;
+        fn reserve_experts(rows: usize, layer: &Experts<D::Matrix, D::Vector>) -> Result<()>;
+    }
+
+    forward! {
+        fn weigh_by_best(scores: &Self::Buffer [read], x: &Self::Buffer [read], rows: usize,
             out: &mut Self::Buffer [write]) => Elementwise(out);
-        fn apply_sinks(rows: usize, sinks: &D::Vector, lse: &Self::Buffer [read], o: &mut Self::Buffer [write])
-            => Elementwise(o);
-        fn weigh_partial(lse: &Self::Buffer [read], rows: usize, part: TokenPart, sinks: Option<&D::Vector>,
-            o: &mut Self::Buffer [write]) => Elementwise(o);
-        fn project_values(latent: &LatentOf<D>, o: &Self::Buffer [read], rows: usize,
-            values: &mut Self::Buffer [write]);
+    }
+
+    fn experts(
+        &mut self,
+        x: &Self::Buffer,
+        routed: &Self::Buffer,
+        _: usize,
+        layer: &Experts<D::Matrix, D::Vector>,
+        out: &mut Self::Buffer,
+    ) {
+        self.attempt(|probe| probe.run_experts(x, routed, layer, out));
+        self.check_output(Stage::Experts, out);
     }
 }
 

@@ -1,7 +1,7 @@
 //! The device traits of a [`Probe`] for several residual streams and their n-grams.
 
 use distkv_compute::device::prelude::*;
-use distkv_compute::device::{Balancing, NgramBuffers, NgramState, NgramTable, Norm, Result, StreamWrite};
+use distkv_compute::device::{Balancing, LoadedTable, NgramBuffers, NgramState, NgramTable, Norm, Result, StreamWrite};
 use distkv_kv::pool::KvPool;
 
 use super::{Probe, Probed, Shared, Stage};
@@ -81,13 +81,11 @@ impl<D: Probed> StreamKernels for Probe<D> {
 }
 
 impl<D: Probed> NgramKernels for Probe<D> {
-    type Table = D::Table;
-
-    fn load_table(&mut self, table: NgramTable) -> Result<D::Table> {
+    fn load_table(&mut self, table: NgramTable) -> Result<LoadedTable> {
         self.device.load_table(table)
     }
 
-    fn embed_ngrams(&mut self, table: &D::Table, state: &NgramState, pool: &KvPool, out: &mut Self::Buffer) {
+    fn embed_ngrams(&mut self, table: &LoadedTable, state: &NgramState, pool: &KvPool, out: &mut Self::Buffer) {
         self.device.embed_ngrams(table, state, pool, &mut out.lock());
         self.attempt(|probe| probe.check_and_force(Stage::Embedding, out, out.cols));
     }

@@ -155,7 +155,7 @@ impl<D: Device> Attention<D> {
         let (_attention, [o, lse]) = (range(c"attention"), kept.get(self.partial));
         if let Some(indexer) = &self.indexer {
             let [qkv, selection] = scratch.get([self.qkv_slot, indexer.selection]);
-            return pass.device.attend_selected(&self.heads, self.kv, pass.pool, qkv, selection, o, lse);
+            return pass.device.sparse().attend_selected(&self.heads, self.kv, pass.pool, qkv, selection, o, lse);
         }
         pass.device.attention(&self.heads, self.window, self.kv, pass.pool, qkv, o, lse);
         for span in pass.images.spans.iter().filter(|_| self.is_bidirectional) {
@@ -191,7 +191,7 @@ impl<D: Device> Attention<D> {
         }
         let [qkv] = scratch.get([self.qkv_slot]);
         if self.indexer.is_some() {
-            return pass.device.append_by_token(&self.row, self.rope, self.norms(), self.kv, pass.pool, qkv);
+            return pass.device.sparse().append_by_token(&self.row, self.rope, self.norms(), self.kv, pass.pool, qkv);
         }
         // A KV-sharing layer appends nothing.
         let appended = if self.row.kv_heads > 0 { self.kv } else { KvLayer::full(0) };

@@ -33,7 +33,7 @@ impl<D: Device> PooledIndexer<D> {
         [slots @ .., selection]: [Slot; 4],
     ) -> Result<Self, LoadError> {
         let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
-        loader.device.reserve_index(loader.rows, &shape)?;
+        loader.device.find_sparse()?.reserve_index(loader.rows, &shape)?;
         Ok(Self {
             shape,
             place,
@@ -56,7 +56,13 @@ impl<D: Device> PooledIndexer<D> {
     ) {
         let (layer, [_, k, _]) = (&self.place.layer(pass), scratch.get(self.slots));
         pass.device.linear(x, pass.rows, &self.k, None, k);
-        pass.device.append_pooled(&self.shape, Pooling::Mean { rope, norm: self.k_norm.view() }, layer, pass.pool, k);
+        pass.device.sparse().append_pooled(
+            &self.shape,
+            Pooling::Mean { rope, norm: self.k_norm.view() },
+            layer,
+            pass.pool,
+            k,
+        );
     }
 
     /// Also fills the [selection](Self::selection).
@@ -76,8 +82,8 @@ impl<D: Device> PooledIndexer<D> {
         let heads = AttentionShape { heads: shape.heads, kv_heads: 0, head_dim: shape.dim, scale: 1.0, latent: None };
         let norms = HeadNorms { q: weight, k: weight, v: None, eps: *eps };
         device.rope_append(&heads, rope, Some(norms), KvLayer::full(0), pass.pool, q);
-        device.select_keys(shape, layer, pass.pool, q, None, groups);
-        device.expand_selection(shape, layer, groups, selection);
+        device.sparse().select_keys(shape, layer, pass.pool, q, None, groups);
+        device.sparse().expand_selection(shape, layer, groups, selection);
         pass.hook.keys_selected(device, selection, pass.rows);
     }
 }

@@ -1,47 +1,69 @@
-//! The tensors and the work of attention with keys and values per head.
+//! The [declaration](MixerSpec) of attention with keys and values per head.
+
+use distkv_error::Problem;
 
 use crate::config::{AttentionKind, ModelConfig};
-use crate::spec::{Axis, MixerWork, TensorSpec, Work, linear, vector};
+use crate::spec::{Axis, MixerSpec, MixerWork, TensorSpec, Work, check_kv_heads, divides, linear, projection, vector};
 use crate::weights::LayerParam as P;
 
-pub fn declare(config: &ModelConfig, layer: usize, kind: AttentionKind, param: P) -> Option<TensorSpec> {
-    let (heads, hidden) = (config.layer_attention(layer).heads, config.layer_hidden(layer));
-    let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
-    let bias = |name, len, axis| vector(name, len).columns(axis).when(|has| has.qkv_bias);
-    let norm = |name, width, axis| match kind.norm_spans_heads {
-        true => vector(name, width).columns(axis).when(|has| has.qk_norm),
-        false => vector(name, heads.head_dim).when(|has| has.qk_norm),
-    };
-    Some(match param {
-        P::Q => {
-            let outputs = if kind.gated { 2 * q } else { q };
-            linear("self_attn.q_proj.weight", outputs, hidden).gguf("attn_q.weight").rows(Axis::QueryHeads)
-        }
-        P::K if has_kv => linear("self_attn.k_proj.weight", kv, hidden).gguf("attn_k.weight").rows(Axis::KvHeads),
-        P::V if has_kv => linear("self_attn.v_proj.weight", kv, hidden).gguf("attn_v.weight").rows(Axis::KvHeads),
-        P::QBias => bias("self_attn.q_proj.bias", q, Axis::QueryHeads).gguf("attn_q.bias"),
-        P::KBias if has_kv => bias("self_attn.k_proj.bias", kv, Axis::KvHeads).gguf("attn_k.bias"),
-        P::VBias if has_kv => bias("self_attn.v_proj.bias", kv, Axis::KvHeads).gguf("attn_v.bias"),
-        P::QNorm => norm("self_attn.q_norm.weight", q, Axis::QueryHeads).gguf("attn_q_norm.weight"),
-        P::KNorm if has_kv => norm("self_attn.k_norm.weight", kv, Axis::KvHeads).gguf("attn_k_norm.weight"),
-        P::O => output(hidden, q),
-        P::OBias => {
-            vector("self_attn.o_proj.bias", hidden).gguf("attn_output.bias").on_first_rank().when(|has| has.o_bias)
-        }
-        P::Sinks => sinks(heads.heads).when(|has| has.sinks),
-        _ => {
-            let index = kind.index?;
-            match param {
-                P::IndexQueryNorm => vector("self_attn.indexer.q_layernorm.weight", index.dim),
-                _ => indexer(param, index.heads, index.dim, [hidden; 2])?,
+impl MixerSpec for AttentionKind {
+    fn tensor(&self, config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
+        let (heads, hidden) = (config.layer_attention(layer).heads, config.layer_hidden(layer));
+        let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
+        let bias = |name, len, axis| vector(name, len).columns(axis).when(|has| has.qkv_bias);
+        let norm = |name, width, axis| match self.norm_spans_heads {
+            true => vector(name, width).columns(axis).when(|has| has.qk_norm),
+            false => vector(name, heads.head_dim).when(|has| has.qk_norm),
+        };
+        Some(match param {
+            P::Q => {
+                let outputs = if self.gated { 2 * q } else { q };
+                projection("self_attn.q_proj.weight", outputs, hidden).gguf("attn_q.weight").rows(Axis::QueryHeads)
             }
+            P::K if has_kv => {
+                projection("self_attn.k_proj.weight", kv, hidden).gguf("attn_k.weight").rows(Axis::KvHeads)
+            }
+            P::V if has_kv => {
+                projection("self_attn.v_proj.weight", kv, hidden).gguf("attn_v.weight").rows(Axis::KvHeads)
+            }
+            P::QBias => bias("self_attn.q_proj.bias", q, Axis::QueryHeads).gguf("attn_q.bias"),
+            P::KBias if has_kv => bias("self_attn.k_proj.bias", kv, Axis::KvHeads).gguf("attn_k.bias"),
+            P::VBias if has_kv => bias("self_attn.v_proj.bias", kv, Axis::KvHeads).gguf("attn_v.bias"),
+            P::QNorm => norm("self_attn.q_norm.weight", q, Axis::QueryHeads).gguf("attn_q_norm.weight"),
+            P::KNorm if has_kv => norm("self_attn.k_norm.weight", kv, Axis::KvHeads).gguf("attn_k_norm.weight"),
+            P::O => output(hidden, q),
+            P::OBias => {
+                vector("self_attn.o_proj.bias", hidden).gguf("attn_output.bias").on_first_rank().when(|has| has.o_bias)
+            }
+            P::Sinks => sinks(heads.heads).when(|has| has.sinks),
+            _ => {
+                let index = self.index?;
+                match param {
+                    P::IndexQueryNorm => vector("self_attn.indexer.q_layernorm.weight", index.dim),
+                    _ => indexer(param, index.heads, index.dim, [hidden; 2])?,
+                }
+            }
+        })
+    }
+
+    fn work(&self, config: &ModelConfig, layer: usize) -> MixerWork {
+        let attention = config.layer_attention(layer);
+        let key = Work::new(4 * attention.heads.kv_width(), 4 * attention.heads.q_width());
+        match attention.window {
+            Some(window) => MixerWork { sequence: key.times(window.tokens().into()), ..MixerWork::default() },
+            None => MixerWork::attending(key, self.index),
         }
-    })
+    }
+
+    fn check_ranks(&self, config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), Problem> {
+        let heads = config.layer_attention(layer).heads;
+        divides(heads.heads, "attention heads", ranks).and(check_kv_heads(heads.kv_heads, ranks))
+    }
 }
 
 /// The output projection of any kind of attention.
 pub fn output(hidden: usize, inputs: usize) -> TensorSpec {
-    linear("self_attn.o_proj.weight", hidden, inputs).gguf("attn_output.weight").columns(Axis::HEADS)
+    projection("self_attn.o_proj.weight", hidden, inputs).gguf("attn_output.weight").columns(Axis::HEADS)
 }
 
 pub fn sinks(heads: usize) -> TensorSpec {
@@ -56,13 +78,4 @@ pub fn indexer(param: P, heads: usize, dim: usize, [of_queries, of_key]: [usize;
         P::IndexNorm => vector("self_attn.indexer.k_norm.weight", dim).gguf("indexer.k_norm.weight"),
         _ => return None,
     })
-}
-
-pub fn work(config: &ModelConfig, layer: usize, kind: AttentionKind) -> MixerWork {
-    let attention = config.layer_attention(layer);
-    let key = Work::new(4 * attention.heads.kv_width(), 4 * attention.heads.q_width());
-    match attention.window {
-        Some(window) => MixerWork { sequence: key.times(window.tokens().into()), ..MixerWork::default() },
-        None => MixerWork::attending(key, kind.index),
-    }
 }

@@ -62,7 +62,7 @@ impl<D: Device> ProjectedCompressor<D> {
     ) -> &'a D::Buffer {
         let (state, [projected, entries]) = (self.state.rows(pass), scratch.get(self.slots));
         pass.device.linear(x, pass.rows, &self.projection, None, projected);
-        pass.device.compress(&self.compressor, rope, state, pass.pool, projected, entries);
+        pass.device.compressed().compress(&self.compressor, rope, state, pass.pool, projected, entries);
         entries
     }
 }
@@ -87,7 +87,7 @@ impl<D: Device> EntryIndexer<D> {
         [of_keys, slots]: [[Slot; 2]; 2],
     ) -> Result<Self, LoadError> {
         let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
-        loader.device.reserve_index(loader.rows, &shape)?;
+        loader.device.find_sparse()?.reserve_index(loader.rows, &shape)?;
         let params = [P::IndexK, P::IndexCompressorGates, P::IndexGateBias, P::IndexNorm];
         Ok(Self {
             shape,
@@ -111,12 +111,12 @@ impl<D: Device> EntryIndexer<D> {
         let (_indexer, layer, shape) = (range(c"indexer"), &self.place.layer(pass), &self.shape);
         let keys = self.keys.run(pass, rope, x, scratch);
         let (device, pool, rows) = (&mut *pass.device, pass.pool, pass.rows);
-        device.append_pooled(shape, Pooling::Compressed, layer, pool, keys);
+        device.sparse().append_pooled(shape, Pooling::Compressed, layer, pool, keys);
         let [bottleneck, q, weights, selection] = scratch.get([bottleneck, self.slots[0], self.slots[1], selection]);
         device.linear(bottleneck, rows, &self.q, None, q);
         // The reference scales the weights by positive constants, which do not change the order of the scores.
         device.linear(x, rows, &self.weights, None, weights);
-        device.rotate_ends(rope, EndRotation::Forward, shape.dim, q);
-        device.select_keys(shape, layer, pool, q, Some(weights), selection);
+        device.compressed().rotate_ends(rope, EndRotation::Forward, shape.dim, q);
+        device.sparse().select_keys(shape, layer, pool, q, Some(weights), selection);
     }
 }

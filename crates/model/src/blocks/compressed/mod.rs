@@ -86,6 +86,7 @@ impl<D: Device> CompressedAttention<D> {
         shape: Compressed,
         rope: usize,
     ) -> Result<Self, LoadError> {
+        loader.device.find_compressed()?;
         let (at, heads) = (|param| Param::Layer(layer, param), loader.config.attention);
         let (first_row, state_rows) = (loader.groups.state_rows(layer).start, shape.state_rows());
         let state = |part: usize| StatePlace {
@@ -138,13 +139,18 @@ impl<D: Device> CompressedAttention<D> {
     ) {
         let [key] = scratch.get([self.inputs[3]]);
         self.key.apply(pass.device, x, pass.rows, None, key);
-        pass.device.rotate_ends(self.rope, EndRotation::Normalized(self.key_norm.view()), self.heads.head_dim, key);
+        pass.device.compressed().rotate_ends(
+            self.rope,
+            EndRotation::Normalized(self.key_norm.view()),
+            self.heads.head_dim,
+            key,
+        );
         let Some(layer) = self.entries.map(|place| place.layer(pass)) else { return };
         let entries = match &self.compressor {
             Some(compressor) => compressor.run(pass, self.rope, x, scratch),
             None => scratch.get([self.inputs[3]])[0],
         };
-        pass.device.store_entries(&layer, pass.pool, entries);
+        pass.device.compressed().store_entries(&layer, pass.pool, entries);
     }
 
     pub(crate) fn start(
@@ -158,7 +164,12 @@ impl<D: Device> CompressedAttention<D> {
         self.q_down.apply(pass.device, x, rows, None, down);
         pass.device.rms_norm(down, rows, self.q_down_norm.view(), bottleneck);
         self.q.apply(pass.device, bottleneck, rows, None, q);
-        pass.device.rotate_ends(self.rope, EndRotation::Normalized(self.q_norm.view()), self.heads.head_dim, q);
+        pass.device.compressed().rotate_ends(
+            self.rope,
+            EndRotation::Normalized(self.q_norm.view()),
+            self.heads.head_dim,
+            q,
+        );
         self.store(pass, x, scratch);
         if let Some(indexer) = &self.indexer {
             indexer.select(pass, self.rope, (x, self.inputs[1]), scratch, self.inputs[4]);
@@ -170,10 +181,10 @@ impl<D: Device> CompressedAttention<D> {
                 true => SelectedSlots::Recent(self.shape.window),
                 false => SelectedSlots::Entries { ratio, member },
             };
-            pass.device.select_slots(slots, selection);
+            pass.device.compressed().select_slots(slots, selection);
             pass.hook.keys_selected(pass.device, selection, rows);
             pass.send(self.pooled, q);
-            pass.device.attend_selected(&self.heads, kv, pool, q, selection, o, lse);
+            pass.device.sparse().attend_selected(&self.heads, kv, pool, q, selection, o, lse);
         }
         if !keeps_tokens {
             let attention = WindowAttention {
@@ -183,7 +194,7 @@ impl<D: Device> CompressedAttention<D> {
                 entries: self.entries.filter(|it| matches!(it, EntryPlace::Local(..))).map(|it| it.layer(pass)),
                 continues: self.pooled.is_some(),
             };
-            pass.device.attend_window(&attention, pool, q, key, o, lse);
+            pass.device.compressed().attend_window(&attention, pool, q, key, o, lse);
         }
     }
 
@@ -197,7 +208,7 @@ impl<D: Device> CompressedAttention<D> {
         pass.merge(self.pooled, o, lse);
         let (device, rows) = (&mut *pass.device, pass.rows);
         device.apply_sinks(rows, &self.sinks, lse, o);
-        device.rotate_ends(self.rope, EndRotation::Backward, self.heads.head_dim, o);
+        device.compressed().rotate_ends(self.rope, EndRotation::Backward, self.heads.head_dim, o);
         let [o, heads, bottleneck, all] =
             kept.get([self.partial[0], self.outputs[0], self.outputs[1], self.outputs[2]]);
         for (group, projection) in self.output_down.iter().enumerate() {

@@ -112,16 +112,16 @@ impl<D: Device> Moe<D> {
             let [latent, sum] = scratch.get(*slots);
             down.apply(device, x, rows, None, latent);
             device.scale(sum, rows, 0.0);
-            device.experts(latent, x, rows, &self.experts, sum);
+            device.mixture().experts(latent, x, rows, &self.experts, sum);
             device.copy(sum, rows, latent);
             up.add(device, latent, rows, None, out);
         } else if let Some(slots) = self.weighed {
             let [scores, weighed] = scratch.get(slots);
             device.linear(x, rows, &self.experts.router, None, scores);
-            device.weigh_by_best(scores, x, rows, weighed);
-            device.experts(weighed, x, rows, &self.experts, out);
+            device.mixture().weigh_by_best(scores, x, rows, weighed);
+            device.mixture().experts(weighed, x, rows, &self.experts, out);
         } else {
-            device.experts(x, x, rows, &self.experts, out);
+            device.mixture().experts(x, x, rows, &self.experts, out);
         }
         if let Some(shared) = &self.shared {
             let activated = shared.activate(device, x, rows, scratch);
@@ -210,7 +210,7 @@ fn load_experts<D: Device>(
     let at = |param| Param::Layer(layer, param);
     let held = loader.share.experts();
     let mut experts = Vec::with_capacity(held.len());
-    let load = |device: &mut D, parts: &[RawTensor<'_>]| device.load_expert(layer, held.len(), parts);
+    let load = |device: &mut D, parts: &[RawTensor<'_>]| device.find_mixture()?.load_expert(layer, held.len(), parts);
     let first_site = loader.sites.next_index();
     for e in held.start as u32..held.end as u32 {
         let (gate_up, down) = ([at(P::ExpertGate(e)), at(P::ExpertUp(e))], [at(P::ExpertDown(e))]);
@@ -237,7 +237,7 @@ fn load_experts<D: Device>(
         routing: mixture.routing,
         first_site,
     };
-    loader.device.reserve_experts(loader.rows, &experts)?;
+    loader.device.find_mixture()?.reserve_experts(loader.rows, &experts)?;
     Ok(experts)
 }
 
@@ -296,7 +296,7 @@ impl<D: Device> ParallelMoe<D> {
         device.rms_norm(residual, rows, self.router_norm.view(), router_input);
         device.rms_norm(residual, rows, self.experts_norm.view(), normed);
         device.scale(experts, rows, 0.0);
-        device.experts(normed, router_input, rows, &self.experts, experts);
+        device.mixture().experts(normed, router_input, rows, &self.experts, experts);
         let experts = if ranks.is_some() && device.reduces_in_compute_dtype() {
             device.copy(experts, rows, normed);
             &mut **normed

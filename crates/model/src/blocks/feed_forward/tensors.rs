@@ -1,7 +1,7 @@
 //! The tensors of a dense MLP and of a mixture of experts. In a MoE layer, the dense MLP is the shared expert.
 
 use crate::config::{Mixture, ModelConfig, Ungated};
-use crate::spec::{Axis, TensorKind, TensorSpec, linear, matrix, vector};
+use crate::spec::{Axis, TensorKind, TensorSpec, matrix, projection, vector};
 use crate::weights::LayerParam as P;
 
 pub fn declare(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
@@ -15,13 +15,13 @@ fn of_dense(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> 
     let (hidden, ffn) = (config.layer_hidden(layer), config.dense_ffn(layer));
     let is_shared = config.experts(layer).is_some_and(|mixture| !mixture.parallel);
     let gguf = |dense, shared| if is_shared { shared } else { dense };
-    let input = |name| linear(name, ffn, hidden).rows(Axis::FeedForward);
+    let input = |name| projection(name, ffn, hidden).rows(Axis::FeedForward);
     let bias = |name| vector(name, ffn).columns(Axis::FeedForward).when(|has| has.mlp_bias);
     let is_xielu = config.extras.ungated == Some(Ungated::Xielu);
     Some(match param {
         P::Gate if ffn > 0 => input("mlp.gate_proj.weight").gguf(gguf("ffn_gate.weight", "ffn_gate_shexp.weight")),
         P::Up if ffn > 0 => input("mlp.up_proj.weight").gguf(gguf("ffn_up.weight", "ffn_up_shexp.weight")),
-        P::Down if ffn > 0 => linear("mlp.down_proj.weight", hidden, ffn)
+        P::Down if ffn > 0 => projection("mlp.down_proj.weight", hidden, ffn)
             .gguf(gguf("ffn_down.weight", "ffn_down_shexp.weight"))
             .columns(Axis::FeedForward),
         P::GateBias => bias("mlp.gate_proj.bias").gguf("ffn_gate.bias"),
@@ -43,9 +43,9 @@ fn of_experts(config: &ModelConfig, layer: usize, mixture: &Mixture, param: P) -
     let (input, is_hashed) = (latent.unwrap_or(hidden), layer < mixture.hashed_layers);
     let bias = |name, len| vector(name, len).when(|has| has.expert_bias);
     Some(match param {
-        P::ExpertGate(_) => linear("", ffn, input).gguf("ffn_gate_exps.weight"),
-        P::ExpertUp(_) => linear("", ffn, input).gguf("ffn_up_exps.weight"),
-        P::ExpertDown(_) => linear("", input, ffn).gguf("ffn_down_exps.weight"),
+        P::ExpertGate(_) => projection("", ffn, input).gguf("ffn_gate_exps.weight"),
+        P::ExpertUp(_) => projection("", ffn, input).gguf("ffn_up_exps.weight"),
+        P::ExpertDown(_) => projection("", input, ffn).gguf("ffn_down_exps.weight"),
         P::ExpertGateBias(_) => bias("mlp.experts.gate_up_proj_bias", ffn).gguf("ffn_gate_exps.bias"),
         P::ExpertUpBias(_) => bias("mlp.experts.gate_up_proj_bias", ffn).gguf("ffn_up_exps.bias"),
         P::ExpertDownBias(_) => bias("mlp.experts.down_proj_bias", hidden).gguf("ffn_down_exps.bias"),
@@ -57,9 +57,10 @@ fn of_experts(config: &ModelConfig, layer: usize, mixture: &Mixture, param: P) -
         P::ExpertTable if is_hashed => matrix("mlp.gate.tid2eid", config.input_vocab(), mixture.routing.chosen),
         P::SharedGate => matrix("mlp.shared_expert_gate.weight", 1, hidden)
             .gguf("ffn_gate_inp_shexp.weight")
+            .adapted()
             .when(|has| has.shared_gate),
-        P::ExpertsIn => linear("mlp.fc1_latent_proj.weight", latent?, hidden).gguf("ffn_latent_down.weight"),
-        P::ExpertsOut => linear("mlp.fc2_latent_proj.weight", hidden, latent?).gguf("ffn_latent_up.weight"),
+        P::ExpertsIn => projection("mlp.fc1_latent_proj.weight", latent?, hidden).gguf("ffn_latent_down.weight"),
+        P::ExpertsOut => projection("mlp.fc2_latent_proj.weight", hidden, latent?).gguf("ffn_latent_up.weight"),
         _ if !parallel => return None,
         P::PlainPostNorm => vector("post_feedforward_layernorm_1.weight", hidden).gguf("post_ffw_norm_1.weight"),
         P::ExpertsNorm => vector("pre_feedforward_layernorm_2.weight", hidden).gguf("pre_ffw_norm_2.weight"),

@@ -1,10 +1,10 @@
 //! The activations of latent attention.
 
-use distkv_compute::device::{IndexShape, LatentShape};
+use distkv_compute::device::IndexShape;
 
 use crate::blocks::divided::{Exchange, RankMerge};
 use crate::buffers::{LayerBuffers, Slot};
-use crate::config::Sparse;
+use crate::config::LatentKind;
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) struct Slots {
@@ -33,9 +33,7 @@ pub(crate) struct IndexSlots {
 pub(crate) fn declare(
     plan: &mut LayerBuffers<'_>,
     layer: usize,
-    shape: LatentShape,
-    query_rank: Option<usize>,
-    sparse: Option<Sparse>,
+    LatentKind { shape, query_rank, sparse }: LatentKind,
 ) -> Slots {
     let index = sparse.filter(|sparse| !sparse.is_shared).map(|sparse| of_indexer(plan, layer, sparse.index));
     let LayerBuffers { share, scratch, kept, .. } = plan;

@@ -87,7 +87,7 @@ impl<D: Device> Indexer<D> {
         slots: IndexSlots,
     ) -> Result<Self, LoadError> {
         let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
-        loader.device.reserve_index(loader.rows, &shape)?;
+        loader.device.find_sparse()?.reserve_index(loader.rows, &shape)?;
         Ok(Self {
             shape,
             place,
@@ -129,11 +129,11 @@ impl<D: Device> Indexer<D> {
         let (layer, [q, k, normed, _]) = (&self.place.layer(pass), scratch.get(self.slots));
         pass.device.layer_norm(k, pass.rows, self.norm.view(), &self.norm_bias, normed);
         let Some(Groups { gates: projection, bias, slots }) = &self.groups else {
-            return pass.device.index_append(&self.shape, rope, layer, pass.pool, q, normed);
+            return pass.device.sparse().index_append(&self.shape, rope, layer, pass.pool, q, normed);
         };
         let [gates, normed] = scratch.get([slots[0], self.slots[2]]);
         pass.device.linear(x, pass.rows, projection, None, gates);
-        pass.device.append_pooled(&self.shape, Pooling::Gated { gates, bias }, layer, pass.pool, normed);
+        pass.device.sparse().append_pooled(&self.shape, Pooling::Gated { gates, bias }, layer, pass.pool, normed);
     }
 
     /// Appends the index keys of the layer's input `x`, and selects with the queries of the normalized `bottleneck`, if the
@@ -156,7 +156,7 @@ impl<D: Device> Indexer<D> {
         });
         let [input, queries, k, head_weights] = scratch.get([input, q, k, weights]);
         pass.device.linear(input, rows, &self.q, None, queries);
-        self.scaling.iter().for_each(|[slope, bias]| pass.device.scale_heads(slope, bias, queries));
+        self.scaling.iter().for_each(|[slope, bias]| pass.device.latent().scale_heads(slope, bias, queries));
         pass.device.linear(x, rows, &self.k, None, k);
         // The reference scales the weights by positive constants, which do not change the order of the scores.
         pass.device.linear(x, rows, &self.weights, None, head_weights);
@@ -164,19 +164,19 @@ impl<D: Device> Indexer<D> {
         let (device, pool) = (&mut *pass.device, pass.pool);
         if let Some(Groups { slots: [_, groups], .. }) = self.groups {
             let [q, weights, selected] = scratch.get([q, weights, groups]);
-            device.select_keys(&self.shape, layer, pool, q, Some(weights), selected);
+            device.sparse().select_keys(&self.shape, layer, pool, q, Some(weights), selected);
             if let Some(((all, exchange), ranks)) = self.all.zip(ranks) {
                 ranks.collectives.all_gather(device, exchange.parts(scratch, groups, all), rows);
                 let [all, selected] = scratch.get([all, groups]);
-                device.merge_selections(layer, all, rows, selected);
+                device.sparse().merge_selections(layer, all, rows, selected);
             }
-            device.expand_selection(&self.shape, layer, scratch.get([groups])[0], selection);
+            device.sparse().expand_selection(&self.shape, layer, scratch.get([groups])[0], selection);
         } else {
             let [q, weights] = scratch.get([q, weights]);
-            device.select_keys(&self.shape, layer, pool, q, Some(weights), selection);
+            device.sparse().select_keys(&self.shape, layer, pool, q, Some(weights), selection);
             if let Some(((all, exchange), ranks)) = self.all.zip(ranks) {
                 ranks.collectives.all_gather(device, exchange.parts_of(scratch, selection, all), rows);
-                device.merge_selections(layer, scratch.get([all])[0], rows, selection);
+                device.sparse().merge_selections(layer, scratch.get([all])[0], rows, selection);
             }
         }
         pass.hook.keys_selected(device, selection, rows);

@@ -22,7 +22,7 @@ use self::indexer::Indexer;
 use crate::blocks::divided::{Exchange, RankMerge};
 use crate::blocks::mixer::MixerPass;
 use crate::buffers::{Buffers, Slot};
-use crate::config::Sparse;
+use crate::config::LatentKind;
 use crate::hook::LayerHook;
 use crate::linear::Linear;
 use crate::loader::{LoadError, Loader, NormWeights};
@@ -59,14 +59,12 @@ impl<D: Device> LatentAttention<D> {
     pub(crate) fn load(
         loader: &mut Loader<'_, D>,
         layer: usize,
-        shape: LatentShape,
-        query_rank: Option<usize>,
-        sparse: Option<Sparse>,
+        kind @ LatentKind { shape, sparse, .. }: LatentKind,
         rope: usize,
     ) -> Result<Self, LoadError> {
         let (at, heads, eps) = (|param| Param::Layer(layer, param), shape.heads, loader.config.extras.bottleneck_eps);
         let Slots { q_down, inputs, outputs, own_queries, merge, selection, index } =
-            buffers::declare(&mut loader.buffers, layer, shape, query_rank, sparse);
+            buffers::declare(&mut loader.buffers, layer, kind);
         let q_down = q_down.map(|slots| {
             let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps };
             Ok::<_, LoadError>((loader.linear(&[at(P::QDown)])?, norm, slots))
@@ -81,13 +79,15 @@ impl<D: Device> LatentAttention<D> {
             let joined = parts.get(1).map(|values| join_heads(&parts[0], values, &shape));
             let expand = joined.as_ref().map_or(parts[0], OwnedTensor::view);
             let [absorb, project] = split_heads(&expand, &shape);
-            let (absorb, project) =
-                (device.load_heads(heads, absorb.view())?, device.load_heads(heads, project.view())?);
+            let (absorb, project) = (
+                device.find_latent()?.load_heads(heads, absorb.view())?,
+                device.find_latent()?.load_heads(heads, project.view())?,
+            );
             Ok(Latent { shape, norm, eps, expand: device.load_matrix(&[expand])?, absorb, project })
         })?;
         let indexer = sparse.zip(index).map(|(sparse, slots)| Indexer::load(loader, layer, sparse.index, slots));
         let indexer = indexer.transpose()?;
-        loader.device.reserve_latent(loader.rows, &latent)?;
+        loader.device.find_latent()?.reserve_latent(loader.rows, &latent)?;
         Ok(Self {
             own_queries,
             merge,
@@ -139,12 +139,12 @@ impl<D: Device> LatentAttention<D> {
             indexer.select(pass, ranks, self.rope, (x, bottleneck), scratch, kept.get([selection])[0]);
         }
         let [q, kv, absorbed] = scratch.get(self.inputs);
-        self.scaling.iter().for_each(|[slope, bias]| pass.device.scale_heads(slope, bias, q));
+        self.scaling.iter().for_each(|[slope, bias]| pass.device.latent().scale_heads(slope, bias, q));
         if self.kv_down.is_some() {
-            pass.device.latent_append(&self.latent, self.rope, self.kv, pool, q, kv);
+            pass.device.latent().latent_append(&self.latent, self.rope, self.kv, pool, q, kv);
         }
         if self.is_absorbed(pass.is_local) {
-            pass.device.absorb_queries(&self.latent, q, rows, absorbed);
+            pass.device.latent().absorb_queries(&self.latent, q, rows, absorbed);
         }
         // A local step sends no queries, but may send KV.
         pass.send(self.pooled, absorbed);
@@ -152,9 +152,17 @@ impl<D: Device> LatentAttention<D> {
         let [o, lse, values] = kept.get(self.outputs);
         if let Some(selection) = self.selection {
             let [selection, o, lse] = kept.get([selection, self.outputs[0], self.outputs[1]]);
-            pass.device.attend_selected(&self.latent.shape.absorbed(), self.kv, pool, absorbed, selection, o, lse);
+            pass.device.sparse().attend_selected(
+                &self.latent.shape.absorbed(),
+                self.kv,
+                pool,
+                absorbed,
+                selection,
+                o,
+                lse,
+            );
         } else if pass.is_local {
-            pass.device.latent_attention(
+            pass.device.latent().latent_attention(
                 &self.latent,
                 self.kv,
                 pool,
@@ -178,7 +186,7 @@ impl<D: Device> LatentAttention<D> {
         kv_down.apply(pass.device, x, pass.rows, None, scratch.get([self.inputs[1]])[0]);
         self.indexer.iter().for_each(|indexer| indexer.store(pass, self.rope, x, scratch));
         let [q, kv, _] = scratch.get(self.inputs);
-        pass.device.latent_append(&self.latent, self.rope, self.kv, pass.pool, q, kv);
+        pass.device.latent().latent_append(&self.latent, self.rope, self.kv, pass.pool, q, kv);
     }
 
     /// The layer's index among the pooled ones, and the buffers of its queries and of its partial.
@@ -195,7 +203,7 @@ impl<D: Device> LatentAttention<D> {
         let [o, lse, values] = kept.get(self.outputs);
         pass.merge(self.pooled, o, lse);
         if self.is_absorbed(pass.is_local) {
-            pass.device.project_values(&self.latent, o, pass.rows, values);
+            pass.device.latent().project_values(&self.latent, o, pass.rows, values);
         }
         let Some((merge, ranks)) = self.merge.as_ref().zip(ranks) else { return self.outputs[2] };
         merge.run((pass.device, ranks), pass.rows, [self.outputs[2], self.outputs[1]], None, kept)

@@ -75,7 +75,7 @@ impl<D: Device> Recurrent<D> {
             eps: loader.config.extras.recurrent_norm_eps.unwrap_or(loader.config.norm_eps),
             sigmoid_gate: loader.config.extras.sigmoid_recurrent_gate,
         };
-        loader.device.reserve_delta(loader.rows, &shape)?;
+        loader.device.find_recurrent()?.reserve_delta(loader.rows, &shape)?;
         Ok(Self {
             first_row: loader.groups.state_rows(layer).start,
             qkvz,
@@ -108,7 +108,12 @@ impl<D: Device> Recurrent<D> {
         let _recurrence = range(c"recurrence");
         let blocks = pass.local_groups.state_blocks().expect("a hybrid model has a state");
         let layer = StateLayer { first_row: self.first_row, blocks };
-        pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, by_channel, convolved, out });
+        pass.device.recurrent().gated_delta(
+            &self.net,
+            layer,
+            pass.pool,
+            DeltaBuffers { qkvz, gates, by_channel, convolved, out },
+        );
     }
 }
 

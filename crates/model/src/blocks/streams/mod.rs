@@ -78,9 +78,9 @@ impl<D: Device> Scorer<D> {
     }
 
     fn weigh(&self, device: &mut D, streams: &Stream<'_, D>, normed: &mut D::Buffer, weights: &mut D::Buffer) {
-        device.norm_streams(streams.residual, streams.rows, 1, self.norm.view(), normed);
+        device.streams().norm_streams(streams.residual, streams.rows, 1, self.norm.view(), normed);
         device.linear(normed, streams.rows, &self.projection, None, weights);
-        device.balance_streams(&self.balancing, streams.rows, weights);
+        device.streams().balance_streams(&self.balancing, streams.rows, weights);
     }
 }
 
@@ -127,21 +127,21 @@ impl<D: Device> StreamReader<D> {
         match self {
             Self::Gated { count, down, up, slots } => {
                 let [normed, bottleneck, gates] = scratch.get(*slots);
-                device.norm_streams(streams.residual, rows, *count, norm.view(), normed);
+                device.streams().norm_streams(streams.residual, rows, *count, norm.view(), normed);
                 device.linear(normed, rows, down, None, bottleneck);
-                device.scaled_silu(bottleneck, rows, (*count as f32).recip());
+                device.streams().scaled_silu(bottleneck, rows, (*count as f32).recip());
                 device.linear(bottleneck, rows, up, None, gates);
-                device.mix_streams(gates, normed, rows, streams.normed);
+                device.streams().mix_streams(gates, normed, rows, streams.normed);
             }
             Self::Summed(slot) => {
                 let [sum] = scratch.get([*slot]);
-                device.sum_streams(streams.residual, rows, weights, sum);
+                device.streams().sum_streams(streams.residual, rows, weights, sum);
                 device.rms_norm(sum, rows, norm.view(), streams.normed);
             }
             Self::Weighed(scorer, [sum, weights]) => {
                 let [normed, weights, sum] = scratch.get([scorer.normed, *weights, *sum]);
                 scorer.weigh(device, streams, normed, weights);
-                device.sum_streams(streams.residual, rows, Some(weights), sum);
+                device.streams().sum_streams(streams.residual, rows, Some(weights), sum);
                 device.rms_norm(sum, rows, norm.view(), streams.normed);
             }
         }
@@ -190,6 +190,7 @@ impl<D: Device> Connection<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize, params: ConnectionParams) -> Result<Option<Self>, LoadError> {
         let streams = loader.config.streams_at(layer).zip(buffers::of_connection(&mut loader.buffers, layer));
         let Some((Streams { count, mixing }, (slots, [normed, weights]))) = streams else { return Ok(None) };
+        loader.device.find_streams()?;
         let at = |param| Param::Layer(layer, param);
         let [down, up, write] = params.gated.map(at);
         let (reader, norm) =
@@ -224,6 +225,6 @@ impl<D: Device> Connection<D> {
             Weighing::Gates(..) => StreamWrite::Gated(weights),
             Weighing::Scores(_) => StreamWrite::Weighted(weights),
         };
-        device.write_streams(output, streams.rows, how, streams.residual);
+        device.streams().write_streams(output, streams.rows, how, streams.residual);
     }
 }

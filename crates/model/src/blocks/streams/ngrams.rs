@@ -4,7 +4,9 @@
 
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_compute::device::{self, Device, DeviceError, NgramBuffers, NgramState, NgramTable, StateLayer};
+use distkv_compute::device::{
+    self, Device, DeviceError, LoadedTable, NgramBuffers, NgramState, NgramTable, StateLayer,
+};
 use distkv_fabric::Memory;
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
@@ -16,7 +18,7 @@ use crate::residual::Stream;
 use crate::weights::{LayerParam as P, Param};
 
 pub(crate) struct NgramBlock<D: Device> {
-    table: D::Table,
+    table: LoadedTable,
     state: NgramState,
     keys: D::Matrix,
     value: D::Matrix,
@@ -64,7 +66,7 @@ impl<D: Device> NgramBlock<D> {
         let (_ngrams, blocks) = (range(c"n-grams"), groups.state_blocks().expect("a hybrid model has a state"));
         let state = &NgramState { layer: StateLayer { blocks, ..self.state.layer }, ..self.state };
         let ([sum, embedded, keys, gated], rows) = (scratch.get(self.slots), streams.rows);
-        device.embed_ngrams(&self.table, state, pool, sum);
+        device.ngrams().embed_ngrams(&self.table, state, pool, sum);
         if let Some(ranks) = &mut streams.ranks {
             ranks.collectives.all_reduce(device, sum, rows, Some(self.width));
         }
@@ -73,13 +75,13 @@ impl<D: Device> NgramBlock<D> {
         device.linear(embedded, rows, &self.value, None, streams.normed);
         let buffers =
             NgramBuffers { keys: &*keys, value: &*streams.normed, streams: &mut *streams.residual, gated: &mut *gated };
-        device.gate_ngrams(rows, self.norms.each_ref().map(NormWeights::view), buffers);
-        device.convolve_ngrams(&self.conv, state, pool, gated, streams.residual);
+        device.ngrams().gate_ngrams(rows, self.norms.each_ref().map(NormWeights::view), buffers);
+        device.ngrams().convolve_ngrams(&self.conv, state, pool, gated, streams.residual);
     }
 }
 
 /// Copies the rank's shards into host memory, as they are stored.
-fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, ngrams: &Ngrams) -> Result<D::Table, LoadError> {
+fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, ngrams: &Ngrams) -> Result<LoadedTable, LoadError> {
     let shards = loader.share.shards(loader.share.layers.start + layer);
     let (rows, dim, mut table) = (ngrams.rows_of(shards.clone()), ngrams.dim, None::<NgramTable>);
     let allocate = |dtype: DType, scale| {
@@ -104,7 +106,7 @@ fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, ngrams: &Ngra
     }
     let failed = |source| LoadError::Device { param: Param::Layer(layer, P::NgramShard(0)), source };
     let table = table.map_or_else(|| allocate(DType::Bf16, 1.0), Ok).map_err(failed)?;
-    loader.device.load_table(table).map_err(failed)
+    loader.device.find_ngrams()?.load_table(table).map_err(failed)
 }
 
 fn one_scale(shard: &RawTensor<'_>) -> device::Result<f32> {

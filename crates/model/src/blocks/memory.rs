@@ -7,17 +7,18 @@ use distkv_kv::groups::slices::Slice;
 use distkv_kv::index::IndexKeys;
 use distkv_kv::rblock::{KvDtype, KvShape};
 
-use super::{Mixer, ModelConfig};
+use crate::config::{Mixer, ModelConfig};
+use crate::spec::State;
 
 impl ModelConfig {
     /// True if a sequence has a recurrent state.
     pub fn has_state(&self) -> bool {
-        self.mixers.iter().any(|mixer| matches!(mixer, Mixer::Recurrent(_) | Mixer::Compressed(_)))
+        self.mixers.iter().any(|mixer| mixer.spec().state(self).is_some())
     }
 
     /// True if tensor-parallel ranks always divide the tokens of the KV, as they do for latent attention.
     pub fn divides_latents(&self) -> bool {
-        self.mixers.iter().any(|mixer| matches!(mixer, Mixer::Latent { .. }))
+        self.mixers.iter().any(|mixer| matches!(mixer, Mixer::Latent(_)))
     }
 
     /// The tokens per entry, if `layer` has [local entries](LocalEntries).
@@ -34,8 +35,8 @@ impl ModelConfig {
 
     pub fn layer_groups(&self) -> LayerGroups {
         let index = self.index_keys();
-        if self.has_state() {
-            return self.groups_with_state().with_index(index);
+        if let Some(State { row_len, .. }) = self.mixers.iter().find_map(|mixer| mixer.spec().state(self)) {
+            return self.groups_with_state(row_len).with_index(index);
         }
         let layers: Vec<_> = self.attention_layers().collect();
         match self.extras.keeps_all_kv || index.is_some() {
@@ -44,19 +45,17 @@ impl ModelConfig {
         }
     }
 
-    fn groups_with_state(&self) -> LayerGroups {
-        let layers: Vec<_> = self.attention_by_layer().collect();
-        if let Some(shape) = self.delta_shape() {
-            let mut groups = LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>(), shape.row_bytes());
-            for layer in 0..self.layers {
-                self.ngram_state(layer).into_iter().for_each(|state| groups.extend_state(layer, state.rows()));
-            }
-            return groups;
+    fn groups_with_state(&self, row_len: usize) -> LayerGroups {
+        let mut groups = LayerGroups::hybrid(&Vec::from_iter(self.attention_by_layer()), 0, row_len * size_of::<f32>());
+        for (layer, mixer) in self.mixers.iter().enumerate() {
+            let rows = [mixer.spec().state(self).map(|it| it.rows), self.ngram_state(layer).map(|it| it.rows())];
+            groups.extend_state(layer, rows.into_iter().flatten().sum());
         }
-        let compressed = |layer: usize| self.mixers[layer].compressed().expect("all layers are compressed");
-        let mut groups = LayerGroups::hybrid(&layers, 0, self.attention.head_dim * size_of::<f32>());
-        (0..self.layers).for_each(|layer| groups.extend_state(layer, compressed(layer).state_rows().iter().sum()));
-        groups.with_entries(|layer| compressed(layer).pooled_ratio().expect("the layer is in group 0"))
+        let ratios: Option<Vec<_>> = self.mixers.iter().map(|mixer| Some(mixer.compressed()?.pooled_ratio())).collect();
+        match ratios {
+            Some(ratios) => groups.with_entries(|layer| ratios[layer].expect("the layer is in group 0")),
+            None => groups,
+        }
     }
 
     /// What a cooperative prefill passes on, in a pool of this shape.
