@@ -13,6 +13,8 @@ use distkv_model::params::OptionalParams;
 use distkv_model::safetensors::locate;
 use distkv_model::weights::Param;
 use distkv_model::{hf, kv_scales, synth, vision};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use safetensors::Dtype;
 use serde_json::{Value, json};
 
@@ -124,7 +126,7 @@ fn rearrange(files: &ModelFiles, arrangement: ExpertTensors, tensors: &mut Tenso
         let (shape, all) = stored.entry(in_file(locate(&changed, config, param, rows).tensor)).or_default();
         all.extend(&values);
         *shape = match arrangement {
-            ExpertTensors::Separate(..) => vec![rows, cols],
+            ExpertTensors::Separate(..) | ExpertTensors::Paired(_) => vec![all.len() / cols, cols],
             _ => vec![mixture.experts, all.len() / cols / mixture.experts, cols],
         };
         expected.push((param, values));
@@ -152,7 +154,9 @@ fn each_family_loads_each_arrangement_of_its_experts() {
         families.push(parsed.model.family);
         let separate = [["gate_proj", "up_proj", "down_proj"], ["w1", "w3", "w2"]];
         let joined = match mixture.gating.has_gate() {
-            true => vec![ExpertTensors::stacked(module), ExpertTensors::Transposed(module)],
+            true => {
+                vec![ExpertTensors::Paired(module), ExpertTensors::stacked(module), ExpertTensors::Transposed(module)]
+            }
             false => vec![ExpertTensors::Stacked(module, ["up_proj", "down_proj"])],
         };
         for arrangement in separate.map(|names| ExpertTensors::Separate(module, names)).into_iter().chain(joined) {
@@ -169,6 +173,143 @@ fn each_family_loads_each_arrangement_of_its_experts() {
         }
     }
     assert!(families.len() > 10, "{families:?}");
+}
+
+/// A tensor's type, shape and bytes.
+type Tensor = (Dtype, Vec<usize>, Vec<u8>);
+
+/// Gives each expert's projections random weights in a quantized `format`, which stay small.
+fn quantize_experts(format: &str, tensors: &mut Stored) {
+    let mut random = ChaCha8Rng::seed_from_u64(1);
+    for (name, (_, shape, _)) in Vec::from_iter(tensors.extract_if(.., |name, _| name.contains(".experts."))) {
+        let (rows, cols) = (shape[0], shape[1]);
+        let mut add = |end: &str, dtype: Dtype, shape: &[usize]| {
+            let element = |_| match dtype {
+                Dtype::F32 => random.random_range(0.01f32..0.03).to_le_bytes().to_vec(),
+                Dtype::F8_E4M3 if end == "_scale" => vec![random.random_range(0x30..0x40)],
+                Dtype::F8_E4M3 => vec![random.random::<u8>() & 0xbf],
+                _ => random.random::<[u8; 4]>()[..dtype.bitsize() / 8].to_vec(),
+            };
+            tensors.insert(
+                format!("{name}{end}"),
+                (dtype, shape.to_vec(), (0..shape.iter().product()).flat_map(element).collect()),
+            );
+        };
+        let parts: &[(_, _, &[usize])] = match format {
+            "fp8 by tensor" => &[("", Dtype::F8_E4M3, &[rows, cols]), ("_scale", Dtype::F32, &[1])],
+            "fp8 by channel" => &[("", Dtype::F8_E4M3, &[rows, cols]), ("_scale", Dtype::F32, &[rows, 1])],
+            "fp8 by block" => {
+                &[("", Dtype::F8_E4M3, &[rows, cols]), ("_scale_inv", Dtype::F32, &[rows / 128, cols / 128])]
+            }
+            "nvfp4" => &[
+                ("", Dtype::U8, &[rows, cols / 2]),
+                ("_scale", Dtype::F8_E4M3, &[rows, cols / 16]),
+                ("_scale_2", Dtype::F32, &[1]),
+            ],
+            _ => &[("_packed", Dtype::I32, &[rows, cols / 8]), ("_scale", Dtype::F32, &[rows, cols / 32])],
+        };
+        parts.iter().for_each(|(end, dtype, shape)| add(end, *dtype, shape));
+    }
+}
+
+/// Appends each tensor to the one that `target` names for it, along the first axis or a `new` one. Experts stay in order.
+fn join(tensors: &mut Stored, new: bool, target: impl Fn(&str) -> Option<String>) {
+    let mut parts = Vec::from_iter(tensors.extract_if(.., |name, _| target(name).is_some()));
+    parts.sort_by_key(|(name, _)| name.split('.').nth(5).map(str::len));
+    for (name, (dtype, mut shape, bytes)) in parts {
+        if new {
+            shape.insert(0, 1);
+        }
+        let empty = (dtype, [&[0], &shape[1..]].concat(), Vec::new());
+        let (_, joined, all) = tensors.entry(target(&name).unwrap()).or_insert(empty);
+        joined[0] += shape[0];
+        all.extend(bytes);
+    }
+}
+
+fn transpose((dtype, shape, bytes): &mut Tensor) {
+    let &[_, outs, ins] = &shape[..] else { return };
+    if ins == 1 {
+        return;
+    }
+    let elements = Vec::from_iter(bytes.chunks(dtype.bitsize() / 8));
+    let of_expert =
+        |expert: &[&[u8]]| Vec::from_iter((0..outs * ins).flat_map(|at| expert[at % outs * ins + at / outs]).copied());
+    *bytes = elements.chunks(outs * ins).flat_map(of_expert).collect();
+    shape.swap(1, 2);
+}
+
+#[test]
+fn quantized_experts_give_the_same_logits_in_each_arrangement() {
+    let mut model = golden("qwen3-moe");
+    (model.config["hidden_size"], model.config["moe_intermediate_size"]) = (256.into(), 384.into());
+    for format in ["fp8 by tensor", "fp8 by channel", "fp8 by block", "nvfp4", "int4"] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(model.open(dir.path(), DType::F32));
+        let mut config = model.config.clone();
+        let int4 = json!({"weights": {"num_bits": 4}, "format": "pack-quantized"});
+        config["quantization_config"] = json!({"quant_method": "compressed-tensors", "config_groups": {"0": int4}});
+        std::fs::write(dir.path().join("config.json"), config.to_string()).unwrap();
+        let after = |change: &dyn Fn(&mut Stored)| {
+            tensors::edit_stored(dir.path(), change);
+            logits(&model, &load::open(dir.path()).unwrap_or_else(|error| panic!("{format}: {error}")), KvDtype::F32)
+        };
+        let separate = after(&|tensors| quantize_experts(format, tensors));
+        let paired = |name: &str| {
+            let is_input = name.contains(".experts.") && !name.contains("down_proj");
+            is_input.then(|| name.replace(".gate_proj.", ".up_proj.").replace(".up_proj.", ".gate_up_proj."))
+        };
+        assert!(after(&|tensors| join(tensors, false, paired)) == separate, "{format}, paired");
+        let stacked = |name: &str| {
+            let (module, rest) = name.split_once(".experts.")?;
+            let rest = rest.split_once('.')?.1;
+            // The spellings of llm-compressor, and of transformers.
+            Some(format!(
+                "{module}.experts.{}",
+                if format == "int4" {
+                    rest.into()
+                } else {
+                    rest.replace(".weight", "").replace("_scale_2", "_weight_scale_2")
+                }
+            ))
+        };
+        assert!(after(&|tensors| join(tensors, true, stacked)) == separate, "{format}, stacked");
+        let transposed = |tensors: &mut Stored| {
+            tensors.iter_mut().filter(|it| it.0.contains(".experts.")).for_each(|it| transpose(it.1))
+        };
+        assert!(format == "int4" || after(&transposed) == separate, "{format}, transposed");
+    }
+}
+
+#[test]
+fn tensors_that_cannot_change_the_result_are_ignored() {
+    let model = golden("gemma4-e");
+    let last = model.config["num_hidden_layers"].as_u64().unwrap() - 1;
+    let with = |name: &str, value: f32| {
+        let dir = tempfile::tempdir().unwrap();
+        drop(model.open(dir.path(), DType::F32));
+        tensors::edit(dir.path(), |tensors| {
+            _ = tensors.insert(format!("model.layers.{last}.{name}"), (vec![4], vec![value; 4]))
+        });
+        load::open(dir.path()).is_ok()
+    };
+    let cases = [
+        ("self_attn.k_norm.weight", 1.0),
+        ("mlp.up_proj.bias", 0.0),
+        ("mlp.up_proj.bias", 0.5),
+        ("mlp.norm.weight", 1.0),
+    ];
+    assert_eq!(cases.map(|(name, value)| with(name, value)), [true, true, false, false]);
+}
+
+#[test]
+fn mixtral_loads_with_the_module_names_of_transformers_5() {
+    let (model, dir) = (golden("mixtral"), tempfile::tempdir().unwrap());
+    let files = edited(&model, dir.path(), |tensors| {
+        let renamed = |(name, tensor): (String, _)| (name.replace("block_sparse_moe", "mlp"), tensor);
+        *tensors = std::mem::take(tensors).into_iter().map(renamed).collect();
+    });
+    assert!(difference_to_golden(&model, &logits(&model, &files, KvDtype::F32)) <= 1e-3);
 }
 
 /// Turns each of `[experts, out, in]` into `[experts, in, out]`.

@@ -18,6 +18,12 @@ pub(crate) struct Fields<'a> {
 /// A field of `config.json`, and the GGUF key with the same meaning. The field is `""` if there is none.
 pub(crate) type GgufKey = (&'static str, &'static str);
 
+#[cfg(test)]
+thread_local! {
+    /// The fields that this thread has asked for.
+    pub(crate) static ASKED: std::cell::RefCell<std::collections::BTreeSet<String>> = Default::default();
+}
+
 /// Reads a non-negative integer. Accepts `32.0` too, because some tools write every number as a float.
 fn as_integer(value: &Value) -> Option<u64> {
     let float = || value.as_f64().filter(|x| x.fract() == 0.0 && (0.0..9e15).contains(x)).map(|x| x as u64);
@@ -42,6 +48,8 @@ impl<'a> Fields<'a> {
     }
 
     fn get(&self, name: &str) -> Option<&'a Value> {
+        #[cfg(test)]
+        ASKED.with_borrow_mut(|asked| asked.insert(format!("{}{name}", self.prefix)));
         self.map.get(name).or_else(|| self.keys.and_then(|_| self.map.get(&self.path(name))))
     }
 

@@ -26,6 +26,8 @@ pub struct Naming {
 pub enum ExpertTensors {
     /// A module per expert below this one, with these names for its gate, up and down projections.
     Separate(&'static str, [&'static str; 3]),
+    /// A module per expert below this one, with `gate_up_proj` and `down_proj`.
+    Paired(&'static str),
     /// Two tensors with these names in this module: `[experts, 2 · ffn, hidden]` and `[experts, hidden, ffn]`.
     Stacked(&'static str, [&'static str; 2]),
     /// Like [`stacked`](Self::stacked), with each expert's matrices transposed (Qwen3-VL, Llama 4).
@@ -43,7 +45,9 @@ impl ExpertTensors {
     /// `None` for gpt-oss, whose biases exist in no other arrangement.
     pub(crate) fn module(self) -> Option<&'static str> {
         match self {
-            Self::Separate(module, _) | Self::Stacked(module, _) | Self::Transposed(module) => Some(module),
+            Self::Separate(module, _) | Self::Paired(module) | Self::Stacked(module, _) | Self::Transposed(module) => {
+                Some(module)
+            }
             Self::Interleaved => None,
         }
     }

@@ -8,7 +8,7 @@ use crate::config::Ungated;
 pub(super) const APERTUS: Description = Description {
     family: Family::Apertus,
     names: &[("apertus", "ApertusForCausalLM"), ("apertus1p5_text", "Apertus1p5TextForCausalLM")],
-    fields: &[&["qk_norm", "output_vocab_size"]],
+    fields: &[&["post_norm", "qk_norm", "output_vocab_size"]],
     defaults: &[("rms_norm_eps", 1e-5), ("rope_theta", 12e6)],
     activation: ("hidden_act", &["xielu"]),
     naming: Naming {

@@ -9,7 +9,10 @@ use crate::rope::yarn_mscale;
 pub(super) const V2: Description = Description {
     family: Family::DeepseekV2,
     names: &[("deepseek_v2", "DeepseekV2ForCausalLM")],
-    fields: &[moe::DEEPSEEK_FIELDS, &["kv_lora_rank", "qk_rope_head_dim", "rope_interleave"]],
+    fields: &[
+        moe::DEEPSEEK_FIELDS,
+        &["q_lora_rank", "qk_nope_head_dim", "v_head_dim", "kv_lora_rank", "qk_rope_head_dim", "rope_interleave"],
+    ],
     defaults: &[("q_lora_rank", 1536.0), ("n_shared_experts", 2.0), ("rope_interleave", 1.0)],
     gguf_names: &["deepseek2"],
     gguf_keys: &[KEYS, moe::DEEPSEEK_KEYS],
@@ -83,7 +86,6 @@ pub(super) const GLM4_MOE_LITE: Description = Description {
 pub(super) const MISTRAL4: Description = Description {
     family: Family::Mistral4,
     names: &[("mistral4", "Mistral4ForCausalLM")],
-    rope_fields: QUERY_SCALING_FIELDS,
     defaults: &[("q_lora_rank", 1024.0), ("n_shared_experts", 1.0), ("rope_interleave", 1.0), ("norm_topk_prob", 1.0)],
     gguf_names: &["mistral4", "deepseek2"],
     // A file that was converted from Mistral's own checkpoint format has DeepSeek's architecture.

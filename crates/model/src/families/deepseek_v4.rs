@@ -18,7 +18,21 @@ const MAX_RATIO: usize = 4096;
 pub(super) const DEEPSEEK_V4: Description = Description {
     family: Family::DeepseekV4,
     names: &[("deepseek_v4", "DeepseekV4ForCausalLM")],
-    fields: &[moe::DEEPSEEK_FIELDS, &["compress_rope_theta", "qk_rope_head_dim", "expert_dtype", "vision_rope_theta"]],
+    fields: &[
+        moe::DEEPSEEK_FIELDS,
+        &[
+            "compress_rate_csa",
+            "compress_rate_hca",
+            "compress_rates",
+            "compress_ratios",
+            "hc_eps",
+            "swiglu_limit",
+            "compress_rope_theta",
+            "qk_rope_head_dim",
+            "expert_dtype",
+            "vision_rope_theta",
+        ],
+    ],
     defaults: &[
         // No layer has a dense MLP.
         ("intermediate_size", 2048.0),

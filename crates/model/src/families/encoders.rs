@@ -89,7 +89,12 @@ const XLM_ROBERTA: EncoderFamily = EncoderFamily {
 
 /// RoBERTa without token types, and with a bias on the scores that depends on the distance.
 const MPNET: EncoderFamily = EncoderFamily {
-    common: Description { family: Family::Mpnet, names: &[("mpnet", "MPNet")], ..BERT.common },
+    common: Description {
+        family: Family::Mpnet,
+        names: &[("mpnet", "MPNet")],
+        fields: &[&["relative_attention_num_buckets"]],
+        ..BERT.common
+    },
     architecture: |reader| {
         // transformers uses 32 buckets and the padding token 1, whatever the configuration says.
         reader.require("relative_attention_num_buckets", 32)?;
@@ -110,14 +115,19 @@ const MPNET: EncoderFamily = EncoderFamily {
     ..ROBERTA
 };
 
+/// What Nomic's own code can switch on.
+const NOT_IN_NOMIC_BERT: &[&str] = &["prenorm", "use_rms_norm", "causal", "rotary_emb_interleaved", "parallel_block"];
+
 /// BERT with RoPE and SwiGLU, and without the biases of linear layers.
 const NOMIC_BERT: EncoderFamily = EncoderFamily {
     common: Description {
         family: Family::NomicBert,
         names: &[("nomic_bert", "NomicBert")],
         fields: &[
-            &["rotary_emb_base", "rotary_emb_fraction", "rotary_scaling_factor"],
-            &["scale_attn_weights", "fused_bias_fc"],
+            &["n_embd", "n_head", "n_layer", "n_inner", "layer_norm_epsilon", "max_trained_positions"],
+            &["rotary_emb_base", "rotary_emb_fraction", "rotary_emb_scale_base", "rotary_scaling_factor"],
+            &["activation_function", "scale_attn_weights", "num_experts", "moe_every_n_layers"],
+            NOT_IN_NOMIC_BERT,
         ],
         defaults: &[("max_position_embeddings", 2048.0), ("type_vocab_size", 2.0), ("rope_theta", 1000.0)],
         activation: ("hidden_act", &["silu", "swish"]),
@@ -125,7 +135,9 @@ const NOMIC_BERT: EncoderFamily = EncoderFamily {
             reader.require("activation_function", "swiglu")?;
             reader.require("rotary_emb_fraction", 1.0)?;
             reader.require("scale_attn_weights", true)?;
-            ["prenorm", "use_rms_norm", "causal"].iter().try_for_each(|name| reader.require(name, false))?;
+            reader.require("rotary_emb_scale_base", Value::Null)?;
+            NOT_IN_NOMIC_BERT.iter().try_for_each(|name| reader.require(name, false))?;
+            ["num_experts", "moe_every_n_layers"].iter().try_for_each(|name| reader.require(name, 0))?;
             reader.reject_windows()?;
             with_layer_norm(reader, "layer_norm_eps", 1e-12)
         },
@@ -160,7 +172,16 @@ const MODERN_BERT: EncoderFamily = EncoderFamily {
     common: Description {
         family: Family::ModernBert,
         names: &[("modernbert", "ModernBert")],
-        fields: &[&["global_rope_theta", "local_rope_theta", "norm_bias", "classifier_bias", "decoder_bias"]],
+        fields: &[&[
+            "classifier_activation",
+            "classifier_pooling",
+            "norm_eps",
+            "global_rope_theta",
+            "local_rope_theta",
+            "norm_bias",
+            "classifier_bias",
+            "decoder_bias",
+        ]],
         rope_by_layer_type: true,
         defaults: &[
             ("max_position_embeddings", 8192.0),

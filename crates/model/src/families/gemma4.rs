@@ -30,6 +30,7 @@ pub(super) const GEMMA4: Description = Description {
 };
 
 const FIELDS: &[&str] = &[
+    "rope_local_base_freq",
     "final_logit_softcapping",
     "global_head_dim",
     "num_global_key_value_heads",

@@ -12,7 +12,20 @@ const RECURRENT: &str = "linear_attention";
 pub(super) const GLM5_NEXT: Description = Description {
     family: Family::Glm5Next,
     names: &[("glm5_next_text", "Glm5NextForCausalLM")],
-    fields: &[moe::DEEPSEEK_FIELDS, sparse::FIELDS, &["linear_attn_config"]],
+    fields: &[
+        moe::DEEPSEEK_FIELDS,
+        sparse::FIELDS,
+        &[
+            "index_kpool_compress",
+            "mhc",
+            "mla_use_nope",
+            "hc_eps",
+            "index_kpool_always_select_tail",
+            "linear_lower_bound",
+            "swiglu_limit",
+            "linear_attn_config",
+        ],
+    ],
     full_attention: &[RECURRENT, "deepseek_sparse_attention", "indexed_attention", "full_attention"],
     defaults: &[
         ("rms_norm_eps", 1e-5),

@@ -99,6 +99,9 @@ fn granite(reader: &Reader<'_>) -> Result<ParsedConfig> {
 }
 
 const HYBRID_FIELDS: &[&str] = &[
+    "normalization_function",
+    "position_embedding_type",
+    "time_step_limit",
     "shared_intermediate_size",
     "num_local_experts",
     "num_experts_per_tok",

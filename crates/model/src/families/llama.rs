@@ -20,7 +20,6 @@ pub(super) const BASE: Description = Description {
     },
     names: &[("llama", "LlamaForCausalLM")],
     fields: &[],
-    rope_fields: &[],
     rope_by_layer_type: false,
     full_attention: &["full_attention", "attention"],
     defaults: &[("mlp_bias", 0.0)],

@@ -6,6 +6,7 @@ pub(super) const M2: Description = Description {
     family: Family::MinimaxM2,
     names: &[("minimax_m2", "MiniMaxM2ForCausalLM")],
     fields: &[
+        &["attn_type_list", "scoring_func", "shared_intermediate_size"],
         &["num_local_experts", "num_experts_per_tok", "use_routing_bias"],
         &["rotary_dim", "use_qk_norm", "qk_norm_type"],
     ],

@@ -14,7 +14,6 @@ pub(super) const MISTRAL: Description = Description {
 pub(super) const MINISTRAL3: Description = Description {
     family: Family::Ministral3,
     names: &[("ministral3", "Ministral3ForCausalLM")],
-    rope_fields: QUERY_SCALING_FIELDS,
     defaults: &[("num_key_value_heads", 8.0), ("head_dim", 128.0), ("rms_norm_eps", 1e-5)],
     gguf_names: &["mistral3"],
     gguf_keys: &[&[("", "attention.temperature_scale"), ("", "rope.scaling.yarn_log_multiplier")]],

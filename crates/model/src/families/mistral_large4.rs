@@ -12,7 +12,7 @@ pub(super) const MISTRAL_LARGE4: Description = Description {
     fields: &[
         moe::DEEPSEEK_FIELDS,
         sparse::FIELDS,
-        &["no_rope_layers", "no_rope_layer_interval", "final_logit_softcapping"],
+        &["kv_source_layers", "no_rope_layers", "no_rope_layer_interval", "final_logit_softcapping"],
     ],
     defaults: &[
         ("rms_norm_eps", 1e-5),

@@ -47,7 +47,8 @@ use llama::{BASE, LLAMA};
 pub(crate) use mamba::MAMBA_INPUTS;
 pub(crate) use qwen3_5::tiles_value_heads;
 pub(crate) use reader::Reader;
-use rope::{MULTIMODAL_ROPE_FIELDS, QUERY_SCALING_FIELDS};
+pub(crate) use rope::hf::{OF_EVERY_TYPE, scaling_fields};
+pub(crate) use rope::{MULTIMODAL_ROPE_FIELDS, QUERY_SCALING_FIELDS};
 
 /// Sanity limit on the number of layers.
 pub(crate) const MAX_LAYERS: usize = 4096;
@@ -74,10 +75,8 @@ pub(crate) struct Description {
 
     /// Each `model_type` of `config.json`, with its causal LM class (`architectures`).
     pub names: &'static [(&'static str, &'static str)],
-    /// The fields that `config.json` may have besides the common ones.
+    /// The fields of `config.json` that it honors or refuses, besides its `defaults` and the [common](crate::hf::known) ones.
     pub fields: &'static [&'static [&'static str]],
-    /// The same, within the RoPE parameters.
-    pub rope_fields: &'static [&'static str],
     /// `rope_parameters` has an entry for each layer type.
     pub rope_by_layer_type: bool,
     /// The entries of `layer_types` for a layer that sees the whole context.

@@ -13,11 +13,24 @@ use distkv_error::model::Result;
 const MAX_EXPERTS: usize = 4096;
 
 /// The fields of [`Reader::qwen_experts`].
-pub const QWEN_FIELDS: &[&str] =
-    &["num_experts", "num_local_experts", "num_experts_per_tok", "moe_intermediate_size", "norm_topk_prob"];
+pub const QWEN_FIELDS: &[&str] = &[
+    "decoder_sparse_step",
+    "mlp_only_layers",
+    "num_experts",
+    "num_local_experts",
+    "num_experts_per_tok",
+    "moe_intermediate_size",
+    "norm_topk_prob",
+];
 
 /// The fields of [`Reader::deepseek_experts`].
 pub const DEEPSEEK_FIELDS: &[&str] = &[
+    "first_k_dense_replace",
+    "mlp_layer_types",
+    "n_group",
+    "topk_group",
+    "topk_method",
+    "scoring_func",
     "n_routed_experts",
     "n_shared_experts",
     "num_experts_per_tok",

@@ -50,6 +50,11 @@ pub(super) const NEMOTRON_H: Description = Description {
 };
 
 const FIELDS: &[&str] = &[
+    "hybrid_override_pattern",
+    "layers_block_type",
+    "layer_norm_epsilon",
+    "time_step_limit",
+    "use_bias",
     "mamba_num_heads",
     "mamba_head_dim",
     "mamba_hidden_act",

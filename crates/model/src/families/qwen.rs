@@ -60,7 +60,6 @@ pub(super) const QWEN3_MOE: Description = Description {
 
 pub(super) const QWEN3_VL: Description = Description {
     names: &[("qwen3_vl_text", "Qwen3VLForCausalLM")],
-    rope_fields: MULTIMODAL_ROPE_FIELDS,
     defaults: &[("num_key_value_heads", 32.0), ("head_dim", 128.0), ("rope_theta", 5e5)],
     gguf_names: &["qwen3vl"],
     gguf_keys: &[VL_KEYS],
@@ -70,7 +69,6 @@ pub(super) const QWEN3_VL: Description = Description {
 
 pub(super) const QWEN3_VL_MOE: Description = Description {
     names: &[("qwen3_vl_moe_text", "Qwen3VLMoeForCausalLM")],
-    rope_fields: MULTIMODAL_ROPE_FIELDS,
     defaults: &[("num_key_value_heads", 16.0), ("rope_theta", 5e5), ("norm_topk_prob", 1.0)],
     gguf_names: &["qwen3vlmoe"],
     gguf_keys: &[VL_KEYS],

@@ -4,12 +4,23 @@ use distkv_compute::device::{DeltaShape, UpdateRule};
 
 use super::*;
 
+pub(super) const FIELDS: &[&str] = &[
+    "attn_output_gate",
+    "full_attention_interval",
+    "linear_conv_kernel_dim",
+    "linear_key_head_dim",
+    "linear_num_key_heads",
+    "linear_num_value_heads",
+    "linear_value_head_dim",
+    "output_gate_type",
+    "mamba_ssm_dtype",
+];
+
 pub(super) const QWEN3_5: Description = Description {
     family: Family::Qwen35,
     names: &[("qwen3_5_text", "Qwen3_5ForCausalLM")],
     // The state is f32 whatever `mamba_ssm_dtype` says.
-    fields: &[&["mamba_ssm_dtype"]],
-    rope_fields: MULTIMODAL_ROPE_FIELDS,
+    fields: &[FIELDS],
     defaults: &[
         ("head_dim", 256.0),
         ("partial_rotary_factor", 0.25),
@@ -34,7 +45,7 @@ pub(super) const QWEN3_5: Description = Description {
 pub(super) const QWEN3_5_MOE: Description = Description {
     family: Family::Qwen35Moe,
     names: &[("qwen3_5_moe_text", "Qwen3_5MoeForCausalLM")],
-    fields: &[moe::QWEN_FIELDS, &["mamba_ssm_dtype", "shared_expert_intermediate_size"]],
+    fields: &[FIELDS, moe::QWEN_FIELDS, &["shared_expert_intermediate_size"]],
     gguf_names: &["qwen35moe"],
     gguf_keys: &[KEYS, &[("shared_expert_intermediate_size", "expert_shared_feed_forward_length")]],
     gguf_fields: |reader| {

@@ -7,10 +7,20 @@ use super::*;
 use crate::config::{Mixing, Ngrams, Streams};
 use crate::splitmix::splitmix64;
 
+const FIELDS: &[&str] = &[
+    "indexer_budget",
+    "indexer_compress_ratio",
+    "indexer_head_dim",
+    "indexer_kv_heads",
+    "indexer_n_heads",
+    "ple_embed_dim",
+    "ple_layer_ids",
+];
+
 pub(super) const QWEN4: Description = Description {
     family: Family::Qwen4,
     names: &[("qwen4_text", "Qwen4ForCausalLM")],
-    fields: &[&["mamba_ssm_dtype"]],
+    fields: &[qwen3_5::FIELDS, FIELDS],
     full_attention: &["full_attention", "indexed_attention"],
     defaults: &[
         ("head_dim", 256.0),
@@ -56,7 +66,7 @@ pub(super) const QWEN4: Description = Description {
 
 pub(super) const QWEN4_MOE: Description = Description {
     names: &[("qwen4_exp_text", "Qwen4ExpForCausalLM"), ("qwen4_moe_text", "Qwen4MoeForCausalLM")],
-    fields: qwen3_5::QWEN3_5_MOE.fields,
+    fields: &[qwen3_5::FIELDS, FIELDS, moe::QWEN_FIELDS, &["shared_expert_intermediate_size"]],
     describe: |reader| qwen3_5::with_experts(reader, describe(reader)?),
     ..QWEN4
 };

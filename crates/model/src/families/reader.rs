@@ -136,9 +136,13 @@ impl Reader<'_> {
         Ok(Streams { count, mixing: Mixing::Balanced { iterations, eps, weighs_last } })
     }
 
-    /// For a family that has no sliding windows.
+    /// For a family that has no sliding windows. One that is switched off or covers the context is no reason to refuse.
     pub fn reject_windows(&self) -> Result<()> {
-        if self.window()?.is_some() {
+        let window = self.fields.number("sliding_window")?.filter(|window| *window > 0.0);
+        // YaRN may extend the context beyond this field.
+        let is_scaled = self.rope_fields()?.is_some_and(|rope| rope.has("factor"));
+        let covers_all = !is_scaled && window >= self.fields.number("max_position_embeddings")?.or(Some(f64::INFINITY));
+        if window.is_some() && !covers_all && self.fields.bool("use_sliding_window")? != Some(false) {
             return Err(self.fields.error("sliding_window", "sliding windows are not supported for this model_type"));
         }
         if self.layer_types("sliding_attention")?.is_some_and(|types| types.contains(&true)) {

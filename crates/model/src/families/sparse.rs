@@ -53,6 +53,12 @@ pub(super) const GLM_MOE_DSA: Description = Description {
 };
 
 pub(super) const FIELDS: &[&str] = &[
+    "index_topk_freq",
+    "index_topk_pattern",
+    "indexer_types",
+    "q_lora_rank",
+    "qk_nope_head_dim",
+    "v_head_dim",
     "kv_lora_rank",
     "qk_rope_head_dim",
     "rope_interleave",

@@ -114,7 +114,7 @@ fn rules(config: &Value) -> Result<Vec<(Pattern, Format)>> {
         Some("gptq") if config["desc_act"] == true && config["static_groups"] != true && config["group_size"] != -1 => {
             all(BF16)
         }
-        Some("gptq" | "awq") => all((DType::Int4, None)),
+        Some("gptq" | "awq" | "auto-round") => all((DType::Int4, None)),
         Some("mxfp4") => vec![("experts".into(), (DType::Mxfp4, None))],
         Some("modelopt") => {
             let layers = entries(&config["quantized_layers"]).map(|(name, layer)| (name.into(), of_algorithm(layer)));

@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-use crate::families::encoders::ENCODERS;
 use crate::families::{ALL, Description};
 use crate::fields::Fields;
 use distkv_error::model::Result;
@@ -29,6 +28,8 @@ const MULTIMODAL: &[(&str, &str)] = &[
     ("glm5_next", "Glm5NextForConditionalGeneration"),
     ("kimi_k25", "KimiK25ForConditionalGeneration"),
 ];
+
+pub(super) const UNSUPPORTED: &str = "is not supported; docs/models.md lists the model families";
 
 /// Every supported `model_type`, with its class.
 pub fn supported() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
@@ -60,16 +61,12 @@ fn architecture<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
 fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<&'static Description> {
     type Pick = fn(&(&'static str, &'static str)) -> &'static str;
     let find = |field: &str, given: &str, name: &str, pick: Pick| {
-        ALL.iter().find(|family| family.names.iter().any(|names| pick(names) == name)).ok_or_else(|| {
-            let mut supported: Vec<_> = supported().map(pick).collect();
-            supported.dedup();
-            let encoders: Vec<_> = ENCODERS.iter().map(|family| family.common.names[0].0).collect();
-            let (supported, encoders) = (supported.join(", "), encoders.join(", "));
-            let problem =
-                format!("\"{given}\" is not supported; supported: {supported}; and encoders of the types {encoders}");
-            fields.error(field, problem)
-        })
+        ALL.iter()
+            .find(|family| family.names.iter().any(|names| pick(names) == name))
+            .ok_or_else(|| fields.error(field, format!("\"{given}\" {UNSUPPORTED}")))
     };
+    // A language model that was taken out of a multimodal one may keep that model's class.
+    let class = class.filter(|class| MULTIMODAL.iter().all(|(_, of)| of != class));
     let by_class = class.map(|name| {
         // An embedding model is saved without its LM head, as `LlamaModel` or `Gemma3TextModel`.
         let headless = name.strip_suffix("Model").map(|stem| format!("{}ForCausalLM", stem.trim_end_matches("Text")));

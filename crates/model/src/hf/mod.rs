@@ -4,6 +4,7 @@ mod assistant;
 pub(crate) mod conversion;
 mod expected;
 mod family;
+pub(crate) mod known;
 mod overrides;
 mod quantization;
 
@@ -14,7 +15,6 @@ use crate::families::{Description, ParsedConfig, Reader};
 use crate::fields::Fields;
 use crate::naming::Packing;
 use distkv_error::model::{ModelError, Result};
-use distkv_support::json::show;
 
 pub(crate) use assistant::{is_assistant, parse_assistant};
 pub(crate) use expected::ExpectedWeights;
@@ -37,92 +37,6 @@ pub struct GenerationDefaults {
     pub suppress_tokens: Vec<u32>,
 }
 
-/// Fields that are parsed below or do not affect inference.
-const KNOWN: &[&str] = &[
-    // Parsed.
-    "architectures",
-    "model_type",
-    "hidden_act",
-    "hidden_size",
-    "intermediate_size",
-    "num_hidden_layers",
-    "num_attention_heads",
-    "num_key_value_heads",
-    "head_dim",
-    "vocab_size",
-    "rms_norm_eps",
-    "max_position_embeddings",
-    "tie_word_embeddings",
-    "rope_theta",
-    "rope_scaling",
-    "rope_parameters",
-    "original_max_position_embeddings",
-    "partial_rotary_factor",
-    "attention_bias",
-    "mlp_bias",
-    "sliding_window",
-    "use_sliding_window",
-    "max_window_layers",
-    "layer_types",
-    "bos_token_id",
-    "eos_token_id",
-    "quantization_config",
-    "is_causal",
-    // No effect on inference.
-    "pad_token_id",
-    "attention_dropout",
-    "hidden_dropout",
-    "initializer_range",
-    "use_cache",
-    "torch_dtype",
-    "dtype",
-    "transformers_version",
-    "pretraining_tp",
-    "output_attentions",
-    "output_hidden_states",
-    "return_dict",
-    "_name_or_path",
-    "_attn_implementation",
-    "_attn_implementation_autoset",
-    "is_llama_config",
-    "output_router_logits",
-    "router_aux_loss_coef",
-    "router_jitter_noise",
-    "num_nextn_predict_layers",
-    "scale_embeddings_init",
-];
-
-/// Substrings of field names that suggest a change to the computation. An unknown field that contains one is rejected
-/// instead of ignored, unless it is null, false or empty.
-const SUSPECT: &[&str] = &[
-    "expert",
-    "moe",
-    "softcap",
-    "rope",
-    "rotary",
-    "alibi",
-    "clip_qkv",
-    "qk_norm",
-    "qk_layernorm",
-    "norm_type",
-    "multiplier",
-    "scaling",
-    "scale_",
-    "_scale",
-    "sliding",
-    "window",
-    "bias",
-    "quant",
-    "parallel",
-    "mamba",
-    "linear_attn",
-    "kv_lora",
-    "cross_attention",
-    "bidirectional",
-    "altup",
-    "num_kv_shared",
-];
-
 /// Parses `config.json`. The EOS tokens of `generation_config.json`, if given, are added to its own.
 pub fn parse(config: &Value, generation: Option<&Value>) -> Result<ParsedConfig> {
     let root = Fields::new("config.json", config)?;
@@ -136,7 +50,7 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<ParsedConfig>
         packing => packing,
     };
     let fields = text.as_ref().unwrap_or(&root);
-    reject_unknown(fields, family)?;
+    known::check(fields, family)?;
     // transformers reads this field for every family.
     if let Some(fields) = [&root, fields].into_iter().find(|it| it.raw("is_causal").is_some_and(|is| *is != true)) {
         return Err(fields.error("is_causal", "bidirectional attention is not supported for a decoder"));
@@ -165,26 +79,6 @@ pub fn parse_generation(generation: &Value) -> Result<GenerationDefaults> {
         repetition_penalty: number("repetition_penalty")?,
         suppress_tokens: fields.tokens("suppress_tokens")?.unwrap_or_default(),
     })
-}
-
-pub(crate) fn reject_unknown(fields: &Fields<'_>, family: &Description) -> Result<()> {
-    for (name, value) in fields.iter() {
-        let off = match value {
-            Value::Null | Value::Bool(false) => true,
-            Value::Array(list) => list.is_empty(),
-            Value::Object(map) => map.is_empty(),
-            _ => false,
-        };
-        if off || KNOWN.contains(&name) || family.fields.iter().any(|fields| fields.contains(&name)) {
-            continue;
-        }
-        if SUSPECT.iter().any(|part| name.contains(part)) {
-            let problem = format!("{} is not supported: this unknown field may change the model's output", show(value));
-            return Err(fields.error(name, problem));
-        }
-        tracing::debug!(field = name, value = %show(value), "config.json: unknown field ignored");
-    }
-    Ok(())
 }
 
 /// Collects the EOS tokens of `config.json` (top level and `text_config`) and `generation_config.json`. A chat model's

@@ -9,8 +9,8 @@
 //! | `compressed-tensors` | llm-compressor (RedHatAI) | `weight_scale`, per tensor, channel or 128 × 128 |
 //! | `modelopt` | NVIDIA Model Optimizer | `weight_scale`, per tensor, channel or 128 × 128 |
 //!
-//! INT4 (`gptq`, `awq`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, INT8 by
-//! `safetensors/int8.rs`, FP4 by `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
+//! INT4 (`gptq`, `awq`, `auto-round`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, INT8
+//! by `safetensors/int8.rs`, FP4 by `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
 //! DeepSeek V4 has `fp8`, and may have FP4 experts beside that.
 //!
 //! Power-of-two scales (`scale_fmt` of DeepSeek-V3.1) need no special handling.
@@ -34,7 +34,9 @@ const BLOCK: u64 = 128;
 pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
     let Some(config) = fields.object("quantization_config")? else { return Ok(Packing::None) };
     let unpacked = |checked: Result<()>| checked.map(|()| Packing::None);
-    match config.required("quant_method", config.string("quant_method")?)? {
+    // Model Optimizer 0.31 wrote no method.
+    let method = config.string("quant_method")?.or(config.has("quant_algo").then_some("modelopt"));
+    match config.required("quant_method", method)? {
         "fp8" => unpacked(check_fp8(&config)),
         "fbgemm_fp8" | "mxfp4" => Ok(Packing::None),
         "compressed-tensors" => compressed_tensors(&config),
@@ -44,6 +46,7 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
             let is_v2 = config.string("checkpoint_format")? == Some("gptq_v2");
             Ok(if is_v2 { Packing::GptqV2 } else { Packing::Gptq })
         }
+        "auto-round" => auto_round(&config),
         "awq" => {
             require_4_bits(&config, if config.has("bits") { "bits" } else { "w_bit" })?;
             match config.string("version")? {
@@ -55,10 +58,27 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
         }
         other => {
             let problem = format!(
-                "\"{other}\" is not supported; expected fp8, fbgemm_fp8, mxfp4, compressed-tensors, modelopt, gptq or \
-                 awq (more quantization types are available as GGUF)"
+                "\"{other}\" is not supported; expected fp8, fbgemm_fp8, mxfp4, compressed-tensors, modelopt, gptq, awq \
+                 or auto-round (more quantization types are available as GGUF)"
             );
             Err(config.error("quant_method", problem))
+        }
+    }
+}
+
+/// Intel's AutoRound stores its result in the format of another tool. Layers with their own settings are checked by their
+/// tensors.
+fn auto_round(config: &Fields<'_>) -> Result<Packing> {
+    require_4_bits(config, "bits")?;
+    if let Some(other) = config.string("data_type")?.filter(|it| *it != "int") {
+        return Err(config.error("data_type", format!("\"{other}\" is not supported; expected \"int\"")));
+    }
+    match config.string("packing_format")?.unwrap_or("auto_round:auto_gptq") {
+        "auto_round:auto_gptq" => Ok(Packing::Gptq),
+        "auto_round:auto_awq" => Ok(Packing::Awq),
+        other => {
+            let problem = format!("\"{other}\" is not supported; expected auto_round:auto_gptq or auto_round:auto_awq");
+            Err(config.error("packing_format", problem))
         }
     }
 }

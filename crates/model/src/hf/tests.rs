@@ -192,23 +192,15 @@ fn config_errors_name_the_field_and_value() {
         ("llama", json!({"hidden_act": "gelu"}), "hidden_act", "\"gelu\""),
         ("qwen3", json!({"is_causal": false}), "is_causal", "bidirectional"),
         ("llama", json!({"quantization_config": {"quant_method": "quip"}}), "quantization_config.quant_method", "quip"),
-        ("llama", json!({"num_local_experts": 8}), "num_local_experts", "8 is not supported"),
-        ("llama", json!({"final_logit_softcapping": 30.0}), "final_logit_softcapping", "30.0"),
-        ("llama", json!({"embedding_multiplier": 12}), "embedding_multiplier", "12"),
-        ("llama", json!({"rope_interleaved": true}), "rope_interleaved", "true"),
         ("llama", json!({"partial_rotary_factor": 0.5}), "partial_rotary_factor", "0.5"),
-        ("llama", json!({"sliding_window": 4096}), "sliding_window", "not supported for this"),
+        ("llama", json!({"sliding_window": 64}), "sliding_window", "not supported for this"),
         ("llama", rope(json!({"rope_type": "longrope", "factor": 2})), "rope_scaling.long_factor", "missing"),
         ("llama", rope(json!({"rope_type": "ntk", "factor": 2})), "rope_scaling.rope_type", "\"ntk\""),
         ("llama", rope(json!({"type": "dynamic", "factor": 2})), "rope_scaling.type", "\"dynamic\""),
         ("llama", rope(json!({"type": "linear"})), "rope_scaling.factor", "missing"),
         ("llama", rope(json!({"type": "linear", "factor": 0})), "rope_scaling.factor", "above 0, found 0"),
-        (
-            "llama",
-            rope(json!({"type": "linear", "factor": 2, "mrope_section": [1]})),
-            "rope_scaling.mrope_section",
-            "[1]",
-        ),
+        ("gpt_oss", json!({"swiglu_alpha": 1.0}), "swiglu_alpha", "expected 1.702"),
+        ("gemma3_text", json!({"attn_logit_softcapping": 50}), "attn_logit_softcapping", "50 is not supported"),
         ("llama", rope(json!(["linear"])), "rope_scaling", "expected an object"),
         ("llama", rope(json!({"full_attention": {"rope_theta": 1e4}})), "rope_scaling.full_attention", "not valid"),
         ("llama", rope(json!({"partial_rotary_factor": 0.25})), "rope_scaling.partial_rotary_factor", "0.25"),
@@ -286,6 +278,25 @@ fn irrelevant_fields_are_ignored() {
     );
 }
 
+#[test]
+fn fields_that_transformers_ignores_or_that_switch_nothing_on_change_nothing() {
+    let plain = parse(&config("llama", json!({})), None).unwrap();
+    let unread =
+        json!({"shared_expert_intermediate_size": 0, "use_qk_norm": true, "rope_scaling": {"finetuned": true}});
+    assert_eq!(known::ignored(&config("llama", unread.clone())), ["shared_expert_intermediate_size", "use_qk_norm"]);
+    let windows = [json!({"sliding_window": 1 << 20}), json!({"sliding_window": 8, "use_sliding_window": false})];
+    for changes in windows.into_iter().chain([unread]) {
+        assert_eq!(parse(&config("llama", changes), None).unwrap(), plain);
+    }
+    for quantization in [json!({"quant_algo": "FP8"}), json!({"quant_method": "auto-round", "bits": 4})] {
+        quantized(quantization).unwrap();
+    }
+}
+
+fn known_fields() -> Vec<&'static str> {
+    [known::COMMON, known::OF_ANY_LEVEL].iter().flat_map(|list| list.split_whitespace()).collect()
+}
+
 /// Arbitrary JSON values whose object keys are field names that the parser knows.
 fn values() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
@@ -297,7 +308,8 @@ fn values() -> impl Strategy<Value = Value> {
         prop::sample::select(vec!["llama", "qwen2", "silu", "yarn", "linear", "llama3", "full_attention"])
             .prop_map(Value::from),
     ];
-    let names = prop::sample::select([KNOWN, &["rope_type", "type", "factor", "beta_fast", "truncate"]].concat());
+    let names =
+        prop::sample::select([&known_fields()[..], &["rope_type", "type", "factor", "beta_fast", "truncate"]].concat());
     leaf.prop_recursive(3, 16, 4, move |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
@@ -312,7 +324,7 @@ proptest! {
     #[test]
     fn arbitrary_fields_give_a_valid_config_or_an_error(
         kind in prop::sample::select(vec!["llama", "mistral", "qwen2", "qwen3"]),
-        changes in prop::collection::vec((prop::sample::select(KNOWN.to_vec()), values()), 1..5),
+        changes in prop::collection::vec((prop::sample::select(known_fields()), values()), 1..5),
     ) {
         let changes: Map<_, _> = changes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let changed = config(kind, Value::Object(changes));
@@ -493,8 +505,8 @@ fn ministral_scales_queries_beyond_its_original_context() {
     let error = |kind, rope: Value| parse(&config(kind, rope), None).unwrap_err().to_string();
     let without = error("ministral3", json!({"rope_parameters": {"rope_type": "default"}}));
     assert!(without.contains("`rope_parameters.llama_4_scaling_beta`: the field is missing"), "{without}");
-    let elsewhere = error("llama", json!({"rope_parameters": rope}));
-    assert!(elsewhere.contains("`rope_parameters.llama_4_scaling_beta`: 0.1 is not valid"), "{elsewhere}");
+    let off = json!({"rope_parameters": {"rope_type": "default", "llama_4_scaling_beta": 0.0}});
+    assert_eq!(parse(&config("ministral3", off), None).unwrap().model.extras.query_scaling, None);
 }
 
 #[test]
@@ -591,6 +603,4 @@ fn granite_multipliers_are_folded() {
     let model = read("granite", scaled.clone()).model;
     assert_eq!((model.extras.embedding_scale, model.extras.logit_scale), (24.0, 0.125));
     assert_eq!((model.norm_eps, model.attention.scale), (4e-5, 0.0078125));
-    // For other families these fields are unknown and must be rejected.
-    assert!(parse(&config("llama", scaled), None).unwrap_err().to_string().contains("_multiplier"));
 }

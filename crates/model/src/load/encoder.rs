@@ -95,7 +95,7 @@ fn parse(reader: &Reader<'_>) -> Result<ParsedConfig> {
     }
     reader.require("is_decoder", false)?;
     reader.require("is_causal", false)?;
-    hf::reject_unknown(fields, reader.family)?;
+    hf::known::check(fields, reader.family)?;
     let parsed = (reader.family.describe)(reader)?;
     match parsed.model.extras.short_rope {
         Some(_) => Err(fields.error("rope_parameters", "longrope is not supported for encoders")),

@@ -217,7 +217,7 @@ pub fn open_config(path: &Path, overrides: &Overrides) -> Result<Option<ModelFil
     if is_config && !overrides.is_assistant && path.file_name().is_some_and(|name| name != "config.json") {
         // Ignore the other files in the directory: they may belong to another model.
         let mut config = read_json(path)?.ok_or_else(|| ModelError::path(path, "the file was not found"))?;
-        overrides.apply(&mut config);
+        overrides.apply(&mut config)?;
         if let Some(family) = encoder::family(&config) {
             return Ok(Some(ModelFiles { name: name(path), ..encoder::open(family, config, None, false)? }));
         }
@@ -268,7 +268,7 @@ fn open_hf(dir: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFile
     if overrides.is_assistant {
         return assistant::open(dir, &config, weights);
     }
-    overrides.apply(&mut config);
+    overrides.apply(&mut config)?;
     let (mut files, head) = match encoder::family(&config) {
         Some(family) => (encoder::open(family, config.clone(), Some(dir), weights)?, None),
         None => {
@@ -277,6 +277,11 @@ fn open_hf(dir: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFile
         }
     };
     overrides.conversion.apply(&mut files, &config, head)?;
+    if let ignored @ [_, ..] = hf::known::ignored(&config).as_slice()
+        && weights
+    {
+        tracing::info!(fields = ignored.join(", "), "ignoring fields of config.json that transformers does not read");
+    }
     Ok(ModelFiles { overrides: overrides.clone(), ..files })
 }
 

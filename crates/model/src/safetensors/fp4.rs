@@ -38,6 +38,7 @@ enum ScaleKind {
 pub(super) struct Fp4Weight {
     /// The parameter's first output feature in the tensor.
     first: usize,
+    out_features: usize,
     in_features: usize,
     codes: TensorRef,
     scales: TensorRef,
@@ -74,11 +75,13 @@ pub(super) fn find(
     } else {
         let piece = tensors.required(&scales, &[Dtype::F8_E4M3], &[out_features, in_features / 16])?;
         let global = name(if by_compressor { "_global_scale" } else { "_scale_2" });
-        let scale_kind =
-            if by_compressor { ScaleKind::Divided } else { ScaleKind::Multiplied }(tensors.scalar(&global)?);
+        let scale_kind = if by_compressor { ScaleKind::Divided } else { ScaleKind::Multiplied }(
+            tensors.scalar(&global, 2 * location.first / out_features)?,
+        );
         (scale_kind, piece, vec![codes, scales, global])
     };
-    let weight = Fp4Weight { first: location.first, in_features, codes: code_ref, scales: scale_ref, scale_kind };
+    let weight =
+        Fp4Weight { first: location.first, out_features, in_features, codes: code_ref, scales: scale_ref, scale_kind };
     let part = location.first * in_features / 2..(location.first + rows) * in_features / 2;
     let (file, extent) = code_ref.extent(weight.dtype(), (rows, in_features), part);
     Ok(Some(RepackPlan { repack: Repack::Fp4(weight), file, extent, used }))
@@ -90,25 +93,26 @@ impl Fp4Weight {
     }
 
     pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
-        let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
+        let stored = self.first + rows.start..self.first + rows.end;
+        let [codes, scales] = [self.codes, self.scales].map(|it| it.rows(inputs, self.out_features, stored.clone()));
         let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
         // An NVFP4 block begins with the f32 scales of its two 16-element halves.
         let fill_nvfp4 = |first: usize, out: &mut [u8], value: &dyn Fn(f32) -> f32| {
             for (block, out) in (first..).zip(out.chunks_exact_mut(size)) {
                 let (header, nibbles) = out.split_at_mut(size - e2m1::BLOCK_BYTES);
                 for (half, scale) in header.as_chunks_mut::<4>().0.iter_mut().enumerate() {
-                    scale.copy_from_slice(&value(e4m3::to_f32(scales.bytes[2 * block + half])).to_le_bytes());
+                    scale.copy_from_slice(&value(e4m3::to_f32(scales[2 * block + half])).to_le_bytes());
                 }
-                nibbles.copy_from_slice(&e2m1::deinterleave(&codes.at(block)));
+                nibbles.copy_from_slice(&e2m1::deinterleave(&codes.as_chunks().0[block]));
             }
         };
         let bytes = par_fill_rows(rows.len(), blocks * size, &|row, out| {
-            let first = (self.first + rows.start + row) * blocks;
+            let first = row * blocks;
             match self.scale_kind {
                 ScaleKind::Multiplied(global) => fill_nvfp4(first, out, &|scale| scale * global),
                 ScaleKind::Divided(global) => fill_nvfp4(first, out, &|scale| scale / global),
                 ScaleKind::Exponents => {
-                    e2m1::fill_mxfp4(&codes.bytes[first * e2m1::BLOCK_BYTES..], &scales.bytes[first..], out);
+                    e2m1::fill_mxfp4(&codes[first * e2m1::BLOCK_BYTES..], &scales[first..], out);
                 }
             }
         });

@@ -6,10 +6,10 @@ use std::ops::Range;
 
 use distkv_compute::device::tensor::DType;
 use distkv_compute::e2m1;
-use rayon::prelude::*;
 use safetensors::Dtype;
 
 use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors};
+use super::transposed;
 use crate::config::ModelConfig;
 use crate::naming::{ExpertTensors, Naming};
 use crate::params::Location;
@@ -17,8 +17,6 @@ use crate::weights::{LayerParam, Param, par_fill_rows};
 use distkv_error::model::Result;
 
 const BLOCK: usize = 32;
-/// The rows that are transposed together, so that whole cache lines are read.
-const TILE: usize = 32;
 
 /// One expert's parameter within a fused tensor.
 #[derive(Clone, Debug)]
@@ -44,7 +42,7 @@ pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Optio
         ExpertTensors::Transposed(module) => (module, ["gate_up_proj", "down_proj"], true),
         ExpertTensors::Interleaved => ("mlp.experts", ["gate_up_proj", "down_proj"], true),
         ExpertTensors::Stacked(module, names) => (module, names, false),
-        ExpertTensors::Separate(..) => return None,
+        ExpertTensors::Separate(..) | ExpertTensors::Paired(_) => return None,
     };
     let mixture = config.experts(layer)?;
     let (experts, ffn, hidden) = (mixture.experts, mixture.ffn, config.hidden);
@@ -121,28 +119,15 @@ impl ExpertSlice {
         self.first + row * self.step
     }
 
-    /// `rows` of an unquantized parameter, whose elements have `N` bytes.
-    fn transpose<const N: usize>(&self, values: &[u8], rows: Range<usize>) -> Vec<u8> {
-        let values = &values.as_chunks::<N>().0[self.expert * self.ins * self.outs..];
-        let mut out = vec![[0; N]; rows.len() * self.ins];
-        out.par_chunks_mut(TILE * self.ins).enumerate().for_each(|(tile, out)| {
-            for (input, features) in values.chunks_exact(self.outs).take(self.ins).enumerate() {
-                for (row, out) in (rows.start + tile * TILE..).zip(out.chunks_exact_mut(self.ins)) {
-                    out[input] = features[self.feature(row)];
-                }
-            }
-        });
-        out.into_flattened()
-    }
-
     /// Repacks `rows` of the parameter's `total` rows.
     pub fn repack(&self, inputs: &Inputs<'_>, total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
         let (values, dtype) = (self.values.data(inputs), self.dtype());
         // A bias is one row of the parameter.
         let rows = rows.start * (self.rows / total)..rows.end * (self.rows / total);
         let Some(exponents) = self.exponents.map(|exponents| exponents.data(inputs)) else {
-            let transpose = if dtype == DType::F32 { Self::transpose::<4> } else { Self::transpose::<2> };
-            return (dtype, transpose(self, values.bytes, rows));
+            let size = self.values.dtype.bitsize() / 8;
+            let own = &values.bytes[self.expert * self.ins * self.outs * size..][..self.ins * self.outs * size];
+            return (dtype, transposed::columns(own, size, self.outs, |at| self.feature(rows.start + at), rows.len()));
         };
         let blocks = self.ins / BLOCK;
         let bytes = par_fill_rows(rows.len(), blocks * dtype.block_bytes(), &|row, bytes| {

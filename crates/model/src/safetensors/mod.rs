@@ -12,6 +12,8 @@ mod names;
 mod ngrams;
 mod repack;
 mod scales;
+mod transposed;
+mod unused;
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -29,6 +31,7 @@ use crate::weights::{Param, RepackInput, WeightSource};
 use distkv_error::model::{ModelError, Result};
 use repack::{Inputs, Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
+use transposed::TransposedWeight;
 
 pub(crate) use deepseek_v4::published_module as deepseek_v4_module;
 pub use fused_experts::fused_tensor;
@@ -62,12 +65,15 @@ struct Assigned {
 }
 
 /// A tensor's entry in a file header: dtype, shape and byte range.
+#[derive(Clone)]
 pub(crate) struct TensorInfo {
     pub file: usize,
     dtype: Dtype,
     shape: Vec<usize>,
     start: usize,
     len: usize,
+    /// The file has the axes of `shape` in the opposite order.
+    is_transposed: bool,
 }
 
 /// The owned form of a [`RepackInput`].
@@ -220,7 +226,14 @@ pub(crate) fn read_header(
         .map_err(|e| ModelError::file(file, format!("this is truncated or not a safetensors file: {e}")))?;
     for (name, view) in parsed.iter() {
         let (start, len) = (view.data().as_ptr() as usize - bytes.as_ptr() as usize, view.data().len());
-        let tensor = TensorInfo { file: index, dtype: view.dtype(), shape: view.shape().to_vec(), start, len };
+        let tensor = TensorInfo {
+            file: index,
+            dtype: view.dtype(),
+            shape: view.shape().to_vec(),
+            start,
+            len,
+            is_transposed: false,
+        };
         if found.insert(name.to_owned(), tensor).is_some() {
             return Err(ModelError::tensor(file, name, "the tensor is in more than one shard"));
         }
@@ -262,7 +275,9 @@ fn assign(
         let usual = |name: String| name.strip_prefix(root).map(|rest| format!("model.{rest}")).unwrap_or(name);
         found = found.into_iter().map(|(name, tensor)| (usual(name), tensor)).collect();
     }
-    let of_layers = Vec::from_iter((0..config.layers).map(|layer| arrangement::detect(params, &found, config, layer)));
+    arrangement::restore_module(params.naming, &mut found);
+    let of_layers =
+        Vec::from_iter((0..config.layers).map(|layer| arrangement::detect(params, &mut found, config, layer)));
     let kv_scales = |layer| scales::of_kv(files, &found, layer);
     assigned.kv_scales = (0..config.model_layers()).map(kv_scales).collect();
     // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
@@ -299,6 +314,11 @@ fn assign(
             used.insert(scale);
             assigned.scales.insert(param, scales);
         }
+        if tensor.is_transposed {
+            let weight = TransposedWeight { values: tensor.into(), dtype: extent.dtype, first, total: rows };
+            let source = RepackSource::new(&name, tensor, params.packing);
+            assigned.repacks.insert(param, (Repack::Transposed(weight), vec![source]));
+        }
         used.insert(name);
         assigned.total += extent.len as u64;
         assigned.tensors.insert(param, (file, extent));
@@ -306,10 +326,8 @@ fn assign(
     ngrams::check_hashes(files, &found, config)?;
     found.retain(|name, _| !used.contains(name));
     assigned.unused_head = head::unused_bytes(&found, config);
-    for (name, tensor) in found.iter().filter(|(name, _)| !names::is_mtp_tensor(params.naming, config, name)) {
-        reject_unexpected(files[tensor.file].0, name, config)?;
-        scales::reject_unused(files[tensor.file].0, name, &found)?;
-    }
+    found.retain(|name, _| !names::is_mtp_tensor(params.naming, config, name) && !names::is_bypassed(config, name));
+    unused::check(files, &found, config)?;
     Ok(assigned)
 }
 
@@ -347,26 +365,6 @@ pub(crate) fn check(
         return Err(ModelError::tensor(file, name, format!("{} bytes do not match its shape", tensor.len)));
     }
     Ok(Extent { dtype, rows, cols, start: tensor.start, len: tensor.len })
-}
-
-/// Ignores an unused tensor, unless that would change the model's output: a bias, a norm or an extra layer.
-fn reject_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
-    if names::is_beyond_last_layer(config, name) {
-        let problem = format!(
-            "the configuration has only {} layers (num_hidden_layers)",
-            config.stored_block(config.model_layers())
-        );
-        return Err(ModelError::tensor(file, name, problem));
-    }
-    if name.ends_with(".bias") || name.contains("norm") {
-        return Err(ModelError::tensor(
-            file,
-            name,
-            "the tensor is unexpected: the configured model has no such tensor",
-        ));
-    }
-    tracing::debug!(file, tensor = name, "ignoring unused tensor");
-    Ok(())
 }
 
 #[cfg(test)]

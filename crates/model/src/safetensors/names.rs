@@ -36,6 +36,7 @@ fn expert_name(naming: Naming, layer: usize, expert: u32, projection: usize) -> 
         ExpertTensors::Separate(module, names) => {
             format!("model.layers.{layer}.{module}.{expert}.{}.weight", names[projection])
         }
+        ExpertTensors::Paired(module) => format!("model.layers.{layer}.{module}.{expert}.{stacked}.weight"),
         ExpertTensors::Stacked(module, names) => format!("model.layers.{layer}.{module}.{}", names[projection / 2]),
         ExpertTensors::Transposed(module) => format!("model.layers.{layer}.{module}.{stacked}"),
         ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
@@ -86,6 +87,10 @@ fn locate_in_layer(params: &OptionalParams, config: &ModelConfig, layer: usize, 
         rows: experts * parts * rows,
     };
     match (of, naming.experts) {
+        (P::ExpertGate(_), ExpertTensors::Paired(_)) => Location { tensor: name(of), first: 0, rows: inputs * rows },
+        (P::ExpertUp(_), ExpertTensors::Paired(_)) => {
+            Location { tensor: name(of), first: (inputs - 1) * rows, rows: inputs * rows }
+        }
         (P::ExpertGate(e), ExpertTensors::Stacked(..)) => stacked(e, 0, inputs),
         (P::ExpertUp(e), ExpertTensors::Stacked(..)) => stacked(e, inputs - 1, inputs),
         (P::ExpertDown(e), ExpertTensors::Stacked(..)) => stacked(e, 0, 1),
@@ -101,7 +106,7 @@ pub fn language_model_name(name: &str) -> Option<String> {
     if let Some(rest) = name.strip_prefix("model.language_model.").or(name.strip_prefix("model.text_model.")) {
         return Some(format!("model.{rest}"));
     }
-    let is_at_top = name == "lm_head.weight" || name.starts_with("mtp.");
+    let is_at_top = name.starts_with("lm_head.") || name.starts_with("mtp.");
     name.strip_prefix("language_model.").or(is_at_top.then_some(name)).map(str::to_owned)
 }
 
@@ -110,7 +115,20 @@ pub fn is_mtp_tensor(naming: Naming, config: &ModelConfig, name: &str) -> bool {
     name.starts_with("mtp.") || naming.has_mtp_layers && is_beyond_last_layer(config, name)
 }
 
+fn layer_of(name: &str) -> Option<usize> {
+    name.strip_prefix("model.layers.")?.split('.').next()?.parse().ok()
+}
+
+/// True for what a layer that shares the KV, or the selection, of an earlier one would compute that with.
+pub fn is_bypassed(config: &ModelConfig, name: &str) -> bool {
+    let is_of = |modules: &[&str]| modules.iter().any(|module| name.contains(&format!(".self_attn.{module}.")));
+    layer_of(name).filter(|layer| *layer < config.layers).is_some_and(|layer| {
+        layer >= config.kv_layers() && is_of(&["k_proj", "v_proj", "k_norm", "v_norm"])
+            || config.values_are_keys(layer) && is_of(&["v_proj"])
+            || config.mixers[layer].shares_selection() && is_of(&["indexer"])
+    })
+}
+
 pub fn is_beyond_last_layer(config: &ModelConfig, name: &str) -> bool {
-    let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-    layer.is_some_and(|layer| layer >= config.stored_block(config.model_layers()))
+    layer_of(name).is_some_and(|layer| layer >= config.stored_block(config.model_layers()))
 }

@@ -25,6 +25,7 @@ pub(super) struct TensorRef {
     start: usize,
     pub len: usize,
     pub dtype: Dtype,
+    pub is_transposed: bool,
 }
 
 /// A tensor's bytes, with typed element access.
@@ -38,6 +39,12 @@ pub(super) struct TensorData<'a> {
 pub(super) struct Inputs<'a> {
     pub sources: &'a [RepackSource],
     pub bytes: &'a [&'a [u8]],
+}
+
+impl From<&TensorInfo> for TensorRef {
+    fn from(&TensorInfo { file, start, len, dtype, is_transposed, .. }: &TensorInfo) -> Self {
+        Self { file, start, len, dtype, is_transposed }
+    }
 }
 
 impl TensorRef {
@@ -84,6 +91,7 @@ pub(super) enum Repack {
     /// A slice of a tensor that holds all experts.
     FusedExpert(fused_experts::ExpertSlice),
     ExpertTable(deepseek_v4::ExpertTable),
+    Transposed(super::transposed::TransposedWeight),
 }
 
 impl Repack {
@@ -94,6 +102,7 @@ impl Repack {
             Self::Int8(weight) => weight.repack(inputs, rows),
             Self::Fp4(weight) => weight.repack(inputs, rows),
             Self::FusedExpert(part) => part.repack(inputs, total, rows),
+            Self::Transposed(weight) => weight.repack(inputs, rows),
             Self::ExpertTable(table) => table.repack(inputs, rows),
         }
     }
@@ -124,7 +133,7 @@ impl Tensors<'_> {
         if tensor.shape != shape {
             return error(format!("found shape {:?}, but the configuration requires {shape:?}", tensor.shape));
         }
-        Ok(Some(TensorRef { file: tensor.file, start: tensor.start, len: tensor.len, dtype: tensor.dtype }))
+        Ok(Some(tensor.into()))
     }
 
     /// Like [`optional`](Self::optional), but fails if the tensor is missing.
@@ -134,13 +143,16 @@ impl Tensors<'_> {
         self.optional(name, dtypes, shape)?.ok_or_else(missing)
     }
 
-    /// Reads a per-tensor scale: a single positive f32.
-    pub fn scalar(&self, name: &str) -> Result<f32> {
-        let is_rank_0 = self.found.get(name).is_some_and(|tensor| tensor.shape.is_empty());
-        let shape: &[usize] = if is_rank_0 { &[] } else { &[1] };
+    /// Reads a per-tensor scale, which is a positive f32. A tensor of gate and up projections may have one for each `half`.
+    pub fn scalar(&self, name: &str, half: usize) -> Result<f32> {
+        let stored = self.found.get(name).map(|tensor| tensor.shape.as_slice());
+        let shape = stored.filter(|shape| matches!(shape, [] | [1 | 2] | [1, 1])).unwrap_or(&[1]);
         let tensor = self.required(name, &[Dtype::F32], shape)?;
         let (file, bytes) = self.files[tensor.file];
-        let value = bytes.get(tensor.start..).and_then(|bytes| bytes.first_chunk()).map(|b| f32::from_le_bytes(*b));
+        let value = bytes
+            .get(tensor.start + half * (tensor.len - 4)..)
+            .and_then(|bytes| bytes.first_chunk())
+            .map(|b| f32::from_le_bytes(*b));
         let value = value.filter(|value| value.is_finite() && *value > 0.0);
         value.ok_or_else(|| ModelError::tensor(file, name, "the scale is not a finite number above 0"))
     }

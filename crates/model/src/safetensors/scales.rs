@@ -4,7 +4,7 @@
 //! - per channel: `[rows]` or `[rows, 1]`;
 //! - per 128 × 128 block: `[ceil(rows / 128), ceil(cols / 128)]`; Model Optimizer adds a 1 after each dimension;
 //! - per 32 elements of a row (MXFP8, whose exponents may be stored as U8): `[rows, ceil(cols / 32)]`;
-//! - for stacked experts, per expert, `[experts, 1, 1]`, or per block, `[experts, rows / 128, ceil(cols / 128)]`.
+//! - for an expert's gate and up projections, one for each: `[2]`.
 
 use std::collections::HashMap;
 
@@ -133,10 +133,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
         [n] | [n, 1] if n == rows => (1, cols),
         [r, c] | [r, 1, c, 1] if (r, c) == (high, wide) => (BLOCK, BLOCK),
         [r, c] if (r, c) == (rows, cols.div_ceil(MX_GROUP)) => (1, MX_GROUP),
-        [experts, r, c] if rows.is_multiple_of(BLOCK) && (experts.checked_mul(r), c) == (Some(high), wide) => {
-            (BLOCK, BLOCK)
-        }
-        [experts, 1, 1] if experts > 0 && rows.is_multiple_of(experts) => (rows / experts, cols),
+        [2] | [2, 1] if rows.is_multiple_of(2) => (rows / 2, cols),
         _ => {
             return Err(error(format!(
                 "found shape {:?}; a [{rows}, {cols}] weight needs scale shape [1], [{rows}, 1] or [{high}, {wide}]",
@@ -145,7 +142,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
         }
     };
     let bytes = bytes.get(tensor.start..tensor.start.saturating_add(tensor.len)).unwrap_or_default();
-    let values: Vec<f32> = match tensor.dtype {
+    let mut values: Vec<f32> = match tensor.dtype {
         Dtype::F32 => bytes.as_chunks::<4>().0.iter().map(|b| f32::from_le_bytes(*b)).collect(),
         Dtype::BF16 => bytes.as_chunks::<2>().0.iter().map(|b| bf16::from_le_bytes(*b).to_f32()).collect(),
         Dtype::F16 => bytes.as_chunks::<2>().0.iter().map(|b| f16::from_le_bytes(*b).to_f32()).collect(),
@@ -161,6 +158,10 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
     let width = cols.div_ceil(block.1);
     if values.len() != rows.div_ceil(block.0) * width {
         return Err(error(format!("{} values do not match its shape", values.len())));
+    }
+    if tensor.is_transposed {
+        let height = values.len() / width;
+        values = (0..values.len()).map(|at| values[at % width * height + at / width]).collect();
     }
     match values.iter().find(|s| !s.is_finite() || **s <= 0.0) {
         Some(scale) => Err(error(format!("scale {scale} is not a finite number above 0"))),

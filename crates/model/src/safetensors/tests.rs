@@ -393,7 +393,8 @@ fn scales_of_non_fp8_weights_are_rejected() {
         assert!(open_error(dir.path(), &fp8_config()).contains("not a finite number above 0"));
     }
     let unused = |names: &[&str]| -> HashMap<String, TensorInfo> {
-        let found = |_| TensorInfo { file: 0, dtype: Dtype::F32, shape: vec![1], start: 0, len: 4 };
+        let found =
+            |_| TensorInfo { file: 0, dtype: Dtype::F32, shape: vec![1], start: 0, len: 4, is_transposed: false };
         names.iter().map(|n| ((*n).to_owned(), found(n))).collect()
     };
     let check = |name: &str, unused: &HashMap<String, TensorInfo>| {

@@ -46,10 +46,10 @@ impl<'a> Input<'a> {
 impl<'a> CowTensor<'a> {
     pub fn whole(input: &Input<'a>) -> Self {
         let RawTensor { dtype, rows, cols, bytes, scales, .. } = input.tensor;
-        if let Some((dtype, bytes)) = input.repack(0..rows) {
-            return Self { dtype, rows, cols, bytes: bytes.into(), scales: None };
-        }
         let scales = scales.map(|Scales { block, values }| (block, values.into()));
+        if let Some((dtype, bytes)) = input.repack(0..rows) {
+            return Self { dtype, rows, cols, bytes: bytes.into(), scales };
+        }
         Self { dtype, rows, cols, bytes: bytes.into(), scales }
     }
 

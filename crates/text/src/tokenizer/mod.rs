@@ -37,7 +37,7 @@ pub use stream::DecodeStream;
 pub use vocabulary::char_of;
 
 /// The first of these that exists is the tokenizer.
-pub const TOKENIZER_FILES: [&str; 2] = ["tokenizer.json", "tiktoken.model"];
+pub const TOKENIZER_FILES: [&str; 3] = ["tokenizer.json", "tiktoken.model", "tekken.json"];
 
 /// A model's tokenizer. Cheap to clone, usable from any thread.
 #[derive(Clone)]
@@ -76,7 +76,7 @@ impl Tokenizer {
     /// Reads `tokenizer.json` or `tiktoken.model` in `dir`, and the BOS and EOS tokens from `tokenizer_config.json`.
     /// Returns `None` if there is neither.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
-        let [path, tiktoken] = TOKENIZER_FILES.map(|name| dir.join(name));
+        let [path, tiktoken, tekken] = TOKENIZER_FILES.map(|name| dir.join(name));
         let config = || read_json(&dir.join("tokenizer_config.json"));
         match distkv_support::text_file::read(&path) {
             Ok(text) => Self::from_json(&path.display().to_string(), text.as_bytes(), config()?.as_ref()).map(Some),
@@ -85,6 +85,11 @@ impl Tokenizer {
                 let config = config()?.unwrap_or_default();
                 let definition = Definition::new(tiktoken::define(&tiktoken, &config)?);
                 Ok(Some(Self::new(&tiktoken.display().to_string(), definition)?.with_config(Some(&config))))
+            }
+            Err(_) if tekken.exists() => {
+                let problem = "the model's only tokenizer is Mistral's tekken.json, which is not supported; use a \
+                               repository of this model that has a tokenizer.json, or a GGUF file";
+                Err(ModelError::path(dir, problem))
             }
             Err(_) => Ok(None),
         }
@@ -247,6 +252,16 @@ impl Tokenizer {
     /// empty for an id outside the vocabulary.
     pub fn token_bytes(&self, id: u32) -> Vec<u8> {
         self.shared.vocabulary.bytes(id).to_vec()
+    }
+
+    /// The string of each token, as [`token_id`](Self::token_id) takes it.
+    pub fn token_strings(&self) -> Vec<Option<String>> {
+        let mut strings =
+            Vec::from_iter((0..self.vocab_size() as u32).map(|id| self.shared.plain.inner.id_to_token(id)));
+        for (string, id) in &self.shared.added_ids {
+            strings.get_mut(*id as usize).into_iter().for_each(|it| *it = Some(string.clone()));
+        }
+        strings
     }
 
     /// Looks up a token by its string, e.g. `<|im_end|>`.

@@ -9,16 +9,13 @@ use crate::rope::{self, RopeScaling};
 use distkv_error::model::Result;
 use distkv_support::json::show;
 
-pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
-    let (Reader { fields, family, .. }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);
-    let kind = match inner.string("rope_type")? {
-        Some(kind) => kind,
-        None => inner.string("type")?.unwrap_or("default"),
-    };
-    let used: &[&str] = match kind {
+pub const OF_EVERY_TYPE: &[&str] = &["rope_type", "type", "rope_theta", "partial_rotary_factor"];
+
+/// The parameters of a `kind` of scaling; `None` if it is not supported.
+pub fn scaling_fields(kind: &str) -> Option<&'static [&'static str]> {
+    Some(match kind {
         "default" => &[],
-        "linear" => &["factor"],
-        "proportional" if family.family == Family::Gemma4 => &["factor"],
+        "linear" | "proportional" => &["factor"],
         "llama3" => &["factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings"],
         "yarn" => &[
             "factor",
@@ -33,20 +30,23 @@ pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
         "longrope" | "su" => {
             &["factor", "long_factor", "short_factor", "attention_factor", "original_max_position_embeddings"]
         }
-        other => {
-            let problem = format!("\"{other}\" is not supported; expected default, linear, llama3, yarn or longrope");
-            return Err(inner.error(if inner.has("rope_type") { "rope_type" } else { "type" }, problem));
-        }
+        _ => return None,
+    })
+}
+
+pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
+    let (Reader { fields, family, .. }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);
+    let kind = match inner.string("rope_type")? {
+        Some(kind) => kind,
+        None => inner.string("type")?.unwrap_or("default"),
     };
-    const ALWAYS: &[&str] = &["rope_type", "type", "rope_theta", "partial_rotary_factor", "finetuned"];
-    let known = [ALWAYS, used, family.rope_fields].concat();
-    for (name, value) in inner.iter().filter(|(_, v)| !v.is_null()) {
-        if name == "attn_factor" {
-            // DeepSeek-R1-0528-Qwen3-8B has this field; transformers ignores it too.
-            tracing::warn!("config.json: rope_scaling.attn_factor is ignored; did you mean attention_factor?");
-        } else if !known.contains(&name) {
-            return Err(inner.error(name, format!("{} is not valid for rope type \"{kind}\"", show(value))));
-        }
+    if scaling_fields(kind).is_none() || kind == "proportional" && family.family != Family::Gemma4 {
+        let problem = format!("\"{kind}\" is not supported; expected default, linear, llama3, yarn or longrope");
+        return Err(inner.error(if inner.has("rope_type") { "rope_type" } else { "type" }, problem));
+    }
+    // transformers ignores other fields too, but the parameters of another type of layer would be a misreading.
+    if let Some((name, value)) = inner.iter().find(|(_, value)| value.is_object()) {
+        return Err(inner.error(name, format!("{} is not valid for rope type \"{kind}\"", show(value))));
     }
     let positive = |name: &str| inner.required(name, inner.positive(name)?);
     // The context length before scaling. The top-level field takes precedence over the nested one.

@@ -119,6 +119,9 @@ impl<'a> Reader<'a> {
             return gguf::query_scaling(self, gguf_beta);
         }
         let rope = self.fields.required("rope_parameters", self.rope_fields()?)?;
+        if rope.number("llama_4_scaling_beta")? == Some(0.0) {
+            return Ok(None);
+        }
         let beta = rope.required("llama_4_scaling_beta", rope.positive("llama_4_scaling_beta")?)? as f32;
         let interval = rope.count("original_max_position_embeddings", MAX_DIM)?;
         let interval = rope.required("original_max_position_embeddings", interval)? as u32;
