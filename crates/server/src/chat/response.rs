@@ -18,7 +18,7 @@ use crate::text::TextModel;
 use crate::token_details::{Both, Generated, Nulls, Optional, TokenDetails};
 use crate::token_names::TokenNames;
 use distkv_text::parser::ParsedOutput;
-use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
+use distkv_text::parser::{End, OutputParser, ParserConfig, Part, ToolCallFormat};
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
 /// The fields that vLLM's replies have even if they are null.
@@ -44,6 +44,9 @@ struct Delta {
     role: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_content: Option<String>,
+    /// vLLM's name for the same.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reasoning: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -118,7 +121,7 @@ pub(super) struct ChatFormatter {
     logprobs: Option<u32>,
     details: TokenDetails,
     names: TokenNames,
-    /// Return `reasoning_content`.
+    /// Return the reasoning.
     include_reasoning: bool,
     parser_config: ParserConfig,
     /// One per choice of a stream.
@@ -202,6 +205,7 @@ impl ChatFormatter {
                 },
             }
         }
+        delta.reasoning.clone_from(&delta.reasoning_content);
         (delta != Delta::default()).then_some(delta)
     }
 
@@ -229,14 +233,15 @@ impl ChatFormatter {
     }
 
     fn whole<'a>(&'a self, index: usize, choice: &'a ChoiceOutput, generated: &'a Generated) -> impl Serialize + 'a {
-        let ParsedOutput { text, reasoning, calls } = ParsedOutput::parse(&self.parser_config, &choice.text);
+        let ParsedOutput { text, reasoning, calls } =
+            ParsedOutput::parse(&self.parser_config, &choice.text, End::of(choice.end.reason));
         let (nulls, has_called) = (self.details.nulls(), !calls.is_empty());
         let reasoning = Some(reasoning).filter(|text| self.include_reasoning && !text.is_empty());
         let message = Message {
             role: "assistant",
             content: Some(text).filter(|text| !has_called || !text.is_empty()),
             refusal: (),
-            reasoning: nulls.0.then(|| reasoning.clone()),
+            reasoning: (nulls.0 || reasoning.is_some()).then(|| reasoning.clone()),
             reasoning_content: reasoning,
             tool_calls: calls.into_iter().map(|(name, arguments)| self.call(name, arguments)).collect(),
             nulls: nulls.of(&MESSAGE_FIELDS),
@@ -297,7 +302,7 @@ impl ResponseFormatter for ChatFormatter {
     }
 
     fn on_finish(&mut self, choice: usize, end: &Finish, events: &mut Events) {
-        let parts = self.choices[choice].parser.finish();
+        let parts = self.choices[choice].parser.finish(End::of(end.reason));
         if let Some(rest) = self.delta(choice, parts) {
             self.chunk(choice, rest, None, None, events);
         }

@@ -14,7 +14,7 @@ use crate::formatter::{Collected, Events, ResponseFormatter, Usage, item_id};
 use crate::generation::{Finish, OutputToken};
 use crate::model::Model;
 use crate::reply::Sink;
-use distkv_text::parser::{OutputParser, ParserConfig, Part};
+use distkv_text::parser::{End, OutputParser, ParserConfig, Part};
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "content_block_delta")]
@@ -87,7 +87,7 @@ impl MessagesFormatter {
                     } else {
                         String::new()
                     });
-                    json!({"type": "content_block_start", "index": index, "content_block": content(block, &ids[index], true)})
+                    json!({"type": "content_block_start", "index": index, "content_block": content(block, &ids[index], "", true)})
                 }
                 Change::Delta(more) => {
                     let delta = match block.kind {
@@ -121,14 +121,15 @@ impl MessagesFormatter {
     }
 }
 
-/// Converts a block to a content block, left empty if `is_start` (for `content_block_start`).
-fn content(block: &Block, id: &str, is_start: bool) -> Value {
-    let text = if is_start { "" } else { &block.content };
+/// The content block of `block`, with this `text`. Arguments that are cut off become an empty object, and others that are not
+/// valid are wrapped as Anthropic recommends, so that no tool runs without them.
+fn content(block: &Block, id: &str, text: &str, is_cut: bool) -> Value {
     match &block.kind {
         Kind::Text => json!({"type": "text", "text": text}),
         Kind::Reasoning => json!({"type": "thinking", "thinking": text, "signature": ""}),
         Kind::ToolCall(name) => {
-            let input = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
+            let input = serde_json::from_str(text)
+                .unwrap_or_else(|_| if is_cut { json!({}) } else { json!({"INVALID_JSON": text}) });
             json!({"type": "tool_use", "id": id, "name": name, "input": input})
         }
     }
@@ -149,7 +150,7 @@ impl ResponseFormatter for MessagesFormatter {
     }
 
     fn on_finish(&mut self, _: usize, end: &Finish, events: &mut Events) {
-        let parts = self.parser.finish();
+        let parts = self.parser.finish(End::of(end.reason));
         self.parts(parts, true, events);
         self.end = end.clone();
     }
@@ -171,7 +172,14 @@ impl ResponseFormatter for MessagesFormatter {
 
     fn write(&mut self, output: &Collected, sink: &mut Sink) -> io::Result<()> {
         output.replay(self);
-        let content = self.blocks.all.iter().zip(&self.ids).map(|(block, id)| content(block, id, false)).collect();
+        let is_cut = End::of(self.end.reason) == End::Cut;
+        let content = self
+            .blocks
+            .all
+            .iter()
+            .zip(&self.ids)
+            .map(|(block, id)| content(block, id, &block.content, is_cut))
+            .collect();
         sink.object(&self.body(content, Some(self.reason(&output.usage)), &output.usage), output.version.as_deref())
     }
 }

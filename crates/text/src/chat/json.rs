@@ -13,7 +13,7 @@ use crate::tokenizer::MARK;
 pub(super) struct Json {
     pub ensure_ascii: bool,
     pub sort_keys: bool,
-    pub indent: Option<usize>,
+    pub indent: Option<String>,
     pub separators: Option<(String, String)>,
 }
 
@@ -46,7 +46,7 @@ impl Layout<'_> {
     }
 
     fn item<W: Write + ?Sized>(&mut self, out: &mut W) -> io::Result<()> {
-        let separator = match (&self.options.separators, self.options.indent) {
+        let separator = match (&self.options.separators, &self.options.indent) {
             _ if std::mem::take(&mut self.is_empty) => "",
             (Some((item, _)), _) => item,
             (None, Some(_)) => ",",
@@ -65,7 +65,7 @@ impl Layout<'_> {
     }
 
     fn new_line<W: Write + ?Sized>(&self, out: &mut W) -> io::Result<()> {
-        self.options.indent.map_or(Ok(()), |indent| write!(out, "\n{}", " ".repeat(indent * self.depth)))
+        self.options.indent.as_ref().map_or(Ok(()), |indent| write!(out, "\n{}", indent.repeat(self.depth)))
     }
 }
 
@@ -80,7 +80,7 @@ impl Formatter for Layout<'_> {
         }
         text.chars().try_for_each(|c| match c {
             // `MARK` keeps the special token string after it from being tokenized as a special token.
-            '\0'..='\x7f' | MARK => write!(out, "{c}"),
+            '\0'..='~' | MARK => write!(out, "{c}"),
             _ => c.encode_utf16(&mut [0; 2]).iter().try_for_each(|unit| write!(out, "\\u{unit:04x}")),
         })
     }
@@ -122,7 +122,7 @@ mod tests {
     fn json_matches_python_dumps() {
         let value = serde_json::json!({"b": [1, "é😀"], "a": {}, "c": []});
         assert_eq!(Json::default().dumps(&value).unwrap(), r#"{"b": [1, "é😀"], "a": {}, "c": []}"#);
-        let all = Json { ensure_ascii: true, sort_keys: true, indent: Some(2), separators: None };
+        let all = Json { ensure_ascii: true, sort_keys: true, indent: Some("  ".into()), separators: None };
         let expected = "{\n  \"a\": {},\n  \"b\": [\n    1,\n    \"\\u00e9\\ud83d\\ude00\"\n  ],\n  \"c\": []\n}";
         assert_eq!(all.dumps(&value).unwrap(), expected);
     }

@@ -1,11 +1,17 @@
-//! Python string methods that chat templates use and minijinja lacks.
+//! Python's methods and Jinja2's filters that chat templates use, and that minijinja lacks or defines differently.
 
-use minijinja::value::{Tuple, Value, from_args};
+use minijinja::value::{Kwargs, Tuple, Value, ValueKind, from_args};
 use minijinja::{Error, ErrorKind, State};
 use minijinja_contrib::pycompat;
 
+use super::python;
+
 /// minijinja's callback for unknown methods.
 pub(super) fn call(state: &mut State<'_, '_>, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
+    if let ("index", ValueKind::Seq, [item]) = (method, value.kind(), args) {
+        let missing = || Error::new(ErrorKind::InvalidOperation, format!("{} is not in list", python::repr(item)));
+        return value.try_iter()?.position(|it| it == *item).map(Value::from).ok_or_else(missing);
+    }
     let Some(text) = value.as_str() else { return pycompat::unknown_method_callback(state, value, method, args) };
     match method {
         "rsplit" => {
@@ -32,6 +38,24 @@ pub(super) fn call(state: &mut State<'_, '_>, value: &Value, method: &str, args:
         }
         _ => pycompat::unknown_method_callback(state, value, method, args),
     }
+}
+
+pub(super) fn join(items: &Value, separator: Option<&str>, kwargs: Kwargs) -> Result<String, Error> {
+    let attribute = kwargs.get::<Option<&str>>("attribute")?;
+    let separator = separator.or(kwargs.get("d")?).unwrap_or_default();
+    kwargs.assert_all_used()?;
+    let text = |item: Value| Ok(python::str(&attribute.map_or(Ok(item.clone()), |name| item.get_attr(name))?));
+    Ok(items.try_iter()?.map(text).collect::<Result<Vec<_>, Error>>()?.join(separator))
+}
+
+/// What is not a number becomes the `default`.
+pub(super) fn int(value: &Value, default: Option<Value>) -> Value {
+    let (text, as_float) = (python::str(value), |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite()));
+    let number = match value.kind() {
+        ValueKind::Bool => Some(value.is_true().into()),
+        _ => text.trim().parse::<i64>().ok().or(as_float(text.trim()).map(|it| it as i64)),
+    };
+    number.map(Value::from).or(default).unwrap_or(Value::from(0))
 }
 
 fn rsplit(text: &str, separator: Option<&str>, limit: Option<usize>) -> Vec<String> {

@@ -32,6 +32,7 @@ const FUEL: u64 = 10_000_000;
 /// [`LONG_CHAT`] messages therefore get more.
 const LONG_CHAT_FUEL: u64 = 200_000_000;
 const LONG_CHAT: usize = 1000;
+const MAX_INDENT: usize = 256;
 
 /// A model's chat template. Cheap to clone, usable from any thread.
 #[derive(Clone)]
@@ -51,6 +52,8 @@ struct Shared {
     needs_parts: OnceLock<bool>,
     /// See [`ChatTemplate::separators`].
     separators: OnceLock<Vec<String>>,
+    /// Which of the standard reasoning efforts the template accepts.
+    efforts: OnceLock<[bool; prompt::EFFORTS.len()]>,
 }
 
 /// A template as data for another process.
@@ -158,10 +161,20 @@ impl ChatTemplate {
             matches!(value.kind(), ValueKind::Undefined | ValueKind::String)
                 || !value.is_none() && value.try_iter().is_ok()
         });
+        environment.add_test("sequence", |value: &Jinja| {
+            matches!(value.kind(), ValueKind::Undefined | ValueKind::String | ValueKind::Seq | ValueKind::Map)
+        });
+        environment.add_filter("join", methods::join);
+        environment.add_filter("int", methods::int);
         environment.add_function("raise_exception", raise_exception);
         environment
             .add_function("strftime_now", |format: &str| python::strftime_utc(format, std::time::SystemTime::now()));
         for (name, template) in templates {
+            if template.trim().is_empty() {
+                return Err(ModelError::file(file, "the chat template is empty"));
+            }
+            // Jinja2 reads any line ending as a line feed.
+            let template = &template.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
             source.push_str(template);
             parts.push((name.to_owned(), template.len()));
             environment
@@ -171,8 +184,8 @@ impl ChatTemplate {
                 )
                 .map_err(|e| ModelError::file(file, format!("cannot parse the chat template: {}", describe(&e))))?;
         }
-        let (needs_parts, separators) = Default::default();
-        Ok(Self { shared: Arc::new(Shared { environment, source, parts, special, needs_parts, separators }) })
+        let (needs_parts, separators, efforts) = Default::default();
+        Ok(Self { shared: Arc::new(Shared { environment, source, parts, special, needs_parts, separators, efforts }) })
     }
 
     /// Compiles `template` with this template's special tokens.
@@ -283,7 +296,10 @@ fn to_json(value: &Jinja, args: Rest<Jinja>, kwargs: Kwargs) -> std::result::Res
     if !args.is_empty() {
         return Err(Error::new(ErrorKind::TooManyArguments, "tojson takes only named arguments"));
     }
-    let indent: Option<usize> = kwargs.get("indent")?;
+    let indent = match kwargs.get::<Option<Jinja>>("indent")? {
+        Some(text) if text.as_str().is_some() => Some(python::str(&text)),
+        spaces => spaces.map(usize::try_from).transpose()?.map(|spaces| " ".repeat(spaces.min(MAX_INDENT))),
+    };
     let separators: Option<Vec<String>> = kwargs.get("separators")?;
     let options = json::Json {
         ensure_ascii: kwargs.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false),

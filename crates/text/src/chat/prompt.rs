@@ -1,11 +1,17 @@
 //! Tokenizes a chat. Special tokens written by the template are encoded as such; the same strings inside messages are
 //! encoded as plain text.
 
+use std::borrow::Cow;
+
 use serde_json::{Map, Value, json};
 
 use super::ChatTemplate;
 use crate::tokenizer::{MARK, Purpose, Tokenizer};
 use distkv_error::model::{ModelError, Result};
+
+/// The values of `reasoning_effort` that the APIs define, in ascending order.
+pub(super) const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
+const CONTINUE_TAG: &str = "DISTKV_CONTINUES_HERE ";
 
 /// The inputs of a chat template.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +28,12 @@ pub struct Chat {
 }
 
 impl Chat {
+    /// The text of the message that the completion continues; empty if there is none.
+    pub fn continued(&self) -> String {
+        let mut last = self.messages.last().filter(|_| self.ending == Ending::ContinueMessage).cloned();
+        last.as_mut().and_then(last_text).map(std::mem::take).unwrap_or_default()
+    }
+
     /// The chat with a [`MARK`] before each special token and each role token in it; `None` if it has none.
     pub fn escaped(&self, template: &ChatTemplate, tokenizer: &Tokenizer) -> Option<Self> {
         let escaper = tokenizer.escaper(template.separators());
@@ -90,18 +102,41 @@ impl ChatTemplate {
         let mut variables = chat.variables.clone();
         variables.insert("documents".into(), chat.documents.clone().map_or(Value::Null, Value::Array));
         let add_generation_prompt = chat.ending == Ending::GenerationPrompt;
-        let in_parts = self.needs_parts().then(|| chat.messages.iter().map(with_parts).collect::<Vec<_>>());
-        let messages = in_parts.as_deref().unwrap_or(&chat.messages);
-        let mut text = self.render_with(messages, chat.tools.as_deref(), add_generation_prompt, &variables)?;
-        if chat.ending == Ending::ContinueMessage {
-            let last = chat.messages.last().and_then(|message| message["content"].as_str()).unwrap_or_default().trim();
-            let end = text.rfind(last).filter(|_| !last.is_empty()).map(|at| at + last.len());
-            let end = end.ok_or_else(|| {
-                ModelError::Chat("cannot continue the last message: it is not in the rendered prompt".into())
-            })?;
-            text.truncate(end);
+        if let Some(effort) = variables.get_mut("reasoning_effort") {
+            *effort = effort.as_str().and_then(|it| self.nearest_effort(it)).map_or(effort.clone(), Value::from);
         }
+        let mut messages = Cow::Borrowed(&chat.messages[..]);
+        if self.needs_parts() {
+            messages = chat.messages.iter().map(with_parts).collect();
+        }
+        let render =
+            |messages: &[Value]| self.render_with(messages, chat.tools.as_deref(), add_generation_prompt, &variables);
+        if chat.ending != Ending::ContinueMessage {
+            return render(&messages);
+        }
+        // As in transformers, a tag shows where the message ends, and whether the template trims it.
+        let failed = || ModelError::Chat("cannot continue the last message: it is not in the rendered prompt".into());
+        let last = messages.to_mut().last_mut().and_then(last_text).ok_or_else(failed)?;
+        let continued = last.trim().to_owned();
+        *last += CONTINUE_TAG;
+        let mut text = render(&messages)?;
+        let end = text.rfind(CONTINUE_TAG.trim_end()).filter(|_| text.contains(&continued)).ok_or_else(failed)?;
+        text.truncate(if text[end..].starts_with(CONTINUE_TAG) { end } else { text[..end].trim_end().len() });
         Ok(text)
+    }
+
+    /// The closest of the [`EFFORTS`] that the template does not refuse, or the higher one of two. Only `none` can become `none`.
+    fn nearest_effort(&self, effort: &str) -> Option<&'static str> {
+        let wanted = EFFORTS.iter().position(|it| *it == effort)?;
+        let accepted = self.shared.efforts.get_or_init(|| {
+            EFFORTS.map(|effort| {
+                let variables = [("reasoning_effort", json!(effort)), ("enable_thinking", json!(effort != EFFORTS[0]))];
+                let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+                self.render_with(&[json!({"role": "user", "content": "@probe"})], None, true, &variables).is_ok()
+            })
+        });
+        let levels = (wanted.min(1)..EFFORTS.len()).rev().filter(|level| accepted[*level]);
+        levels.min_by_key(|level| level.abs_diff(wanted)).map(|level| EFFORTS[level])
     }
 
     /// The texts that the template writes before, between and after the contents of messages.
@@ -131,6 +166,15 @@ impl ChatTemplate {
         let shows = |message: Value| self.render(&[message], None, true).is_ok_and(|text| text.contains("@probe"));
         *self.shared.needs_parts.get_or_init(|| !shows(message.clone()) && shows(with_parts(&message)))
     }
+}
+
+/// A message's content, or the last of its parts that is text.
+fn last_text(message: &mut Value) -> Option<&mut String> {
+    let text = match message.get_mut("content")? {
+        Value::Array(parts) => parts.iter_mut().rev().find_map(|part| part.get_mut("text"))?,
+        content => content,
+    };
+    if let Value::String(text) = text { Some(text) } else { None }
 }
 
 fn with_parts(message: &Value) -> Value {

@@ -256,3 +256,48 @@ fn role_tokens_in_a_message_are_text_even_if_they_are_not_special() {
     }
     assert!(!tokenizer.is_special(tokenizer.token_id("<｜User｜>").unwrap()));
 }
+
+fn compiled(source: &str) -> ChatTemplate {
+    ChatTemplate::new("test", source, Map::new()).unwrap()
+}
+
+#[test]
+fn a_continued_message_keeps_its_text_and_the_whitespace_that_the_template_keeps() {
+    for (filter, content, expected) in
+        [("", "<", "<"), ("", "end", "end"), ("", "a\n\n", "a\n\n"), ("|trim", "a \n", "a"), ("", "", "")]
+    {
+        let template =
+            compiled(&format!("{{% for it in messages %}}[{{{{ it.content{filter} }}}}<|end|>{{% endfor %}}"));
+        let messages = vec![serde_json::json!({"role": "assistant", "content": content})];
+        let text = template.text(&Chat { messages, ending: Ending::ContinueMessage, ..Chat::default() });
+        assert_eq!(text.unwrap(), format!("[{expected}"));
+    }
+}
+
+#[test]
+fn an_effort_that_the_template_refuses_becomes_the_nearest_one() {
+    for (accepted, expected) in [
+        ("['low', 'medium', 'xhigh']", "low low low medium xhigh xhigh xhigh"),
+        ("['none', 'high']", "none high high high high high high"),
+    ] {
+        let check =
+            format!("{{% if reasoning_effort not in {accepted} %}}{{{{ raise_exception('no') }}}}{{% endif %}}");
+        let template = compiled(&(check + "{{ reasoning_effort }}"));
+        let render = |effort: &str| {
+            template.text(&Chat {
+                variables: Map::from_iter([("reasoning_effort".into(), effort.into())]),
+                ..Chat::default()
+            })
+        };
+        assert_eq!(prompt::EFFORTS.map(|effort| render(effort).unwrap()).join(" "), expected);
+        assert!(render("other").is_err());
+    }
+}
+
+#[test]
+fn filters_and_line_endings_are_jinja2s() {
+    let source = "\u{feff}{{ 'a' is sequence }} {{ [1.0, none]|join('-') }} {{ 'x'|int }} {{ '2.5'|int }}\r\n\
+                  {{ [4, 5].index(5) }} {{ [1]|tojson(indent='\\t') }}";
+    assert_eq!(compiled(source).render(&[], None, false).unwrap(), "True 1.0-None 0 2\n1 [\n\t1\n]");
+    assert!(ChatTemplate::new("test", " \n", Map::new()).is_err_and(|error| error.to_string().contains("is empty")));
+}

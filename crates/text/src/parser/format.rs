@@ -25,20 +25,21 @@ pub enum ReasoningMode {
 }
 
 impl ReasoningMode {
-    /// Detects the mode from the chat template and the rendered prompt.
-    pub fn detect(template: &str, prompt: &str) -> Self {
+    /// Detects the mode from the chat template and the rendered prompt, which may end with a `continued` message.
+    pub fn detect(template: &str, prompt: &str, continued: &str) -> Self {
         let end = prompt.trim_end();
         // The template of OLMo 3 Think has only the start marker.
         let is_used =
             |(start, stop): &Markers| template.contains(stop) || template.contains(start) && end.ends_with(start);
-        MARKERS.into_iter().find(is_used).map_or(Self::Never, |markers| Self::with_markers(markers, prompt))
+        MARKERS.into_iter().find(is_used).map_or(Self::Never, |markers| Self::with_markers(markers, prompt, continued))
     }
 
-    pub(super) fn with_markers(markers: Markers, prompt: &str) -> Self {
-        let end = prompt.trim_end();
-        if end.ends_with(markers.0) {
+    pub(super) fn with_markers(markers @ (start, stop): Markers, prompt: &str, continued: &str) -> Self {
+        let opens = |text: &str| text.trim_end().trim_end_matches(Self::Open(markers).label()).ends_with(start);
+        let before = prompt.trim_end().strip_suffix(continued.trim()).unwrap_or(prompt);
+        if opens(before) && !continued.contains(stop) || continued.rfind(start) > continued.rfind(stop) {
             Self::Open(markers)
-        } else if end.ends_with(markers.1) {
+        } else if prompt.trim_end().ends_with(stop) {
             // The template emitted an empty reasoning block, which disables reasoning.
             Self::Never
         } else {
@@ -171,6 +172,18 @@ impl ToolCallFormat {
         }
     }
 
+    /// The [opening](Self::opening) marker, and the ways in which models misspell it.
+    pub(super) fn openings(self) -> impl Iterator<Item = &'static str> {
+        let misspelled: &[_] = if self == Self::DsmlV4 { &["<｜DSML｜toolcalls>", "<｜DSML｜tool>"] } else { &[] };
+        std::iter::once(self.opening()).chain(misspelled.iter().copied())
+    }
+
+    /// What begins each call after the opening marker, if that shows a call even without the marker.
+    pub(super) fn call_start(self) -> Option<&'static str> {
+        let of_tags = self.tags().map(|tags| tags.call[0]).filter(|start| !start.is_empty());
+        of_tags.or(self.call_syntax().map(|syntax| syntax.before_name[0]))
+    }
+
     /// The prefix that starts a call at the beginning of the output without the opening marker; empty if none.
     pub(super) fn bare_prefix(self) -> &'static str {
         match self {
@@ -207,6 +220,11 @@ impl ToolCallFormat {
     /// Whether the calls are the elements of one JSON array.
     pub fn is_list(self) -> bool {
         matches!(self, Self::MistralList | Self::GraniteList | Self::PhiList | Self::KeyedList)
+    }
+
+    /// Whether a call is a JSON object that contains the arguments.
+    pub(super) fn has_objects(self) -> bool {
+        self.is_list() || matches!(self, Self::Hermes | Self::Llama)
     }
 
     /// The tool call markers of this format that are control tokens in some models.

@@ -5,6 +5,7 @@ mod channels;
 mod format;
 mod grammar;
 mod named;
+mod output;
 mod reasoning;
 mod scan;
 mod sections;
@@ -15,15 +16,14 @@ use std::sync::Arc;
 
 use crate::lark::quoted::TextGrammar;
 use crate::lark::{json_rule, literal};
-use channels::ChannelParser;
 pub use format::{ReasoningMode, ToolCallFormat};
 pub(crate) use grammar::grammar;
 pub use named::has_channels;
 pub use named::{Parsers, ReasoningParser, ToolParser};
+pub use output::OutputParser;
 pub use reasoning::ReasoningSplitter;
 pub use scan::overlap;
 pub use sections::kimi_id;
-use tool_calls::ToolCallParser;
 pub use whole::ParsedOutput;
 
 /// Gives the ID of a marker if it is a single control token.
@@ -38,6 +38,23 @@ pub enum Part {
     ToolCall(String),
     /// A fragment of the current call's arguments. The fragments concatenate to JSON.
     Arguments(String),
+}
+
+/// What follows a piece of output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// More output.
+    Open,
+    /// Nothing, although the model had not finished. What it has left open is not completed for it.
+    Cut,
+    Complete,
+}
+
+impl End {
+    /// For a `finish_reason`.
+    pub fn of(reason: &str) -> Self {
+        if reason == "stop" { Self::Complete } else { Self::Cut }
+    }
 }
 
 /// A tool that may be called.
@@ -95,13 +112,12 @@ impl ParserConfig {
         }
     }
 
-    /// A marker that ends the reasoning too, and belongs to what follows.
-    fn interruption(&self) -> Option<&'static str> {
-        // DeepSeek V4 may call a tool without closing its reasoning. The grammar of strict tools does not constrain
-        // such a call, so with them it remains reasoning.
-        let is_free = !self.tools.iter().any(|tool| tool.strict);
-        let format = self.call_format.filter(|format| *format == ToolCallFormat::DsmlV4 && is_free);
-        self.reasoning_mode.interruption().or(format.map(ToolCallFormat::opening))
+    /// The marker that begins reasoning, and the label that follows it.
+    pub fn reasoning_start(&self) -> (&'static str, &'static str) {
+        match self.reasoning_mode {
+            _ if self.channels => ("<|channel|>analysis", channels::MESSAGE),
+            mode => (mode.markers().0, mode.label()),
+        }
     }
 
     /// The reasoning and tool call markers, which must reach the parser even if they are control tokens.
@@ -113,143 +129,7 @@ impl ParserConfig {
     }
 }
 
-/// Parses the output of one choice.
-pub struct OutputParser {
-    reasoning_mode: ReasoningMode,
-    /// See [`ParserConfig::interruption`].
-    interruption: Option<&'static str>,
-    calls: Option<ToolCallParser>,
-    channels: Option<ChannelParser>,
-    /// Text held back because it may be the start of a marker such as `</think>`.
-    held: String,
-    state: State,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    /// Only whitespace so far; a reasoning block may still open.
-    Start,
-    /// Inside a reasoning block that has only whitespace so far.
-    ReasoningStart,
-    Reasoning,
-    /// Skipping whitespace between the reasoning block and the content.
-    AfterReasoning,
-    Content,
-}
-
-impl OutputParser {
-    pub fn new(config: &ParserConfig) -> Self {
-        let state = match config.reasoning_mode {
-            ReasoningMode::Never => State::Content,
-            ReasoningMode::Optional(_) => State::Start,
-            ReasoningMode::Open(_) => State::ReasoningStart,
-        };
-        let calls = config.call_format.map(|style| ToolCallParser::new(style, &config.tools, config.parallel));
-        let channels = config.channels.then(|| ChannelParser::new(calls.is_some(), config.parallel));
-        let interruption = config.interruption();
-        Self { reasoning_mode: config.reasoning_mode, interruption, calls, channels, held: String::new(), state }
-    }
-
-    /// Whether a tool call has been parsed.
-    pub fn has_called(&self) -> bool {
-        self.calls.as_ref().is_some_and(ToolCallParser::has_calls)
-            || self.channels.as_ref().is_some_and(ChannelParser::has_calls)
-    }
-
-    /// Feeds more model output and returns the reasoning, content and tool call fragments that it completes.
-    pub fn push(&mut self, text: &str) -> Vec<Part> {
-        let mut parts = Vec::new();
-        if let Some(channels) = &mut self.channels {
-            channels.push(text, &mut parts);
-            return parts;
-        }
-        self.held.push_str(text);
-        self.advance(false, &mut parts);
-        parts
-    }
-
-    /// Flushes the held-back text at the end of the output.
-    pub fn finish(&mut self) -> Vec<Part> {
-        let mut parts = Vec::new();
-        if let Some(channels) = &mut self.channels {
-            channels.finish(&mut parts);
-            return parts;
-        }
-        self.advance(true, &mut parts);
-        if let Some(calls) = &mut self.calls {
-            calls.finish(&mut parts);
-        }
-        parts
-    }
-
-    fn advance(&mut self, end: bool, parts: &mut Vec<Part>) {
-        let (start_marker, end_marker) = self.reasoning_mode.markers();
-        if self.state == State::Start {
-            let text = self.held.trim_start();
-            if let Some(reasoning) = text.strip_prefix(start_marker) {
-                self.held = reasoning.to_owned();
-                self.state = State::ReasoningStart;
-            } else if end || !start_marker.starts_with(text) {
-                self.state = State::Content;
-            } else {
-                return;
-            }
-        }
-        if self.state == State::ReasoningStart {
-            self.held = self.held.trim_start().to_owned();
-            let label = self.reasoning_mode.label();
-            if !end && label.starts_with(&self.held) {
-                return;
-            }
-            if let Some(rest) = self.held.strip_prefix(label).filter(|_| !label.is_empty()) {
-                self.held = rest.trim_start().to_owned();
-            }
-            self.state = State::Reasoning;
-        }
-        if self.state == State::Reasoning {
-            let interruption = self.interruption;
-            let ends = [(Some(end_marker), end_marker.len()), (interruption, 0)];
-            let first_end = ends.into_iter().filter_map(|(marker, len)| Some((self.held.find(marker?)?, len))).min();
-            let (reasoning, closed) = match first_end {
-                Some((at, len)) => {
-                    let after = self.held.split_off(at + len);
-                    let mut reasoning = std::mem::replace(&mut self.held, after);
-                    reasoning.truncate(at);
-                    (reasoning.trim_end().to_owned(), true)
-                }
-                None => {
-                    // Hold back trailing whitespace: it is dropped if the end marker follows.
-                    let overlap = |marker| scan::overlap(&self.held, marker);
-                    let mark = if end { 0 } else { overlap(end_marker).max(interruption.map_or(0, overlap)) };
-                    let text = &self.held[..self.held.len() - mark];
-                    let keep = if end { text.len() } else { text.trim_end().len() };
-                    let rest = self.held.split_off(keep);
-                    (std::mem::replace(&mut self.held, rest), false)
-                }
-            };
-            if !reasoning.is_empty() {
-                parts.push(Part::Reasoning(reasoning));
-            }
-            if !closed {
-                return;
-            }
-            self.state = State::AfterReasoning;
-        }
-        if self.state == State::AfterReasoning {
-            self.held = self.held.trim_start().to_owned();
-            if self.held.is_empty() {
-                return;
-            }
-            self.state = State::Content;
-        }
-        let text = std::mem::take(&mut self.held);
-        match &mut self.calls {
-            Some(calls) => calls.push(&text, parts),
-            None if text.is_empty() => {}
-            None => parts.push(Part::Text(text)),
-        }
-    }
-}
-
+#[cfg(test)]
+mod recovery_tests;
 #[cfg(test)]
 mod tests;

@@ -126,10 +126,10 @@ impl Parsers {
         }
     }
 
-    pub fn reasoning_mode(self, template: &str, prompt: &str) -> ReasoningMode {
+    pub fn reasoning_mode(self, template: &str, prompt: &str, continued: &str) -> ReasoningMode {
         match self.reasoning.and_then(|parser| parser.0) {
-            Some(markers) => ReasoningMode::with_markers(markers, prompt),
-            None => ReasoningMode::detect(template, prompt),
+            Some(markers) => ReasoningMode::with_markers(markers, prompt, continued),
+            None => ReasoningMode::detect(template, prompt, continued),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Finds where reasoning ends in the raw output, before stop strings are searched for.
 
-use super::{OutputParser, ParserConfig, Part, State};
+use super::{OutputParser, ParserConfig, Part};
 
 /// What the output so far belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,16 +63,5 @@ impl ReasoningSplitter {
     /// Flushes the undecided text, which at the end of the output is part of the answer.
     pub fn finish(&mut self) -> String {
         std::mem::take(&mut self.undecided)
-    }
-}
-
-impl OutputParser {
-    fn phase(&self) -> Phase {
-        match (&self.channels, self.state) {
-            (Some(channels), _) => channels.phase(),
-            (None, State::Start) => Phase::Undecided,
-            (None, State::Content) => Phase::Answer,
-            (None, _) => Phase::Preamble,
-        }
     }
 }

@@ -27,7 +27,7 @@ const KIMI_NAMESPACE: &str = "functions.";
 
 /// The syntax of one call.
 pub struct CallSyntax {
-    before_name: &'static [&'static str],
+    pub(super) before_name: &'static [&'static str],
     after_name: &'static str,
     /// Text between the arguments and [`end`](Self::end).
     after_arguments: &'static str,

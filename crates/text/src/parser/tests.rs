@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use super::*;
 
 /// Parses `pieces` and returns the joined content, reasoning and tool calls.
-fn parse(config: &ParserConfig, pieces: &[&str]) -> (String, String, Vec<(String, Value)>) {
+pub(super) fn parse(config: &ParserConfig, pieces: &[&str]) -> (String, String, Vec<(String, Value)>) {
     let mut parser = OutputParser::new(config);
     let mut parts: Vec<Part> = pieces.iter().flat_map(|piece| parser.push(piece)).collect();
-    parts.extend(parser.finish());
+    parts.extend(parser.finish(End::Complete));
     let (mut text, mut reasoning, mut calls) = (String::new(), String::new(), Vec::<(String, String)>::new());
     for part in parts {
         match part {
@@ -24,7 +24,7 @@ fn parse(config: &ParserConfig, pieces: &[&str]) -> (String, String, Vec<(String
 }
 
 /// Asserts that `output` parses to the expected result however it is split.
-fn check(config: &ParserConfig, output: &str, text: &str, reasoning: &str, calls: &[(&str, Value)]) {
+pub(super) fn check(config: &ParserConfig, output: &str, text: &str, reasoning: &str, calls: &[(&str, Value)]) {
     let calls: Vec<(String, Value)> = calls.iter().map(|(name, json)| ((*name).to_owned(), json.clone())).collect();
     let expected = (text.to_owned(), reasoning.to_owned(), calls);
     assert_eq!(parse(config, &[output]), expected, "{output}");
@@ -39,18 +39,18 @@ fn check(config: &ParserConfig, output: &str, text: &str, reasoning: &str, calls
     }
 }
 
-fn config_for(format: ToolCallFormat) -> ParserConfig {
+pub(super) fn config_for(format: ToolCallFormat) -> ParserConfig {
     let tools = ["f", "g"].map(|name| Tool { name: name.into(), ..Tool::default() }).into();
     ParserConfig { call_format: Some(format), tools, parallel: true, ..ParserConfig::default() }
 }
 
 /// Replaces each `@` with the DSML token.
-fn dsml(text: &str) -> String {
+pub(super) fn dsml(text: &str) -> String {
     text.replace('@', arguments::dsml::TOKEN)
 }
 
 /// Like [`dsml`], with V4's name for the outer element.
-fn dsml_v4(text: &str) -> String {
+pub(super) fn dsml_v4(text: &str) -> String {
     dsml(text).replace("function_calls", "tool_calls")
 }
 
@@ -59,7 +59,7 @@ fn a_dsml_string_stays_a_string_and_apertus_calls_from_its_reasoning() {
     let output =
         dsml("<@function_calls><@invoke name=\"f\"><@parameter name=\"x\" string=\"true\">5</@parameter></@invoke>");
     check(&config_for(ToolCallFormat::Dsml), &output, "", "", &[("f", json!({"x": "5"}))]);
-    let reasoning_mode = ReasoningMode::detect("<|inner_prefix|><|inner_suffix|>", "");
+    let reasoning_mode = ReasoningMode::detect("<|inner_prefix|><|inner_suffix|>", "", "");
     let config = ParserConfig { reasoning_mode, ..config_for(ToolCallFormat::KeyedList) };
     check(&config, "<|inner_prefix|>I look.<|tools_prefix|>[{\"f\": {}}]", "", "I look.", &[("f", json!({}))]);
     check(&config, "<|inner_prefix|>I know.<|inner_suffix|>Yes.", "Yes.", "I know.", &[]);
@@ -208,10 +208,10 @@ fn formats_are_detected_from_the_chat_template() {
         ("<|assistant|>\n", ReasoningMode::Optional(markers)),
         ("<|assistant|>\n<think>\n\n</think>\n\n", ReasoningMode::Never),
     ] {
-        assert_eq!(ReasoningMode::detect(template, prompt), mode);
-        assert_eq!(ReasoningMode::detect("plain", prompt), ReasoningMode::Never);
+        assert_eq!(ReasoningMode::detect(template, prompt, ""), mode);
+        assert_eq!(ReasoningMode::detect("plain", prompt, ""), ReasoningMode::Never);
     }
-    assert_eq!(ReasoningMode::detect("assistant\n<think>", "assistant\n<think>"), ReasoningMode::Open(markers));
+    assert_eq!(ReasoningMode::detect("assistant\n<think>", "assistant\n<think>", ""), ReasoningMode::Open(markers));
 }
 
 /// Checks outputs against compiled grammars, using the toy tokenizer.
@@ -314,8 +314,8 @@ fn the_parsers_of_deepseek_v4_are_detected_or_named() {
     let built_in = crate::chat::built_in_template("deepseek_v4").unwrap();
     for (parsers, template) in [(Parsers::default(), built_in), (named, "plain")] {
         assert_eq!(parsers.call_format(template), ToolCallFormat::DsmlV4);
-        assert_eq!(parsers.reasoning_mode(template, "<｜Assistant｜><think>"), ReasoningMode::Open(format::THINK));
-        assert_eq!(parsers.reasoning_mode(template, "<｜Assistant｜></think>"), ReasoningMode::Never);
+        assert_eq!(parsers.reasoning_mode(template, "<｜Assistant｜><think>", ""), ReasoningMode::Open(format::THINK));
+        assert_eq!(parsers.reasoning_mode(template, "<｜Assistant｜></think>", ""), ReasoningMode::Never);
     }
 }
 

@@ -1,12 +1,13 @@
-//! Streaming tool call parser for each [`ToolCallFormat`].
+//! Finds the tool calls of each [`ToolCallFormat`] in a stream of text.
 
 use std::sync::Arc;
 
-use serde_json::Value;
-
-use super::arguments::{self, dsml, gemma, parse_tagged, python};
+use super::arguments::literal::{self, LiteralReader};
+use super::arguments::tags::TagReader;
+use super::arguments::{self, Head, Progress, window};
 use super::format::ToolCallFormat;
-use super::{Part, Tool, scan};
+use super::scan::{self, JsonScanner};
+use super::{End, Part, Tool};
 
 /// Splits text into content and tool calls.
 pub(super) struct ToolCallParser {
@@ -14,313 +15,302 @@ pub(super) struct ToolCallParser {
     tools: Arc<[Tool]>,
     parallel: bool,
     call_count: usize,
+    /// Whitespace that is content only if no call follows.
+    space: String,
     held: String,
     state: State,
 }
 
-#[derive(Debug)]
 enum State {
     /// Outside a tool call. The flag is true while the output has been only whitespace.
     Text(bool),
-    /// In a tool call whose name is not known yet.
-    Head,
-    /// Streaming the call's arguments.
-    Arguments(scan::JsonScanner),
+    /// In what may be a call, whose first `marker` bytes are held too. Without its marker, it must name a known tool.
+    Head { marker: usize, is_unmarked: bool },
+    /// In a JSON object that is parsed when it is complete. It is held from `start` on, and scanned up to `at`.
+    Whole { scanner: JsonScanner, start: usize, at: usize },
+    /// Streaming the arguments of a call, with the tool's index.
+    Arguments(Reader, Option<usize>),
     /// Skipping the rest of the JSON object that contains the arguments.
-    Rest(scan::JsonScanner),
+    Rest(JsonScanner),
     /// Skipping to the end of the tool call.
     Tail,
-    /// Skipping the marker that closes a list of calls, if it comes.
-    ListEnd,
-    /// After a call in a section: either another call or the closing marker follows.
+    /// After a call in a list or a section: another call or the closing marker follows.
     BetweenCalls,
     /// No further call is allowed; the remaining output is discarded.
     Done,
 }
 
+enum Reader {
+    Json(JsonScanner),
+    Tags(TagReader),
+    Literal(LiteralReader),
+}
+
 impl ToolCallParser {
     pub(super) fn new(format: ToolCallFormat, tools: &Arc<[Tool]>, parallel: bool) -> Self {
-        Self { format, tools: tools.clone(), parallel, call_count: 0, held: String::new(), state: State::Text(true) }
+        let (space, held) = Default::default();
+        Self { format, tools: tools.clone(), parallel, call_count: 0, space, held, state: State::Text(true) }
     }
 
     pub(super) fn has_calls(&self) -> bool {
         self.call_count > 0
     }
 
-    pub(super) fn push(&mut self, text: &str, parts: &mut Vec<Part>) {
-        self.held.push_str(text);
-        while self.step(parts) {}
-    }
-
-    /// Flushes the held-back text. A tool call whose name was never parsed is returned as content.
-    pub(super) fn finish(&mut self, parts: &mut Vec<Part>) {
-        let rest = std::mem::take(&mut self.held);
-        let text = match &self.state {
-            State::Text(_) => rest,
-            State::Head => self.format.opening().to_owned() + &rest,
-            _ => return,
-        };
+    /// At the end of the output, a call whose name was never parsed is returned as content.
+    pub(super) fn push(&mut self, text: &str, end: End, parts: &mut Vec<Part>) {
+        let mut held = std::mem::take(&mut self.held);
+        held.push_str(text);
+        let mut rest = held.as_str();
+        while self.step(&mut rest, end, parts) {}
+        held.drain(..held.len() - rest.len());
+        self.held = held;
         // Whitespace after the last call is not content.
-        let is_blank = if self.has_calls() { text.trim().is_empty() } else { text.is_empty() };
-        if !is_blank {
-            parts.push(Part::Text(text));
+        if end != End::Open && !self.has_calls() && !self.space.is_empty() {
+            parts.push(Part::Text(std::mem::take(&mut self.space)));
         }
     }
 
-    /// Advances the state machine; returns false if more text is needed.
-    fn step(&mut self, parts: &mut Vec<Part>) -> bool {
+    /// Whether `text`, which follows the opening marker, begins a call of a known tool; `None` if it is too short to tell.
+    pub(super) fn begins_call(&self, text: &str, end: End) -> Option<bool> {
+        match self.parse_head(text, end) {
+            Head::Incomplete => None,
+            Head::Streamable { name, .. } => Some(self.tool(&name).is_some()),
+            head => Some(head == Head::Whole),
+        }
+    }
+
+    fn tool(&self, name: &str) -> Option<usize> {
+        self.tools.iter().position(|tool| tool.name == name)
+    }
+
+    /// Consumes the start of `text`, or changes the state. Returns false if more text is needed.
+    fn step(&mut self, text: &mut &str, end: End, parts: &mut Vec<Part>) -> bool {
         match &mut self.state {
-            State::Text(first) => {
-                let first = *first;
-                self.text(first, parts)
+            &mut State::Text(is_first) => return self.text(text, is_first, end, parts),
+            &mut State::Head { marker, is_unmarked } => return self.head(text, (marker, is_unmarked), end, parts),
+            State::Whole { scanner, start, at } => {
+                let (len, has_ended) = scanner.feed(&text[*at..]);
+                *at += len;
+                if !has_ended && end == End::Open {
+                    return false;
+                }
+                let (start, at) = (*start, *at);
+                match arguments::parse_whole(&text[start..at]) {
+                    Some((name, arguments)) => {
+                        self.begin_call(name, parts);
+                        parts.push(Part::Arguments(arguments.to_string()));
+                        (*text, self.state) = (&text[at..], State::Tail);
+                    }
+                    None => self.emit_text(text, at, parts),
+                }
             }
-            State::Head => self.head(parts),
-            State::Arguments(value) => {
-                let (len, ended) = value.feed(&self.held);
-                let rest = self.held.split_off(len);
-                let more = std::mem::replace(&mut self.held, rest);
-                if !more.is_empty() {
-                    parts.push(Part::Arguments(more));
+            State::Arguments(reader, tool) => {
+                let (tool, mut json) = (tool.map(|index| &self.tools[index]), String::new());
+                let progress = match reader {
+                    Reader::Json(scanner) => scanner.copy(text, &mut json),
+                    Reader::Tags(reader) => reader.feed(text, end, tool, &mut json),
+                    Reader::Literal(reader) => reader.feed(text, end, tool, &mut json),
+                };
+                parts.extend((!json.is_empty()).then_some(Part::Arguments(json)));
+                if progress == Progress::Open {
+                    return false;
                 }
-                if ended {
-                    let in_object =
-                        self.format.is_list() || matches!(self.format, ToolCallFormat::Hermes | ToolCallFormat::Llama);
-                    self.state = if in_object { State::Rest(scan::JsonScanner::inside_object()) } else { State::Tail };
-                }
-                ended
+                self.state =
+                    if self.format.has_objects() { State::Rest(JsonScanner::inside_object()) } else { State::Tail };
             }
             State::Rest(object) => {
-                let (len, ended) = object.feed(&self.held);
-                self.held.drain(..len);
-                if ended {
+                let Some(next) = text.chars().next() else { return false };
+                // A marker shows that the object's closing brace is missing.
+                let is_marker = next == '<' && !object.is_in_string();
+                let (len, has_ended) = if is_marker { (0, true) } else { object.feed(&text[..next.len_utf8()]) };
+                *text = &text[len..];
+                if has_ended {
                     self.state = State::Tail;
                 }
-                ended
             }
-            State::Tail => self.tail(),
-            State::ListEnd => {
-                let (text, closing) = (self.held.trim_start(), self.format.closing());
-                if text.len() < closing.len() && closing.starts_with(text) {
-                    return false;
-                }
-                self.held = text.strip_prefix(closing).unwrap_or(text).to_owned();
-                self.state = State::Text(false);
-                true
-            }
-            State::BetweenCalls => {
-                let (text, closing) = (self.held.trim_start(), self.format.closing());
-                if text.len() < closing.len() && closing.starts_with(text) {
-                    return false;
-                }
-                self.state = if text.starts_with(closing) { State::ListEnd } else { State::Head };
-                true
-            }
+            State::Tail => return self.tail(text),
+            State::BetweenCalls => return self.between_calls(text, end),
             State::Done => {
-                self.held.clear();
-                false
-            }
-        }
-    }
-
-    fn text(&mut self, first: bool, parts: &mut Vec<Part>) -> bool {
-        let opening = self.format.opening();
-        let bare = self.format.bare_prefix();
-        // Some models omit the opening marker when the whole output is a call.
-        if first && !bare.is_empty() {
-            let text = self.held.trim_start();
-            if text.starts_with(bare) && !text.starts_with(opening) {
-                self.held = text.strip_prefix("<tool_call>").unwrap_or(text).to_owned();
-                self.state = State::Head;
-                return true;
-            }
-            if bare.starts_with(text) {
+                *text = "";
                 return false;
             }
         }
-        if first && self.format == ToolCallFormat::NameLine {
-            match self.starts_with_name_line() {
-                Some(true) => self.state = State::Head,
-                Some(false) => self.state = State::Text(false),
-                None => return false,
-            }
-            return true;
-        }
-        if let Some(at) = self.held.find(opening) {
-            let after = self.held.split_off(at + opening.len());
-            let mut before = std::mem::replace(&mut self.held, after);
-            before.truncate(at);
-            // Whitespace before or between calls is not content.
-            let before = before.trim_end();
-            if !before.is_empty() {
-                parts.push(Part::Text(before.to_owned()));
-            }
-            self.state = State::Head;
-            return true;
-        }
-        let safe_len = self.held.len() - scan::overlap(&self.held, opening);
-        // Hold back trailing whitespace, in case a call follows.
-        let safe_len = self.held[..safe_len].trim_end().len();
-        if safe_len > 0 {
-            let rest = self.held.split_off(safe_len);
-            parts.push(Part::Text(std::mem::replace(&mut self.held, rest)));
+        true
+    }
+
+    /// Passes on the first `len` bytes as content, except their trailing whitespace.
+    fn emit_text(&mut self, text: &mut &str, len: usize, parts: &mut Vec<Part>) {
+        let (content, space) = text[..len].split_at(text[..len].trim_end().len());
+        if !content.is_empty() {
+            parts.push(Part::Text(std::mem::take(&mut self.space) + content));
             self.state = State::Text(false);
         }
-        false
+        self.space.push_str(space);
+        *text = &text[len..];
     }
 
-    /// Whether the held text is a tool's name on a line of its own, and then an object; `None` if it is too short to tell.
-    fn starts_with_name_line(&self) -> Option<bool> {
-        let text = self.held.trim_start();
-        let heads = || self.tools.iter().map(|tool| format!("{}\n{{", tool.name));
-        if heads().any(|head| text.starts_with(&head)) {
-            return Some(true);
+    fn text(&mut self, text: &mut &str, is_first: bool, end: End, parts: &mut Vec<Part>) -> bool {
+        if is_first {
+            self.emit_text(text, text.len() - text.trim_start().len(), parts);
+            // Some models omit the opening marker when the whole output is a call.
+            let bare = self.format.bare_prefix();
+            if end == End::Open
+                && [bare, self.format.opening()].iter().any(|it| it.len() > text.len() && it.starts_with(*text))
+            {
+                return false;
+            }
+            if !text.is_empty()
+                && (!bare.is_empty() && text.starts_with(bare) || self.format == ToolCallFormat::NameLine)
+                && !text.starts_with(self.format.opening())
+            {
+                let marker = if text.starts_with("<tool_call>") { "<tool_call>".len() } else { 0 };
+                self.state = State::Head { marker, is_unmarked: self.format == ToolCallFormat::Python };
+                return true;
+            }
         }
-        (!heads().any(|head| head.starts_with(text))).then_some(false)
+        // A grammar would not hold a call without its opening marker to a strict tool's schema.
+        let unmarked = self.format.call_start().filter(|_| !self.tools.iter().any(|tool| tool.strict));
+        let markers = Vec::from_iter(self.format.openings().chain(unmarked));
+        let Some((at, marker)) = scan::find_first(text, &markers) else {
+            let waiting = if end == End::Open { scan::longest_overlap(text, &markers) } else { 0 };
+            self.emit_text(text, text.len() - waiting, parts);
+            return false;
+        };
+        self.emit_text(text, at, parts);
+        let is_unmarked = Some(marker) == unmarked;
+        self.state = State::Head { marker: if is_unmarked { 0 } else { marker.len() }, is_unmarked };
+        true
     }
 
-    fn head(&mut self, parts: &mut Vec<Part>) -> bool {
-        match self.format {
-            ToolCallFormat::Tagged => match parse_tagged(&self.held, &self.tools) {
-                Some((call, len)) => self.emit_calls(vec![call], len, parts),
-                None => false,
-            },
-            ToolCallFormat::KeyValue => self.accept(arguments::parse_key_values(&self.held, &self.tools), 0, parts),
-            ToolCallFormat::Invoke => self.accept(arguments::parse_invocation(&self.held, &self.tools), 0, parts),
-            ToolCallFormat::Dsml | ToolCallFormat::DsmlV4 => {
-                self.accept(dsml::parse_call(&self.held, &self.tools), 0, parts)
+    fn parse_head(&self, text: &str, end: End) -> Head {
+        use ToolCallFormat as F;
+        let (ahead, end) = window(text, end);
+        let start = match self.format {
+            F::Python => ahead.trim_start().trim_start_matches('['),
+            _ if self.format.has_objects() => {
+                ahead.trim_start_matches(|c: char| c.is_whitespace() || "[,;".contains(c))
             }
-            ToolCallFormat::PythonLines => self.accept(python::parse_call(&self.held), 0, parts),
-            ToolCallFormat::DeepSeek | ToolCallFormat::DeepSeekFenced | ToolCallFormat::Kimi => {
-                let head = self.format.call_syntax().map(|syntax| syntax.parse_head(&self.held));
-                self.accept(head.unwrap_or(arguments::Head::Invalid), 0, parts)
-            }
-            ToolCallFormat::NameLine => match self.starts_with_name_line() {
-                Some(true) => {
-                    let held = std::mem::take(&mut self.held);
-                    let (name, arguments) = held.trim_start().split_once('\n').unwrap_or_default();
-                    self.held = arguments.to_owned();
-                    self.begin_call(name.to_owned(), parts)
-                }
-                // The marker also starts a message that is not a call.
-                Some(false) => {
-                    self.state = State::Text(false);
-                    true
-                }
-                None => false,
-            },
-            ToolCallFormat::Python => match python::parse_calls(&self.held) {
-                Some((calls, len)) => self.emit_calls(calls, len, parts),
-                None if python::cannot_be_call(&self.held) => self.emit_as_text(parts),
-                None => false,
-            },
-            ToolCallFormat::Gemma => match gemma::parse_call(&self.held) {
-                Some((call, len)) => self.emit_calls(vec![call], len, parts),
-                None if gemma::cannot_be_call(&self.held) => self.emit_as_text(parts),
-                None => false,
-            },
-            ToolCallFormat::MistralNamed => {
-                let end = self.held.find("[ARGS]").or_else(|| self.held.find('{'));
-                let Some(end) = end else { return false };
-                let name = self.held[..end].split('[').next().unwrap_or_default().trim().to_owned();
-                let after = self.held[end..].strip_prefix("[ARGS]").unwrap_or(&self.held[end..]);
-                self.held = after.trim_start().to_owned();
-                self.begin_call(name, parts)
-            }
-            ToolCallFormat::Hermes
-            | ToolCallFormat::Llama
-            | ToolCallFormat::MistralList
-            | ToolCallFormat::GraniteList
-            | ToolCallFormat::PhiList
-            | ToolCallFormat::KeyedList => {
-                let text = self.held.trim_start_matches(|c: char| c.is_whitespace() || ['[', ',', ';'].contains(&c));
-                let is_keyed = self.format == ToolCallFormat::KeyedList;
-                let head = if is_keyed { arguments::parse_keyed_head(text) } else { arguments::parse_head(text) };
-                self.accept(head, self.held.len() - text.len(), parts)
-            }
+            _ => ahead,
+        };
+        let head = match (self.format, self.format.tags(), self.format.call_syntax()) {
+            (_, Some(tags), _) => TagReader::new(self.format, tags).head(start, end),
+            (_, _, Some(syntax)) => Ok(syntax.parse_head(start)),
+            (F::Python | F::PythonLines, ..) => literal::python_head(start),
+            (F::Gemma, ..) => literal::gemma_head(start),
+            (F::NameLine, ..) => Ok(self.name_line(start)),
+            (F::MistralNamed, ..) => Ok(arguments::parse_named_head(start)),
+            (F::KeyedList, ..) => Ok(arguments::parse_keyed_head(start)),
+            _ => Ok(arguments::parse_head(start)),
+        };
+        match head.unwrap_or_else(|head| head) {
+            Head::Streamable { name, at } => Head::Streamable { name, at: at + ahead.len() - start.len() },
+            Head::Incomplete if end != End::Open => Head::Invalid,
+            head => head,
         }
     }
 
-    /// Acts on the result of parsing the held text after its first `skipped` bytes.
-    fn accept(&mut self, head: arguments::Head, skipped: usize, parts: &mut Vec<Part>) -> bool {
-        match head {
-            arguments::Head::Streamable { name, at } => {
-                self.held.drain(..skipped + at);
-                self.begin_call(name, parts)
+    /// Parses a tool's name on a line of its own, which an object follows.
+    fn name_line(&self, text: &str) -> Head {
+        let mut heads = self.tools.iter().map(|tool| (tool, format!("{}\n{{", tool.name)));
+        let line = text.trim_start();
+        match heads.clone().find(|(_, head)| line.starts_with(head)) {
+            Some((tool, head)) => {
+                Head::Streamable { name: tool.name.clone(), at: text.len() - line.len() + head.len() - 1 }
             }
-            arguments::Head::Complete { call, len } => self.emit_calls(vec![call], skipped + len, parts),
-            arguments::Head::Incomplete => false,
-            arguments::Head::Invalid => self.emit_as_text(parts),
+            None if heads.any(|(_, head)| head.starts_with(line)) => Head::Incomplete,
+            None => Head::Invalid,
         }
     }
 
-    fn begin_call(&mut self, name: String, parts: &mut Vec<Part>) -> bool {
+    fn head(&mut self, text: &mut &str, (marker, is_unmarked): (usize, bool), end: End, parts: &mut Vec<Part>) -> bool {
+        match self.parse_head(&text[marker..], end) {
+            Head::Incomplete => return false,
+            Head::Streamable { name, at } if !is_unmarked || self.tool(&name).is_some() => {
+                let reader = match (self.format, self.format.tags()) {
+                    (_, Some(tags)) => Reader::Tags(TagReader::new(self.format, tags)),
+                    (ToolCallFormat::Python | ToolCallFormat::PythonLines, _) => {
+                        Reader::Literal(LiteralReader::new(false))
+                    }
+                    (ToolCallFormat::Gemma, _) => Reader::Literal(LiteralReader::new(true)),
+                    _ => Reader::Json(JsonScanner::default()),
+                };
+                (*text, self.state) = (&text[marker + at..], State::Arguments(reader, self.tool(&name)));
+                self.begin_call(name, parts);
+            }
+            Head::Whole => {
+                let start = marker + text[marker..].find('{').expect("the head begins with a brace");
+                self.state = State::Whole { scanner: JsonScanner::default(), start, at: start };
+            }
+            // That format's marker also starts a message that is not a call.
+            _ if self.format == ToolCallFormat::NameLine => (*text, self.state) = (&text[marker..], State::Text(false)),
+            _ => {
+                self.emit_text(text, marker.max(text.ceil_char_boundary(1)), parts);
+                self.state = State::Text(false);
+            }
+        }
+        true
+    }
+
+    /// Whitespace before or between calls is not content.
+    fn begin_call(&mut self, name: String, parts: &mut Vec<Part>) {
         self.call_count += 1;
+        self.space.clear();
         parts.push(Part::ToolCall(name));
-        self.state = State::Arguments(scan::JsonScanner::default());
+    }
+
+    /// Skips to the marker that ends the call. If that is missing, it stops at whichever marker comes next.
+    fn tail(&mut self, text: &mut &str) -> bool {
+        use ToolCallFormat as F;
+        let own_end = match (self.format, self.format.call_syntax()) {
+            _ if !self.parallel => {
+                self.state = State::Done;
+                return true;
+            }
+            (_, Some(syntax)) => syntax.end,
+            (F::Hermes | F::Tagged | F::KeyValue | F::Gemma, _) => self.format.closing(),
+            _ => {
+                self.state = State::BetweenCalls;
+                return true;
+            }
+        };
+        let markers = Vec::from_iter(
+            [own_end, self.format.closing(), self.format.opening()].into_iter().chain(self.format.call_start()),
+        );
+        let Some((at, marker)) = scan::find_first(text, &markers) else {
+            *text = &text[text.len() - scan::longest_overlap(text, &markers)..];
+            return false;
+        };
+        let is_in_section = self.format.call_syntax().is_some();
+        *text = &text[at + if marker == own_end { marker.len() } else { 0 }..];
+        self.state = if marker == own_end && !is_in_section { State::Text(false) } else { State::BetweenCalls };
         true
     }
 
-    /// Emits fully parsed calls and consumes their `len` bytes.
-    fn emit_calls(&mut self, calls: Vec<(String, Value)>, len: usize, parts: &mut Vec<Part>) -> bool {
-        let limit = if self.parallel { calls.len() } else { 1 };
-        for (name, arguments) in calls.into_iter().take(limit) {
-            self.call_count += 1;
-            parts.push(Part::ToolCall(name));
-            parts.push(Part::Arguments(arguments.to_string()));
-        }
-        self.held.drain(..len);
-        self.state = State::Tail;
-        true
-    }
-
-    /// Emits the held text as content, because it turned out not to be a call.
-    fn emit_as_text(&mut self, parts: &mut Vec<Part>) -> bool {
-        let text = std::mem::take(&mut self.held);
-        let opening =
-            if text.trim_start().starts_with(self.format.bare_prefix()) && !self.format.bare_prefix().is_empty() {
-                ""
-            } else {
-                self.format.opening()
-            };
-        parts.push(Part::Text(format!("{opening}{text}")));
-        self.state = State::Text(false);
-        false
-    }
-
-    fn tail(&mut self) -> bool {
-        if !self.parallel {
-            self.state = State::Done;
+    fn between_calls(&mut self, text: &mut &str, end: End) -> bool {
+        let is_list = self.format.has_objects() || self.format == ToolCallFormat::Python;
+        *text = text.trim_start_matches(|c: char| c.is_whitespace() || is_list && [';', ','].contains(&c));
+        if is_list && let Some(rest) = text.strip_prefix(']') {
+            *text = rest;
             return true;
         }
-        if matches!(self.format, ToolCallFormat::PythonLines | ToolCallFormat::Invoke) || self.format.is_dsml() {
-            self.state = State::BetweenCalls;
-            return true;
-        }
-        if let Some(syntax) = self.format.call_syntax() {
-            let Some(at) = self.held.find(syntax.end) else { return false };
-            self.held.drain(..at + syntax.end.len());
-            self.state = State::BetweenCalls;
-            return true;
-        }
-        let closing = self.format.closing();
-        if !closing.is_empty() && !self.format.is_list() {
-            let Some(at) = self.held.find(closing) else { return false };
-            self.held.drain(..at + closing.len());
-            self.state = State::Text(false);
-            return true;
-        }
-        // Another call may follow in the same list.
-        let text = self.held.trim_start_matches(|c: char| c.is_whitespace() || [';', ','].contains(&c));
-        if text.is_empty() {
+        let closing = if self.format == ToolCallFormat::Python { "<|python_end|>" } else { self.format.closing() };
+        let markers = Vec::from_iter([closing, self.format.opening()].into_iter().filter(|it| !it.is_empty()));
+        if text.is_empty() || end == End::Open && scan::longest_overlap(text, &markers) == text.len() {
             return false;
         }
-        self.state = match text.starts_with('{') {
-            true => State::Head,
-            false if closing.is_empty() => State::Text(false),
-            false => State::ListEnd,
+        self.state = match text.strip_prefix(closing).filter(|_| !closing.is_empty()) {
+            Some(rest) => {
+                *text = rest;
+                State::Text(false)
+            }
+            None if text.starts_with(self.format.opening()) || self.format.has_objects() && !text.starts_with('{') => {
+                State::Text(false)
+            }
+            None if matches!(self.format, ToolCallFormat::MistralNamed | ToolCallFormat::NameLine) => {
+                State::Text(false)
+            }
+            None => State::Head { marker: 0, is_unmarked: false },
         };
-        let ended = text.strip_prefix(']');
-        self.held = ended.unwrap_or(text).to_owned();
         true
     }
 }

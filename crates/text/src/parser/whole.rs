@@ -1,6 +1,6 @@
 //! Parses a complete model output, for non-streaming responses.
 
-use super::{OutputParser, ParserConfig, Part};
+use super::{End, OutputParser, ParserConfig, Part};
 
 /// A completion split into content, reasoning and tool calls.
 #[derive(Debug, Default, PartialEq)]
@@ -12,11 +12,17 @@ pub struct ParsedOutput {
 }
 
 impl ParsedOutput {
-    pub fn parse(config: &ParserConfig, output: &str) -> Self {
+    pub fn parse(config: &ParserConfig, output: &str, end: End) -> Self {
         let mut parser = OutputParser::new(config);
         let parts = parser.push(output);
+        parts.into_iter().chain(parser.finish(end)).collect()
+    }
+}
+
+impl FromIterator<Part> for ParsedOutput {
+    fn from_iter<I: IntoIterator<Item = Part>>(parts: I) -> Self {
         let mut parsed = Self::default();
-        for part in parts.into_iter().chain(parser.finish()) {
+        for part in parts {
             match part {
                 Part::Text(text) => parsed.text.push_str(&text),
                 Part::Reasoning(reasoning) => parsed.reasoning.push_str(&reasoning),

@@ -10,11 +10,8 @@
 //!
 //! V4 names the outer element `tool_calls`.
 
-use serde_json::{Map, Value};
-
 use super::rules::{self, Tags};
-use super::{Head, after, argument, element};
-use crate::lark::{literal, schema};
+use crate::lark::literal;
 use crate::parser::Tool;
 
 pub(in super::super) const TOKEN: &str = "｜DSML｜";
@@ -22,37 +19,6 @@ pub(in super::super) const OPENING: &str = "<｜DSML｜function_calls>";
 pub(in super::super) const CLOSING: &str = "</｜DSML｜function_calls>";
 pub(in super::super) const V4_OPENING: &str = "<｜DSML｜tool_calls>";
 pub(in super::super) const V4_CLOSING: &str = "</｜DSML｜tool_calls>";
-
-/// Parses one `invoke` element.
-pub(in super::super) fn parse_call(text: &str, tools: &[Tool]) -> Head {
-    let parse = || {
-        let (name, mut rest) = element(text, "<｜DSML｜invoke name=\"", "\">")?;
-        let (tool, mut arguments) = (tools.iter().find(|tool| tool.name == name), Map::new());
-        loop {
-            match after(rest, "</｜DSML｜invoke>") {
-                Ok(_) if name.is_empty() => return Err(Head::Invalid),
-                Ok(after) => {
-                    return Ok(Head::Complete { call: (name.into(), arguments.into()), len: text.len() - after.len() });
-                }
-                Err(Head::Invalid) => {}
-                Err(incomplete) => return Err(incomplete),
-            }
-            let (parameter, after) = element(rest, "<｜DSML｜parameter name=\"", "</｜DSML｜parameter>")?;
-            let (key, parameter) = parameter.split_once('"').ok_or(Head::Invalid)?;
-            let (attributes, value) = parameter.split_once('>').ok_or(Head::Invalid)?;
-            let is_string = attributes.trim() == "string=\"true\"" && tool.is_none_or(|tool| allows_string(tool, key));
-            arguments.insert(key.into(), if is_string { Value::from(value) } else { argument(tool, key, value) });
-            rest = after;
-        }
-    };
-    parse().unwrap_or_else(|head| head)
-}
-
-fn allows_string(tool: &Tool, key: &str) -> bool {
-    let alternatives =
-        schema::alternatives(&tool.parameters, &rules::arguments_of(&tool.parameters)["properties"][key]);
-    alternatives.into_iter().any(|alternative| schema::allows_type(alternative, "string"))
-}
 
 /// The grammar of DSML, given the terminal of the token.
 pub(in super::super) struct Grammar(pub String);

@@ -1,10 +1,10 @@
-//! Gemma 4 tool calls: `call:f{a:1,b:<|"|>x<|"|>}`. Like JSON, but keys are unquoted and strings have their own
-//! delimiter.
+//! The grammar of Gemma 4's tool calls: `call:f{a:1,b:<|"|>x<|"|>}`. Like JSON, but keys are unquoted and strings
+//! have their own delimiter.
 
 use std::collections::HashMap;
 
 use crate::structured_output::MAX_GRAMMAR;
-use serde_json::{Map, Number, Value};
+use serde_json::{Map, Value};
 
 use super::MAX_DEPTH;
 use super::rules;
@@ -13,98 +13,6 @@ use crate::lark::{json_rule, literal};
 
 /// The string delimiter.
 pub(in super::super) const QUOTE: &str = "<|\"|>";
-const BEGIN: &str = "call:";
-
-/// Parses a call and returns it with its length in bytes; `None` if it is incomplete or invalid.
-pub(in super::super) fn parse_call(text: &str) -> Option<((String, Value), usize)> {
-    let at = text.trim_start().strip_prefix(BEGIN)?;
-    let (name, _) = at.split_once('{')?;
-    let mut rest = Cursor(&at[name.len()..]);
-    let arguments = rest.value(MAX_DEPTH)?;
-    Some(((name.trim().to_owned(), arguments), text.len() - rest.0.len()))
-}
-
-/// True if no continuation of `text` can be a call.
-pub(in super::super) fn cannot_be_call(text: &str) -> bool {
-    let text = text.trim_start();
-    !text.starts_with(BEGIN) && !BEGIN.starts_with(text)
-}
-
-struct Cursor<'a>(&'a str);
-
-impl Cursor<'_> {
-    fn take(&mut self, token: &str) -> bool {
-        let rest = self.0.trim_start().strip_prefix(token);
-        self.0 = rest.unwrap_or(self.0);
-        rest.is_some()
-    }
-
-    /// Consumes a comma, or succeeds without one if `end` is next.
-    fn separator(&mut self, end: &str) -> Option<()> {
-        (self.take(",") || self.0.trim_start().starts_with(end)).then_some(())
-    }
-
-    fn text(&mut self) -> Option<String> {
-        let (text, rest) = self.0.split_once(QUOTE)?;
-        self.0 = rest;
-        Some(text.to_owned())
-    }
-
-    /// Parses a value nested at most `depth` levels deep.
-    fn value(&mut self, depth: usize) -> Option<Value> {
-        let depth = depth.checked_sub(1)?;
-        if self.take(QUOTE) {
-            return self.text().map(Value::String);
-        }
-        if self.take("{") {
-            let mut map = Map::new();
-            while !self.take("}") {
-                let key = if self.take(QUOTE) {
-                    self.text()?
-                } else {
-                    let (key, _) = self.0.split_once(':')?;
-                    self.0 = &self.0[key.len()..];
-                    key.trim().trim_matches('"').to_owned()
-                };
-                if !self.take(":") {
-                    return None;
-                }
-                map.insert(key, self.value(depth)?);
-                self.separator("}")?;
-            }
-            return Some(map.into());
-        }
-        if self.take("[") {
-            let mut items = Vec::new();
-            while !self.take("]") {
-                items.push(self.value(depth)?);
-                self.separator("]")?;
-            }
-            return Some(items.into());
-        }
-        // A JSON string, or a bare word that ends at its container's delimiter.
-        self.0 = self.0.trim_start();
-        if self.0.starts_with('"') {
-            let mut texts = serde_json::Deserializer::from_str(self.0).into_iter::<String>();
-            let text = texts.next()?.ok()?;
-            self.0 = &self.0[texts.byte_offset()..];
-            return Some(text.into());
-        }
-        let end = self.0.find([',', '}', ']'])?;
-        let (word, rest) = self.0.split_at(end);
-        self.0 = rest;
-        Some(match word.trim() {
-            "true" => true.into(),
-            "false" => false.into(),
-            "null" => Value::Null,
-            word => {
-                let number = word.parse::<i64>().map(Number::from).ok();
-                let number = number.or_else(|| word.parse::<f64>().ok().and_then(Number::from_f64));
-                number.map_or_else(|| word.into(), Value::Number)
-            }
-        })
-    }
-}
 
 /// Builds Lark rules for the values of a JSON schema in Gemma's syntax.
 pub(in super::super) struct GrammarBuilder<'a> {
@@ -197,24 +105,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn parses_gemma_values() {
-        let text =
-            r#"call:a.f{x:1,y:<|"|>it's {"a"}, <b><|"|>,z:[1.5,true,null,<|"|><|"|>],w:{<|"|>k<|"|>:{}},v:-2} rest"#;
-        let arguments = json!({"x": 1, "y": "it's {\"a\"}, <b>", "z": [1.5, true, null, ""], "w": {"k": {}}, "v": -2});
-        let (found, len) = parse_call(text).unwrap();
-        assert_eq!(found, ("a.f".to_owned(), arguments));
-        assert_eq!(&text[len..], " rest");
-        for end in 0..len {
-            assert_eq!(parse_call(&text[..end]), None, "{}", &text[..end]);
-            assert!(!cannot_be_call(&text[..end]), "{}", &text[..end]);
-        }
-        // The model sometimes emits JSON-quoted strings.
-        assert_eq!(parse_call(r#"call:f{q:["a"]}"#).unwrap().0.1, json!({"q": ["a"]}));
-        assert!(cannot_be_call("calling") && cannot_be_call("{"));
-        assert_eq!(parse_call(&format!("call:f{{a:{}", "[".repeat(1_000_000))), None);
-    }
 
     #[test]
     fn schema_references_produce_a_bounded_number_of_rules() {
