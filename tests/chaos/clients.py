@@ -116,6 +116,8 @@ class Load:
         if rng.random() < 0.4:
             # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
             body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}
+            if rng.random() < 0.3:
+                body["allowed_token_ids"] = prompt[-5:]
         if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest - self.chats.reserve)):
             # The oracle checks these by repeating them.
             body |= {"messages": chat[0], "prompt": chat[1], "temperature": 0, "echo": False, "logprobs": True}
@@ -197,6 +199,9 @@ class Load:
             self.completions += [Completion(known, choice, greedy_from, about, chat, adapters, checkpoints)] * bool(
                 choice
             )
+            allowed = body.get("allowed_token_ids")
+            if allowed and any(token not in allowed for token, _ in choice[len(prompt) * body["echo"] :]):
+                self.journal.fail(f"the output has a token that is not allowed: {about}")
             has_versions = self.updater and self.updater.trains
             if has_versions and error is None and len(known) + len(choice) != len(prompt) + len(checkpoints):
                 self.journal.fail(f"the versions do not cover the output: {about}")

@@ -52,14 +52,16 @@ fn an_embedding_model_truncates_on_request_and_scores_by_cosine() {
     assert_refused(&node, "/v1/embeddings", json!({"input": long}), "too long");
     for (input, fields, expected) in [
         (json!(long), json!({"truncate_prompt_tokens": -1}), json!(long[..POSITIONS - 2])),
+        (json!(long), json!({"truncate_prompt_tokens": POSITIONS + 1}), json!(long[..POSITIONS - 2])),
         (json!(long), json!({"truncate_prompt_tokens": 8, "truncation_side": "left"}), json!("19999 ")),
         (json!("abc"), json!({"truncate_prompt_tokens": 2, "add_special_tokens": false}), json!([97, 98])),
         (json!([256, 97, 98, 257]), json!({"truncate_prompt_tokens": 3}), json!([256, 97, 98])),
     ] {
         assert_close(&embed(&node, input, fields), &embed(&node, expected, json!({})));
     }
+    let (truncating, _other) = serve_bert(&[], &["--pooler-config.truncate_prompt_tokens=-1"]);
+    assert_close(&embed(&truncating, json!(long), json!({})), &embed(&node, json!(long[..POSITIONS - 2]), json!({})));
     for (field, value) in [
-        ("truncate_prompt_tokens", json!(POSITIONS + 1)),
         ("truncate_prompt_tokens", json!(0)),
         ("truncation_side", json!("middle")),
         ("padding", json!("max_length")),
@@ -160,7 +162,7 @@ fn a_cross_encoder_truncates_on_request_and_refuses_invalid_pairs() {
         (json!({"documents": [1]}), "`documents` must be a string"),
         (json!({"documents": {"content": []}}), "only texts"),
         (json!({"queries": ["a", "b", "c"]}), "one text, or 2"),
-        (json!({"max_tokens_per_doc": POSITIONS}), "less than the model's limit"),
+        (json!({"chat_template": "{{ messages }}"}), "--trust-request-chat-template"),
     ] {
         assert_refused(&node, "/v1/score", with(pair.clone(), fields), expected);
     }
@@ -210,6 +212,25 @@ fn a_language_model_scores_by_the_logits_of_two_tokens() {
     });
     let fields = json!({"instruction": "Compare", "max_tokens_per_doc": 6});
     assert_close(&score(&ranker, "mills", "a mill stands", fields), &[sigmoid(yes - no)]);
+    // Truncation takes from the document, and not from the template's end.
+    let tokens = post(&generator, "/tokenize", json!({"prompt": prompt}))["count"].take();
+    let fields = json!({"instruction": "Compare", "truncate_prompt_tokens": tokens, "max_tokens_per_doc": 1 << 20});
+    assert_close(&score(&ranker, "mills", &"a mill stands".repeat(999), fields), &[sigmoid(yes - no)]);
+    let body = json!({"queries": "a", "documents": "b", "truncate_prompt_tokens": 9});
+    assert_refused(&ranker, "/v1/score", body, "the template alone");
     assert_refused(&ranker, "/v1/completions", json!({"prompt": "a"}), "use /v1/rerank");
     assert_refused(&generator, "/v1/score", json!({"queries": "a", "documents": "b"}), "use /v1/chat/completions");
+}
+
+#[test]
+fn a_decoder_embeds_an_input_that_fills_its_context() {
+    let folder = tempfile::tempdir().unwrap();
+    cluster::model(folder.path());
+    let node = Node::start(folder.path(), &name(), 1024, None, &["--runner", "pooling", "--max-model-len", "64"]);
+    let truncated = embed(&node, json!(vec![5; 70]), json!({"truncate_prompt_tokens": 64}));
+    assert_close(&embed(&node, json!(vec![5; 64]), json!({})), &truncated);
+    let chat = json!({"messages": [{"role": "user", "content": "some words ".repeat(9999)}]});
+    for body in [json!({"input": vec![5; 65]}), json!({"input": "some words ".repeat(9999)}), chat] {
+        assert_refused(&node, "/v1/embeddings", body, "`truncate_prompt_tokens`");
+    }
 }

@@ -132,8 +132,6 @@ fn a_field_that_another_server_would_act_on_is_refused_on_every_route_unless_it_
     };
     for (field, on, off) in [
         ("typical_p", json!(0), json!(1)),
-        ("thinking_token_budget", json!(0), json!(-1)),
-        ("reasoning_budget_tokens", json!(0), json!(-1)),
         ("adaptive_target", json!(0), json!(-1.0)),
         ("repeat_last_n", json!(0), json!(-1)),
         ("n_cmpl", json!(2), json!(1)),
@@ -144,14 +142,6 @@ fn a_field_that_another_server_would_act_on_is_refused_on_every_route_unless_it_
         ("structured_outputs", json!({"disable_any_whitespace": true}), json!({"disable_any_whitespace": false})),
     ] {
         routes.iter().for_each(|route| check(route, field, &on, &off));
-    }
-    let mut reasoning = toy::fixed_model("a");
-    reasoning.text = Arc::new(toy::ToyText { template: Some("<think></think>") });
-    let reasoning = Server::start(reasoning);
-    for (server, budget, status) in [(&reasoning, 4, 400), (&reasoning, 8, 200), (&server, 4, 200)] {
-        let mut body = routes[2].1.clone();
-        body["thinking"] = json!({"type": "enabled", "budget_tokens": budget});
-        assert_eq!(server.post("/v1/messages", &body).status, status);
     }
     check(&routes[3], "include", &json!(["message.output_text.logprobs"]), &json!(["reasoning.encrypted_content"]));
     check(&routes[3], "include_reasoning", &json!(false), &json!(true));

@@ -44,7 +44,9 @@ fn every_route_refuses_a_long_prompt_after_its_beginning() {
             let reply = server.post(path, &body);
             assert_eq!(reply.status, 400, "{path}");
             let message = reply.json()["error"]["message"].as_str().unwrap().to_owned();
-            assert!(message.starts_with("prompt is too long: 1100000 tokens > 127 maximum"), "{path}: {message}");
+            let most = if path == "/v1/embeddings" { 128 } else { 127 };
+            let expected = format!("prompt is too long: 1100000 tokens > {most} maximum");
+            assert!(message.starts_with(&expected), "{path}: {message}");
             assert!(message.contains("estimated"), "{path}: {message}");
         }
     }

@@ -16,5 +16,6 @@ mod long_text;
 mod python;
 mod real_engine;
 mod token_details;
+mod token_rules;
 mod tools;
 pub mod toy;

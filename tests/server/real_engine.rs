@@ -39,15 +39,23 @@ impl RealServer {
 
     /// Like `start`, but `prepare` can modify the model directory before it is loaded.
     fn start_with(tokens: usize, prepare: impl FnOnce(&Path)) -> Self {
+        // The toy model's own chat template does not support tools.
+        let template = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}\
+                        {{ tools | tojson if tools }}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}\
+                        {# <tool_call> #}";
+        Self::new(tokens, template, prepare)
+    }
+
+    pub fn with_template(template: &str) -> Self {
+        Self::new(1024, template, |_| {})
+    }
+
+    fn new(tokens: usize, template: &str, prepare: impl FnOnce(&Path)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         model(dir.path(), json!({}));
         write_tokenizer(dir.path(), 320).unwrap();
         prepare(dir.path());
         let files = distkv_model::load::open(dir.path()).unwrap();
-        // The toy model's own chat template does not support tools.
-        let template = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}\
-                        {{ tools | tojson if tools }}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}\
-                        {# <tool_call> #}";
         let chat = files.chat.as_ref().unwrap().replaced_by(template).unwrap();
         let setup = Setup { taps: false, ..Setup::new(FabricChoice::Tcp, KvDtype::F32, &[tokens]) };
         let cluster = setup.start(&files);

@@ -38,8 +38,6 @@ pub(super) struct ChatRequest {
     pub images: Attachments,
     /// A `max_tokens` beyond the context window is lowered instead of refused.
     pub clamps_max_tokens: bool,
-    /// Why the request is refused if the model may reason.
-    pub reasoning_refusal: Option<ApiError>,
 }
 
 pub(super) async fn chat_completions(
@@ -59,7 +57,6 @@ pub(super) async fn chat_completions(
         tools: ToolExtensions::default(),
         images: model.attachments(),
         clamps_max_tokens: false,
-        reasoning_refusal: None,
     };
     run(state, caller, model, request, arrival, |model, options, parser_config| {
         Box::new(ChatFormatter::new(origin, model, options, parser_config, names, include_reasoning))
@@ -108,13 +105,13 @@ async fn generate(
     let (mut conversation, reservation) = (fields.aside(translate)?, fields.reservation());
     drop(request.fields);
     conversation.load_images(state, caller, model, options.salt).await?;
-    let (text, must_call) = (model.text.clone(), conversation.must_call());
-    let (mut options, prompt, images, parser_config) =
-        for_client(move |_| conversation.prepare(options, &*text)).await?;
+    let (served, must_call) = (model.clone(), conversation.must_call());
+    let (mut options, prompt, images, parser_config) = for_client(move |checkpoint| {
+        let purpose = options.purpose(&served, checkpoint);
+        conversation.prepare(options, &*served.text, purpose)
+    })
+    .await?;
     options.compile(&parser_config, must_call, model).await?;
-    if let Some(refusal) = request.reasoning_refusal.filter(|_| parser_config.reasoning_end().is_some()) {
-        return Err(refusal);
-    }
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
     let mut formatter = formatter(model, &options, &parser_config);
     if formatter.details().is_none() {

@@ -97,8 +97,9 @@ pub(super) async fn completions(
         let (mut prompts, mut echoed) = (Vec::new(), Vec::new());
         for source in sources {
             checkpoint.pass()?;
-            let mut prompt = read_prompt(source, &*served.text, options.purpose, special, echo)
-                .map_err(|error| tokenize_error("prompt", &error))?;
+            let mut prompt =
+                read_prompt(source, &*served.text, (&options, options.purpose(&served, checkpoint)), special, echo)
+                    .map_err(|error| tokenize_error("prompt", &error))?;
             let max_tokens =
                 options.resolve_max_tokens(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), &served)?;
             prompts.push((if echo { prompt.tokens.clone() } else { std::mem::take(&mut prompt.tokens) }, max_tokens));
@@ -151,13 +152,19 @@ pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result
 fn read_prompt(
     source: Input,
     text: &dyn TextModel,
-    purpose: Purpose,
+    (options, purpose): (&Options, Purpose),
     special: bool,
     echo: bool,
 ) -> anyhow::Result<Prompt> {
     match source {
         Input::Text(string) => {
             let mut prompt = Prompt::new(text.encode_for(purpose, &string, special)?, string);
+            // As in transformers, truncation spares the BOS token.
+            let bos = if special && options.truncation.is_some() { text.encode("", true)? } else { Vec::new() };
+            let spared = bos.iter().zip(&prompt.tokens).take_while(|(a, b)| a == b).count();
+            if options.truncate(&mut prompt.tokens, spared) {
+                return read_prompt(Input::Tokens(prompt.tokens), text, (options, purpose), special, echo);
+            }
             if echo {
                 let plain = text.encode_for(purpose, &prompt.text, false)?;
                 let added = (0..prompt.tokens.len()).find(|at| prompt.tokens[*at..].starts_with(&plain));
@@ -165,7 +172,8 @@ fn read_prompt(
             }
             Ok(prompt)
         }
-        Input::Tokens(tokens) => {
+        Input::Tokens(mut tokens) => {
+            options.truncate(&mut tokens, 0);
             let mut prompt = Prompt::new(tokens, String::new());
             if echo {
                 prompt.text = text.decode(&prompt.tokens, false)?;

@@ -113,22 +113,27 @@ impl Conversation {
         mut self,
         mut options: Options,
         text: &dyn TextModel,
+        purpose: Purpose,
     ) -> Result<(Options, Vec<u32>, Vec<ImageFile>, ParserConfig), ApiError> {
-        let (prompt, images) = self.fit_and_render(text, options.purpose)?;
+        let (mut prompt, images) = self.fit_and_render(text, purpose)?;
+        if options.truncate(&mut prompt.tokens, 0) && !images.is_empty() {
+            return Err(ApiError::unsupported("truncate_prompt_tokens", "a prompt with images cannot be truncated"));
+        }
         let template = self.template_source(text);
         let calls = (!self.tools.callable.is_empty()).then(|| text.parsers().call_format(template));
         if options.is_raw && self.tools.required {
             return Err(ApiError::field("raw_output", "`raw_output` cannot be combined with a required tool call"));
         }
-        let parsed = || ParserConfig {
-            reasoning_mode: text.parsers().reasoning_mode(template, &prompt.text),
+        let format = ParserConfig {
+            reasoning_mode: text.parsers().reasoning_mode(template, &prompt.text, &self.chat.continued()),
             call_format: calls,
             tools: self.tools.callable.as_slice().into(),
             parallel: self.tools.parallel,
             strict_auto: !self.tools.required && self.tools.callable.iter().any(|tool| tool.strict),
             channels: has_channels(template),
         };
-        let parser_config = if options.is_raw { ParserConfig::default() } else { parsed() };
+        let format = options.format.insert(format);
+        let parser_config = if options.is_raw { ParserConfig::default() } else { format.clone() };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| text.control_token(mark)).collect();
         options.stop.reasoning = Some(parser_config.clone());
         Ok((options, prompt.tokens, images.into_iter().map(|image| image.file).collect(), parser_config))
@@ -153,9 +158,8 @@ impl Conversation {
         text: &dyn TextModel,
         purpose: Purpose,
     ) -> Result<(Prompt, Vec<PromptImage>), ApiError> {
-        if self.template.is_some() && !text.trusts_templates() {
-            let reason = "the server was started without --trust-request-chat-template";
-            return Err(ApiError::unsupported("chat_template", reason));
+        if self.template.is_some() {
+            check_trust(text)?;
         }
         let (template, format) = (self.template.as_deref(), ToolCallFormat::detect(self.template_source(text)));
         let probe = Probe::new(text, template, &self.chat);
@@ -178,15 +182,19 @@ impl Conversation {
     }
 }
 
+/// For a request that has its own template.
+pub(super) fn check_trust(text: &dyn TextModel) -> Result<(), ApiError> {
+    let reason = "the server was started without --trust-request-chat-template";
+    if text.trusts_templates() { Ok(()) } else { Err(ApiError::unsupported("chat_template", reason)) }
+}
+
 /// Reads extra template variables. The reserved ones have their own request fields and cannot be overridden.
 pub(super) fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
     const RESERVED: [&str; 4] = ["messages", "tools", "documents", "add_generation_prompt"];
     let mut variables = fields.object("chat_template_kwargs")?.cloned().unwrap_or_default();
     if let Some(effort) = fields.string("reasoning_effort")? {
         // Templates use either `enable_thinking` or `reasoning_effort`.
-        if effort == "none" {
-            variables.entry("enable_thinking").or_insert(Value::Bool(false));
-        }
+        variables.entry("enable_thinking").or_insert((effort != "none").into());
         variables.entry("reasoning_effort").or_insert_with(|| effort.into());
     }
     match RESERVED.iter().find(|name| variables.contains_key(**name)) {

@@ -60,7 +60,7 @@ pub(super) async fn generate(
     if fields.string("output_mode")?.is_some_and(|mode| mode != "tokens") {
         return Err(ApiError::unsupported("output_mode", "this route returns only tokens"));
     }
-    let (prompt, flat, mut options) = fields.aside(|| {
+    let (mut prompt, flat, mut options) = fields.aside(|| {
         let prompt = fields.token_ids("token_ids", model.input_vocab)?;
         let missing = || ApiError::field("sampling_params", "`sampling_params` is required");
         let mut flat = fields.object("sampling_params")?.ok_or_else(missing)?.clone();
@@ -76,6 +76,7 @@ pub(super) async fn generate(
     if options.max_tokens == MaxTokens::Tokens(0) {
         return Err(ApiError::field("max_tokens", "`max_tokens` must be at least 1"));
     }
+    options.truncate(&mut prompt, 0);
     let max_tokens = options.resolve_max_tokens(prompt.len(), "token_ids", None, model)?;
     options.compile(&ParserConfig::default(), false, model).await?;
     let formatter = Box::new(Formatter {

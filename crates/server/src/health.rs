@@ -209,22 +209,33 @@ struct Tokenized<'a, S> {
     token_strs: Option<S>,
 }
 
-/// Tokenizer metadata for clients that tokenize locally.
+/// Tokenizer metadata for clients that tokenize locally. `?vocab=true` adds the string of each token.
 pub(super) async fn tokenizer_info(
     State(state): Shared,
     Extension(caller): Extension<Caller>,
     Query(query): Query<HashMap<String, String>>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
+    const BYTES_PER_TOKEN: usize = 96;
     let model = Model::named(&state, query.get("model").map(String::as_str)).await?;
     model.check_key(&state, caller).await?;
     let [bos, eos] = model.text.bos_eos();
-    Ok(Json(json!({
+    let mut info = json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.input_vocab, "model_max_length": model.max_len,
         "bos_token": bos, "eos_token": eos, "chat_template": model.text.template(),
-    })))
+    });
+    let Some(tokenizer) = model.text.tokenizer().filter(|_| query.get("vocab").is_some_and(|it| it == "true")) else {
+        return Ok(Json(info).into_response());
+    };
+    let (tokenizer, reservation) = (tokenizer.clone(), state.budget.open());
+    reservation.grow(BYTES_PER_TOKEN * tokenizer.vocab_size()).await?;
+    reply::respond(16 * tokenizer.vocab_size(), reservation, move |sink| {
+        info["special_ids"] = (0..tokenizer.vocab_size() as u32).filter(|id| tokenizer.is_special(*id)).collect();
+        info["vocab"] = tokenizer.token_strings().into();
+        sink.object(&info, None)
+    })
 }
 
-/// `/detokenize`: maps `{tokens}` to `{prompt}`, and with `separately` also to the text of each token alone.
+/// `/detokenize`: maps `{tokens}` to `{prompt}`, and with `separately` also to the text and the bytes of each token.
 pub(super) async fn detokenize(
     State(state): Shared,
     Extension(caller): Extension<Caller>,
@@ -248,16 +259,19 @@ pub(super) async fn detokenize(
         Ok((model.text.decode(&tokens, skips).map_err(invalid)?, separately.then_some(tokens)))
     };
     let (prompt, tokens) = for_client(decode).await?;
-    let bytes = prompt.len() + tokens.as_ref().map_or(0, |tokens| prompt.len() + 3 * tokens.len());
+    let bytes = prompt.len() + tokens.as_ref().map_or(0, |tokens| 5 * prompt.len() + 6 * tokens.len());
     reply::respond(bytes, reservation, move |sink| {
         let texts = tokens.as_ref().map(|tokens| Array(|| tokens.iter().map(|id| text.decode(&[*id], skips).ok())));
-        sink.object(&Detokenized { prompt: &prompt, texts }, None)
+        let bytes = tokens.as_ref().map(|tokens| Array(|| tokens.iter().map(|id| text.token_bytes(*id))));
+        sink.object(&Detokenized { prompt: &prompt, texts, bytes }, None)
     })
 }
 
 #[derive(Serialize)]
-struct Detokenized<'a, T> {
+struct Detokenized<'a, T, B> {
     prompt: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     texts: Option<T>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes: Option<B>,
 }

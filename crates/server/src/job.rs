@@ -84,14 +84,14 @@ impl Sizes {
 
 impl Job {
     fn sizes(&self) -> Sizes {
-        let Self { options: Options { n, sampling, details, stream, .. }, prompts, .. } = self;
+        let Self { options: Options { n, sampling, details, stream, rules, .. }, prompts, .. } = self;
         let logprobs = sampling.logprobs.map(|top| top as usize).max(details.prompt_logprobs);
         let routing = details.routing.map_or(0, |(_, shape)| size_of::<u16>() * shape.width());
         let mut sizes = Sizes { choices: 0, output: 0, repeated: self.formatter.repeated_bytes(), logprobs, routing };
         let scored = logprobs.filter(|_| self.scores_echo || details.prompt_logprobs.is_some());
         let scores = scored.map_or(0, |top| size_of::<TokenLogprobs>() + size_of::<(u32, f32)>() * top);
         let json = scored.map_or(0, |_| sizes.logprobs_json()) + 2 * routing + details.id_bytes();
-        let parameters = size_of_val(&*sampling.logit_bias) + size_of_val(&*self.options.stop_tokens);
+        let parameters = size_of_val(&*sampling.logit_bias) + size_of_val(&*self.options.stop_tokens) + rules.bytes();
         for (prompt, max_tokens) in prompts {
             let output = if *stream { MIN_BUFFER_BYTES } else { MIN_BUFFER_BYTES.min(max_tokens * sizes.token()) };
             let per_token = TABLE_BYTES_PER_TOKEN + 2 * (scores + routing);

@@ -41,15 +41,8 @@ pub(super) async fn messages(
     }
     unsupported::reject(&fields, unsupported::TRANSLATED)?;
     let max_tokens = fields.count("max_tokens").ok().flatten();
-    let thinking = fields.object("thinking")?.filter(|thinking| thinking.get("type").is_none_or(|it| it != "disabled"));
-    let budget = thinking.and_then(|thinking| thinking.get("budget_tokens")?.as_u64());
     let model = Model::generating(&state, &fields).await?;
-    let mut request = fields.aside(|| request::translate(&fields, model.attachments()))?;
-    // Anthropic's API requires a budget below `max_tokens`, so the highest one stands for no limit.
-    if budget.zip(max_tokens).is_some_and(|(budget, limit)| budget < limit.saturating_sub(1) as u64) {
-        let reason = format!("{}; omit it, or set it to max_tokens - 1", unsupported::REASONING_BUDGET);
-        request.reasoning_refusal = Some(ApiError::unsupported("thinking.budget_tokens", &reason));
-    }
+    let request = fields.aside(|| request::translate(&fields, model.attachments()))?;
     drop(fields);
     chat::run(state, caller, model, request, arrival, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))

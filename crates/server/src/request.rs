@@ -1,7 +1,7 @@
 //! Request options shared by completions and chat completions: sampling, stop conditions and streaming.
 
 use distkv_kv::name::Salt;
-use distkv_model::sampler::{SamplingParams, TokenLogprobs};
+use distkv_model::sampler::{SamplingParams, TokenLogprobs, TokenRules};
 use distkv_model::vision::ImageFile;
 use distkv_text::tokenizer::Purpose;
 use serde_json::{Map, Value};
@@ -16,9 +16,12 @@ use super::generation::{ChoiceSpec, StopOptions};
 use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::model::Model;
+use super::offload::Checkpoint;
 use super::policy::Policy;
+use super::text::TextModel;
 use super::token_details::DetailOptions;
-use super::unsupported;
+use super::truncation::{Side, Truncation};
+use super::{token_rules, unsupported};
 use distkv_text::parser::ParserConfig;
 
 /// Maximum number of stop strings; each is searched for after every token.
@@ -48,8 +51,11 @@ pub(super) struct Options {
     pub details: DetailOptions,
     /// The client's choice for the end of the response's ID.
     pub request_id: Option<String>,
-    /// How the prompts are to be tokenized.
-    pub purpose: Purpose<'static>,
+    pub truncation: Option<Truncation>,
+    pub rules: TokenRules,
+    reasoning_budget: Option<usize>,
+    /// The format of a chat's output, even if it is not parsed.
+    pub format: Option<ParserConfig>,
     /// For the caches of tokens and images.
     pub salt: Salt,
     policy: Policy,
@@ -88,6 +94,11 @@ impl Options {
             return Err(ApiError::field("n", format!("`n` must be from 1 to {}, not {n}", policy.max_choices)));
         }
         let (max_tokens_field, max_tokens) = MaxTokens::read(fields)?;
+        // An output that does not fit in any case gets its own error.
+        let room = match max_tokens {
+            MaxTokens::Tokens(tokens) if tokens < model.max_len => model.max_len - tokens.max(1),
+            _ => model.max_len.saturating_sub(1),
+        };
         let mut stop_tokens = match fields.array("stop_token_ids")? {
             Some(ids) if ids.len() > MAX_STOP_TOKENS => {
                 let message = format!("`stop_token_ids` may contain at most {MAX_STOP_TOKENS} ids, not {}", ids.len());
@@ -127,11 +138,43 @@ impl Options {
             include_usage,
             details: DetailOptions::read(fields, stream, policy)?,
             request_id: request_id(fields)?.map(String::from),
-            purpose: Purpose::Prompt { context: model.max_len, salt },
+            truncation: Truncation::read(fields, None, room)?,
+            rules: token_rules::read(fields, model)?,
+            reasoning_budget: token_rules::budget(fields)?,
+            format: None,
             salt,
             policy,
             work,
         })
+    }
+
+    /// How the prompts are to be tokenized.
+    pub(super) fn purpose<'a>(&self, model: &Model, checkpoint: &'a Checkpoint) -> Purpose<'a> {
+        match self.truncation {
+            Some(_) => model.counting(self.salt, checkpoint),
+            None => Purpose::Prompt { context: model.max_len, salt: self.salt },
+        }
+    }
+
+    /// Truncates a prompt, by default from the left, where it keeps `spared` tokens. Returns true if it has removed any.
+    pub(super) fn truncate(&self, prompt: &mut Vec<u32>, spared: usize) -> bool {
+        let Some(Truncation { keep, side }) = self.truncation.filter(|it| prompt.len() > it.keep) else { return false };
+        let spared = if side.is_none() && spared < keep { spared } else { 0 };
+        let mut rest = prompt.split_off(spared);
+        side.unwrap_or(Side::Left).cut(&mut rest, keep - spared);
+        *prompt = [&prompt[..], &rest].concat();
+        true
+    }
+
+    /// `None` if the request has none.
+    fn rules_after(&self, prompt: &[u32], text: &dyn TextModel) -> anyhow::Result<Option<Box<TokenRules>>> {
+        let reasoning = match (self.reasoning_budget, &self.format) {
+            (None, _) => None,
+            (Some(tokens), Some(format)) => token_rules::reasoning(tokens, format, text)?,
+            (Some(tokens), None) => token_rules::reasoning(tokens, &token_rules::format_after(prompt, text)?, text)?,
+        };
+        let rules = TokenRules { reasoning, ..self.rules.clone() };
+        Ok((rules != TokenRules::default()).then(|| rules.into()))
     }
 
     pub(super) fn set_logprobs(&mut self, count: Option<u32>) -> Result<(), ApiError> {
@@ -196,6 +239,10 @@ impl Options {
             None if parser_config.strict_auto => ("tools".into(), None),
             None => return Ok(()),
         };
+        if self.rules.allowed.is_some() {
+            let message = format!("`{field}` and `allowed_token_ids` both constrain the output; set only one");
+            return Err(ApiError::field("allowed_token_ids", message));
+        }
         let compiled = Recipe::Parts(output, parser_config.clone()).constraint(model.text.clone(), self.salt).await?;
         self.sampling.constraint = Some(compiled.map_err(|problem| constraint::refusal(&field, &problem))?);
         Ok(())
@@ -217,6 +264,7 @@ impl Options {
             let problem = format!("token {token} of the prompt has no logprob, because the model cannot generate it");
             return Err(ApiError::field(if scores_echo { "echo" } else { "prompt_logprobs" }, problem));
         }
+        let rules = self.rules_after(prompt, &*model.text).map_err(|error| ApiError::internal(format!("{error:#}")))?;
         let prompt = distkv_engine::engine::PromptTokens::from(prompt.to_vec());
         Ok((0..self.n)
             .map(|index| ChoiceSpec {
@@ -229,6 +277,7 @@ impl Options {
                         // `stop_reason` names the token, if it is one of the request's own.
                         keeps_stop_token: self.sampling.keeps_stop_token || !self.stop.own_tokens.is_empty(),
                         routing_from: self.details.routing.map(|(from, _)| from as u32),
+                        rules: rules.clone(),
                         ..self.sampling.clone()
                     },
                     stop_tokens: self.stop_tokens.clone(),

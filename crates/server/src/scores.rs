@@ -11,7 +11,6 @@ use serde_json::Value;
 
 use super::access_log::REQUEST_ID;
 use super::body::TokenField;
-use super::conversation::variables;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::keys::Caller;
@@ -22,7 +21,6 @@ use super::pooling::{self, Pooled, Summary, Vectors};
 use super::reply::Array;
 use super::request::common_work;
 use super::state::{ServerState, unix_time};
-use super::unsupported;
 use super::upload::Upload;
 
 /// The fields in which `/v1/score` takes its queries and its documents.
@@ -217,7 +215,6 @@ impl Pairs {
         kept_bytes: usize,
     ) -> Result<(Vec<f32>, Summary), ApiError> {
         let (Self { queries, documents, field }, config) = (self, model.scorer()?);
-        unsupported::reject(&fields, unsupported::SCORES)?;
         let _admitted = state.admit()?;
         // Each pair has a copy of the query.
         if let ([query], Some(_)) = (&queries[..], &config.classifier) {
@@ -225,12 +222,10 @@ impl Pairs {
         }
         let (work, head) = (common_work(&fields, caller, model)?, Head::read(&fields, model)?);
         let mut tokenizing = Tokenizing::read(&fields, field, model, &work)?;
-        tokenizing.variables = variables(&fields)?;
-        if let Some(instruction) = fields.string("instruction")? {
-            tokenizing.variables.entry("instruction").or_insert_with(|| instruction.into());
-        }
-        let query_limit = token_limit(&fields, "max_tokens_per_query", tokenizing.limit)?;
-        let document_limit = token_limit(&fields, "max_tokens_per_doc", tokenizing.limit)?;
+        tokenizing.read_template(&fields)?;
+        let limit =
+            |field| Ok::<_, ApiError>(fields.count(field)?.filter(|tokens| (1..model.max_len).contains(tokens)));
+        let (query_limit, document_limit) = (limit("max_tokens_per_query")?, limit("max_tokens_per_doc")?);
         drop(fields);
         let query_count = queries.len();
         let queries = queries.into_iter().map(|text| (text, query_limit));
@@ -273,14 +268,4 @@ fn texts(fields: &Fields, field: &str) -> Result<Vec<Arc<str>>, ApiError> {
         None => Err(type_error(field, "a string or an array of strings", value)),
     };
     values.iter().map(text).collect()
-}
-
-/// Reads a limit on the tokens of one text of a pair, where 0 means none.
-fn token_limit(fields: &Fields, field: &str, context: usize) -> Result<Option<usize>, ApiError> {
-    match fields.count(field)? {
-        Some(tokens) if tokens >= context => {
-            Err(ApiError::field(field, format!("`{field}` must be less than the model's limit of {context} tokens")))
-        }
-        tokens => Ok(tokens.filter(|tokens| *tokens > 0)),
-    }
 }

@@ -22,9 +22,7 @@ const NOT_IMPLEMENTED: &str = "it is not implemented";
 const SAMPLER: &str = "the sampler implements only temperature, top_k, top_p, min_p and penalties, in a fixed order";
 const BEAM_SEARCH: &str = "beam search is not implemented";
 const TEXT_ONLY: &str = "only text output is supported";
-const NO_TRUNCATION: &str = "prompts are never truncated";
 const RAW_OUTPUT: &str = "the output is parsed as the chat template implies; use raw_output for the plain text";
-pub(super) const REASONING_BUDGET: &str = "reasoning length cannot be limited";
 
 /// For all routes that generate.
 pub(super) const GENERATION: &[Unsupported] = &[
@@ -40,22 +38,12 @@ pub(super) const GENERATION: &[Unsupported] = &[
     unless(is_empty, &["use_beam_search"], BEAM_SEARCH),
     unless(is_zero_or_one, &["length_penalty"], BEAM_SEARCH),
     unless(is_zero_or_one, &["n_cmpl"], "the number of choices is given by n"),
-    unless(
-        is_empty,
-        &["allowed_token_ids", "bad_words"],
-        "lists of tokens and words are not implemented; use logit_bias",
-    ),
     unless(is_empty, &["extra_args", "logits_processors", "vllm_xargs"], "this server runs no plugins"),
     unless(is_empty, &["repetition_detection"], "it is not implemented; use a penalty or max_tokens"),
     unless(is_empty, &["trace_decode_token_ids"], "outputs cannot be forced; use prompt_logprobs"),
     unless(is_empty, &["n_indent", "response_fields", "return_token_offsets", "watermarking"], NOT_IMPLEMENTED),
     unless(is_at_most_zero, &["t_max_predict_ms"], "the output is limited only by max_tokens"),
-    unless(
-        is_negative,
-        &["reasoning_budget_tokens", "thinking_budget_tokens", "thinking_token_budget"],
-        REASONING_BUDGET,
-    ),
-    unless(is_empty, &["reasoning_control"], REASONING_BUDGET),
+    unless(is_empty, &["reasoning_control"], "the reasoning is limited only by thinking_token_budget"),
     unless(|it| it == "auto" || it == "deepseek", &["reasoning_format"], RAW_OUTPUT),
     unless(is_empty, &["chat_format", "chat_parser", "generation_prompt", "preserved_tokens"], RAW_OUTPUT),
     unless(|it| it == true, &["parse_tool_calls"], RAW_OUTPUT),
@@ -80,9 +68,8 @@ pub(super) const GENERATION: &[Unsupported] = &[
         &["content_parts", "features", "mm_payload", "return_prompt_features"],
         "images are taken only in the messages of the chat routes",
     ),
-    unless(is_empty, &["truncate_prompt_tokens"], NO_TRUNCATION),
     // A prompt that `auto` would truncate gets a 400 for its length.
-    unless(|it| is_empty(it) || it == "auto" || it == "disabled", &["truncation"], NO_TRUNCATION),
+    unless(|it| is_empty(it) || it == "auto" || it == "disabled", &["truncation"], "use truncate_prompt_tokens"),
     unless(is_empty, &["ec_transfer_params", "kv_transfer_params"], "the nodes of a cluster share KV by themselves"),
     unless(
         is_empty,
@@ -125,10 +112,6 @@ pub(super) const POOLING: &[Unsupported] = &[
     unless(|it| it == 2, &["embd_normalize"], "vectors have unit length or their own; use use_activation"),
     unless(is_empty, &["late_chunking_params"], "an input has a single vector"),
 ];
-
-/// For scores, in addition to [`POOLING`].
-pub(super) const SCORES: &[Unsupported] =
-    &[unless(is_empty, &["chat_template"], "pairs are rendered only with the template of --chat-template")];
 
 pub(super) const TOKENIZE: &[Unsupported] = &[
     unless(

@@ -26,7 +26,9 @@ pub fn model_parts(args: &Args, rank: Option<&Rank>, (files, host_tiers): (&Mode
     let (kv_bytes, local) = (kv_bytes(args, Some(files), rank)?, rank.map_or(1, |rank| rank.local_size as usize));
     let threads =
         args.engine.threads.unwrap_or_else(|| host::cores(rank.and_then(|_| Launcher::find()).as_ref(), local));
-    args.vllm.check(files, &args.engine)?;
+    if let Some(note) = args.vllm.check(files, &args.engine)? {
+        status_line(format_args!("{note}"));
+    }
     let gpus = if args.engine.device == DeviceName::Cpu { 0 } else { host::gpus() };
     let default_tier = || HostMemory::now().filter(|_| gpus > 0).map_or(0, |host| host.default_tier(local, gpus));
     let host_kv_bytes = args.host_kv_memory.map_or_else(default_tier, |bytes| bytes.0) / host_tiers.max(1);

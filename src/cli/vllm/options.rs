@@ -110,11 +110,11 @@ impl VllmOptions {
         }
     }
 
-    /// Rejects a `--dtype` or `--quantization` that differs from the type of the loaded weights.
-    pub fn check(&self, files: &ModelFiles, engine: &EngineOptions) -> anyhow::Result<()> {
+    /// Compares `--dtype` and `--quantization` with the type of the loaded weights. Returns a note for the log.
+    pub fn check(&self, files: &ModelFiles, engine: &EngineOptions) -> anyhow::Result<Option<String>> {
         // An encoder's files have any of these types, and the options may be meant for the node's other models.
         if files.encoder.is_some() {
-            return Ok(());
+            return Ok(None);
         }
         if let Some(method) = &self.quantization {
             // Checkpoints leave some layers, or all but the experts, unquantized.
@@ -139,9 +139,9 @@ fn spare(memory: usize, fraction: f64) -> usize {
     (memory as f64 * (1.0 - fraction)) as usize
 }
 
-fn check(requested: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<()> {
+fn check(requested: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<Option<String>> {
     let requested = match requested {
-        Dtype::Auto => return Ok(()),
+        Dtype::Auto => return Ok(None),
         Dtype::Bfloat16 => DType::Bf16,
         Dtype::Float16 => DType::F16,
         Dtype::Float32 => DType::F32,
@@ -155,16 +155,20 @@ fn check(requested: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Resu
         KvDtypeArg::F16 => DType::F16,
         _ => DType::Bf16,
     };
-    match requested == loaded {
-        true => Ok(()),
-        false if on_gpu && requested != DType::F32 => {
-            bail!("--dtype: the GPU is set to compute in {loaded}; for {requested}, use --kv-dtype {requested}")
+    let remedy = if on_gpu && requested != DType::F32 {
+        format!("use --kv-dtype {requested}")
+    } else {
+        format!("load {requested} files")
+    };
+    match requested {
+        _ if requested == loaded => Ok(None),
+        DType::F32 => {
+            bail!("--dtype: the model's weights are {loaded} and are not converted; omit --dtype, or {remedy}")
         }
-        false => {
-            bail!(
-                "--dtype: the model's weights are {loaded} and are not converted; omit --dtype, or load {requested} files"
-            )
-        }
+        // Scripts name a 16-bit type out of habit, or for GPUs that lack bf16.
+        _ => Ok(Some(format!(
+            "--dtype {requested} has no effect: the model runs in {loaded}; for {requested}, {remedy}"
+        ))),
     }
 }
 
@@ -206,15 +210,16 @@ mod tests {
     fn weights_keep_their_type() {
         let error_for = |args: &[&str], files| {
             let cli = parse(args).unwrap();
-            check(cli.vllm.dtype, files, &cli.engine).err().map(|error| error.to_string())
+            check(cli.vllm.dtype, files, &cli.engine).unwrap_or_else(|error| Some(format!("refused: {error}")))
         };
         assert_eq!(error_for(&["--dtype", "auto"], DType::Q4_1), None);
         assert_eq!(error_for(&["--dtype", "half"], DType::F16), None);
         assert_eq!(error_for(&["--dtype", "bf16"], DType::F8E4m3), None);
-        assert!(error_for(&["--dtype", "bfloat16"], DType::Q4_1).unwrap().contains("q4_1"));
+        assert!(error_for(&["--dtype", "bfloat16"], DType::Q4_1).unwrap().contains("runs in q4_1"));
+        assert!(error_for(&["--dtype", "half"], DType::Bf16).unwrap().starts_with("--dtype f16 has no effect"));
         let gpu = |dtype| error_for(&["--device", "cuda:0", "--dtype", dtype], DType::F16);
         assert_eq!(gpu("bfloat16"), None);
         assert!(gpu("float16").unwrap().contains("--kv-dtype f16"));
-        assert!(gpu("float32").unwrap().contains("not converted"));
+        assert!(gpu("float32").unwrap().starts_with("refused"));
     }
 }

@@ -126,7 +126,7 @@ impl Clients {
         let client = Client {
             outputs,
             cancelled,
-            sampler: Sampler::resumed(sampling, prompt, resume, rand::random()).suppress_eos(stop_tokens, resume.len()),
+            sampler: Sampler::resumed(sampling, prompt, resume, rand::random()).suppress_eos(stop_tokens),
             masks: constraint.map(|constraint| SequenceMasks::begin(constraint, resume.clone(), &mut self.masks)),
             ahead: Vec::new(),
             stop_tokens: request.stop_tokens.clone(),
@@ -420,11 +420,11 @@ impl Client {
     /// The sampling requests for the rows of logits from `first` on, as far as the grammar allows tokens.
     fn sample_requests(&self, first: u32, vocab: usize) -> impl Iterator<Item = SampleRequest<'_>> {
         [&self.sampler].into_iter().chain(&self.ahead).zip(0..).map_while(move |(sampler, index)| {
-            let allowed = match &self.masks {
-                Some(masks) => Some(masks.allowed(index as usize)?.bits()),
-                None => None,
-            };
-            Some(SampleRequest { allowed, ..sampler.device_params(first + index, vocab) })
+            let mut request = sampler.device_params(first + index, vocab);
+            if let Some(masks) = &self.masks {
+                request.allowed = Some(masks.allowed(index as usize)?.bits());
+            }
+            Some(request)
         })
     }
 

@@ -12,7 +12,7 @@ use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::Lendable;
 
 use super::command::Command;
-use super::handle::{EngineStats, Submission, Submit};
+use super::handle::{EngineStats, Request, Submission, Submit};
 use super::lost::Lost;
 use super::preparer::Preparer;
 use super::queue_limit::QueueLimit;
@@ -69,18 +69,17 @@ impl Shared {
         Capacity { local, lendable: Some(self.lock_lendable().cap), groups: self.local_groups, block_tokens }
     }
 
-    /// For a request that needs this many `tokens` of context for its next one.
-    fn check_fits(&self, tokens: usize, is_new: bool) -> Result<(), Rejected> {
+    fn check_fits(&self, request: &Request) -> Result<(), Rejected> {
+        let (tokens, is_new) = (request.prompt.len() + request.resume.len() + 1, request.resume.is_empty());
+        // An embedding has no output, so its prompt may fill the context.
+        let max_len = self.max_model_len.saturating_add((request.max_tokens == 0).into());
         let (capacity, lendable) = (self.capacity(), self.lock_lendable());
         let closed = if is_new { lendable.retiring } else { 0 };
         let open = Capacity { lendable: Some(lendable.cap - closed), ..capacity };
-        match open
-            .unavailable(tokens, lendable.away + closed, &lendable.avoided)
-            .filter(|_| tokens <= self.max_model_len)
-        {
+        match open.unavailable(tokens, lendable.away + closed, &lendable.avoided).filter(|_| tokens <= max_len) {
             Some(RequestError::MemoryAway(message)) => Err(Rejected::MemoryAway(message)),
             Some(error) => Err(Rejected::Unavailable(error.to_string())),
-            None => match self.max_model_len.min(Capacity { lendable: Some(lendable.cap), ..capacity }.tokens()) {
+            None => match max_len.min(Capacity { lendable: Some(lendable.cap), ..capacity }.tokens()) {
                 limit if tokens > limit => Err(Rejected::TooLong { tokens, limit }),
                 _ => Ok(()),
             },
@@ -93,9 +92,8 @@ impl Shared {
             return Err(Rejected::Draining);
         }
         let request = &submission.request;
-        let is_new = request.resume.is_empty();
-        match self.check_fits(request.prompt.len() + request.resume.len() + 1, is_new) {
-            Err(Rejected::TooLong { .. }) if !is_new && self.has_lost_memory() => {
+        match self.check_fits(request) {
+            Err(Rejected::TooLong { .. }) if !request.resume.is_empty() && self.has_lost_memory() => {
                 return Err(Rejected::Unavailable(RequestError::memory_lost().to_string()));
             }
             checked => checked?,

@@ -52,6 +52,7 @@ pub struct PoolerConfig {
     #[serde(alias = "logit_bias")]
     pub(crate) logit_mean: Option<f32>,
     pub(crate) logit_sigma: Option<f32>,
+    pub(crate) truncate_prompt_tokens: Option<i64>,
     pub(crate) enable_chunked_processing: Option<bool>,
 }
 
@@ -65,9 +66,11 @@ impl FromStr for PoolerConfig {
         let config = Self::deserialize(Value::Object(fields)).map_err(|error| error.to_string())?;
         let is_finite = [config.logit_mean, config.logit_sigma].into_iter().flatten().all(f32::is_finite);
         if config.enable_chunked_processing == Some(true) {
-            Err("enable_chunked_processing is not supported; split or truncate long inputs in the client".into())
+            Err("enable_chunked_processing is not supported; split long inputs, or set truncate_prompt_tokens".into())
         } else if config.logit_sigma == Some(0.0) || !is_finite {
             Err("logit_mean and logit_sigma must be finite, and logit_sigma must not be 0".into())
+        } else if config.truncate_prompt_tokens.is_some_and(|tokens| tokens < 1 && tokens != -1) {
+            Err("truncate_prompt_tokens must be -1 or at least 1".into())
         } else if config.dimensions == Some(0) || config.max_embed_len == Some(0) {
             Err("dimensions and max_embed_len must be at least 1".into())
         } else {

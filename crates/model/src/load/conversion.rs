@@ -87,11 +87,19 @@ impl Conversion {
             return Ok(());
         }
         let classifier = files.embedding.get_or_insert_default().classifier.as_ref();
-        let PoolerConfig { use_activation, logit_mean, logit_sigma, .. } = self.pooler;
+        let PoolerConfig { use_activation, logit_mean, logit_sigma, truncate_prompt_tokens, .. } = self.pooler;
         let activation = classifier.map(Activation::of).transpose()?.unwrap_or_default();
         let pairs = pair_format(files, config, head.is_some_and(|head| head != HeadSource::Stored))?;
-        files.pooler =
-            super::Pooler { is_encoder, only_pools, use_activation, activation, logit_mean, logit_sigma, pairs };
+        files.pooler = super::Pooler {
+            is_encoder,
+            only_pools,
+            use_activation,
+            activation,
+            logit_mean,
+            logit_sigma,
+            pairs,
+            truncate_prompt_tokens,
+        };
         self.pooler.apply(files)
     }
 }

@@ -20,6 +20,8 @@ pub struct Pooler {
     pub logit_mean: Option<f32>,
     pub logit_sigma: Option<f32>,
     pub pairs: PairFormat,
+    /// The default of the request field.
+    pub truncate_prompt_tokens: Option<i64>,
 }
 
 /// How a query and a document become one input of a classifier.

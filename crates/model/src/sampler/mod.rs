@@ -4,6 +4,7 @@
 
 mod ops;
 mod penalties;
+mod rules;
 
 use std::cell::RefCell;
 
@@ -14,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use distkv_text::structured_output::Constraint;
 use penalties::Penalties;
+use rules::Steering;
+pub use rules::{MAX_RULE_TOKENS, ReasoningBudget, TokenRules};
 
 /// Maximum number of top logprobs that a request may ask for.
 pub const MAX_LOGPROBS: u32 = 1024;
@@ -60,6 +63,8 @@ pub struct SamplingParams {
     pub min_tokens: usize,
     /// Grammar for structured output.
     pub constraint: Option<Constraint>,
+    /// A request with a `constraint` has no allowed tokens.
+    pub rules: Option<Box<TokenRules>>,
 }
 
 impl Default for SamplingParams {
@@ -80,6 +85,7 @@ impl Default for SamplingParams {
             routing_from: None,
             min_tokens: 0,
             constraint: None,
+            rules: None,
         }
     }
 }
@@ -108,6 +114,9 @@ impl SamplingParams {
             if !(-100.0..=100.0).contains(&bias) {
                 return Err(InvalidParam::LogitBias { token, bias });
             }
+        }
+        if self.rules.as_ref().is_some_and(|rules| !rules.is_valid()) {
+            return Err(InvalidParam::Rules);
         }
         match self.logprobs {
             Some(count) if count > MAX_LOGPROBS => Err(InvalidParam::Logprobs { count }),
@@ -138,6 +147,8 @@ pub enum InvalidParam {
     LogitBias { token: u32, bias: f32 },
     #[error("logprobs (top_logprobs) must be from 0 to {MAX_LOGPROBS}, not {count}")]
     Logprobs { count: u32 },
+    #[error("bad_words must not be empty, and may have at most {MAX_RULE_TOKENS} tokens in all")]
+    Rules,
 }
 
 impl InvalidParam {
@@ -147,6 +158,7 @@ impl InvalidParam {
             Self::OutOfRange { field, .. } => field,
             Self::LogitBias { .. } => "logit_bias",
             Self::Logprobs { .. } => "logprobs",
+            Self::Rules => "bad_words",
         }
     }
 }
@@ -168,12 +180,8 @@ pub struct Sampler {
     params: SamplingParams,
     penalties: Option<Penalties>,
     rng: ChaCha8Rng,
-    /// Until `min_tokens` is reached: the logit bias with EOS suppressed, and the number of tokens left.
-    eos_suppression: Option<(Vec<(u32, f32)>, usize)>,
+    steering: Steering,
 }
-
-/// Logit bias that suppresses a token. Finite, because sampling rejects non-finite logits.
-const SUPPRESS_BIAS: f32 = -1e30;
 
 impl Sampler {
     /// Creates a sampler. `request_seed` is used if `params.seed` is `None`.
@@ -191,22 +199,14 @@ impl Sampler {
         if !params.is_greedy() {
             rng.set_word_pos(generated.len() as u128 * WORDS_PER_DRAW);
         }
-        Self {
-            params: params.clone(),
-            penalties: Penalties::new(params, prompt, generated),
-            rng,
-            eos_suppression: None,
-        }
+        let (penalties, mut params) = (Penalties::new(params, prompt, generated), params.clone());
+        let steering = Steering::new(&mut params, generated);
+        Self { params, penalties, rng, steering }
     }
 
-    /// Suppresses `eos_tokens` until `min_tokens` is reached; `generated` tokens already exist.
-    pub fn suppress_eos(mut self, eos_tokens: &[u32], generated: usize) -> Self {
-        let left = self.params.min_tokens.saturating_sub(generated);
-        if left > 0 && !eos_tokens.is_empty() {
-            let others = self.params.logit_bias.iter().filter(|(token, _)| !eos_tokens.contains(token));
-            self.eos_suppression =
-                Some((others.copied().chain(eos_tokens.iter().map(|end| (*end, SUPPRESS_BIAS))).collect(), left));
-        }
+    /// Suppresses `eos_tokens` until `min_tokens` is reached.
+    pub fn suppress_eos(mut self, eos_tokens: &[u32]) -> Self {
+        self.steering.suppress_until(self.params.min_tokens, eos_tokens);
         self
     }
 
@@ -228,8 +228,13 @@ impl Sampler {
             return Ok((self.sample_token(logits, max, allowed)?, None));
         }
         if self.params.processed_logprobs {
+            let was_greedy = self.is_greedy();
             let token = self.sample_token(logits, max, allowed)?;
-            return Ok((token, Some(self.processed_logprobs(logits, token))));
+            let logprobs = match was_greedy {
+                true => self.logprobs(logits, logits[token as usize], token),
+                false => self.logprobs_of_weights(logits, token),
+            };
+            return Ok((token, Some(logprobs)));
         }
         // Sampling overwrites the logits, but logprobs need the originals.
         thread_local! {
@@ -250,7 +255,7 @@ impl Sampler {
 
     /// Checks that all token ids in the logit bias are below `vocab`.
     pub fn check(&self, vocab: usize) -> Result<(), SampleError> {
-        match self.params.logit_bias.iter().find(|(t, _)| *t as usize >= vocab) {
+        match self.steering.given_bias().iter().find(|(t, _)| *t as usize >= vocab) {
             Some(&(token, _)) => Err(SampleError::OutsideVocabulary { token, vocab }),
             None => Ok(()),
         }
@@ -259,9 +264,9 @@ impl Sampler {
     /// True if the next token's logprobs are too many for a device, or depend on more than the temperature, which is all
     /// that a device applies to them.
     pub fn needs_host(&self) -> bool {
-        let Self { params, penalties, eos_suppression, .. } = self;
+        let Self { params, penalties, steering, .. } = self;
         let is_truncated = !params.is_greedy() && (params.truncates() || params.min_p > 0.0);
-        let is_biased = !params.logit_bias.is_empty() || eos_suppression.is_some() || penalties.is_some();
+        let is_biased = steering.may_bias() || penalties.is_some();
         let is_processed = params.processed_logprobs && (is_truncated || is_biased || params.constraint.is_some());
         params.logprobs.is_some_and(|count| is_processed || count > MAX_DEVICE_LOGPROBS)
     }
@@ -270,7 +275,7 @@ impl Sampler {
     /// not advance until [`accept`](Self::accept). Equivalent to [`sample`](Self::sample), except for the rounding of
     /// sums.
     pub fn device_params(&self, row: u32, vocab: usize) -> SampleRequest<'_> {
-        let greedy = self.params.is_greedy();
+        let greedy = self.is_greedy();
         let unit = if greedy { 0.0 } else { uniform(&mut self.rng.clone()) };
         let params = &self.params;
         SampleRequest {
@@ -280,8 +285,8 @@ impl Sampler {
             top_k: params.top_k,
             min_p: params.min_p,
             uniform: unit,
-            bias: self.eos_suppression.as_ref().map_or(&params.logit_bias, |(bias, _)| bias),
-            allowed: None,
+            bias: self.steering.bias(),
+            allowed: self.steering.allowed(),
             seen: self.penalties.as_ref().map_or(&[], |penalties| penalties.pairs(vocab)),
             repetition: params.repetition_penalty,
             presence: params.presence_penalty,
@@ -304,22 +309,20 @@ impl Sampler {
         ))
     }
 
-    /// Records a sampled token for the penalties and for `min_tokens`.
+    /// Records a sampled token for the penalties and the rules.
     fn record(&mut self, token: u32) {
         if let Some(penalties) = &mut self.penalties {
             penalties.record(token);
         }
-        if let Some((_, left)) = &mut self.eos_suppression {
-            *left -= 1;
-            if *left == 0 {
-                self.eos_suppression = None;
-            }
-        }
+        self.steering.record(token);
+    }
+
+    fn is_greedy(&self) -> bool {
+        self.params.is_greedy() || self.steering.is_forcing()
     }
 
     fn sample_token(&mut self, logits: &mut [f32], mut max: f32, allowed: Option<&[u32]>) -> Result<u32, SampleError> {
-        let params = &self.params;
-        let bias = self.eos_suppression.as_ref().map_or(&params.logit_bias, |(bias, _)| bias);
+        let (params, bias, allowed) = (&self.params, self.steering.bias(), allowed.or(self.steering.allowed()));
         for &(token, bias) in bias {
             // A suppressed EOS token may be outside the vocabulary.
             if let Some(logit) = logits.get_mut(token as usize) {
@@ -336,7 +339,8 @@ impl Sampler {
         if self.penalties.is_some() || biased || allowed.is_some() {
             max = checked_max(logits)?;
         }
-        let token = if params.is_greedy() {
+        let unit = if params.is_greedy() { 0.0 } else { uniform(&mut self.rng) };
+        let token = if self.is_greedy() {
             ops::position(logits, max)
         } else {
             ops::weights(logits, max, params.temperature);
@@ -344,7 +348,6 @@ impl Sampler {
             if params.min_p > 0.0 {
                 ops::drop_below(logits, params.min_p);
             }
-            let unit = uniform(&mut self.rng);
             if params.truncates() && params.processed_logprobs && params.logprobs.is_some() {
                 // The draw depends on the order of the candidates, and must not depend on whether logprobs are wanted.
                 let token = ops::draw_truncated(&mut logits.to_vec(), params.top_k as usize, params.top_p, unit);
@@ -361,12 +364,8 @@ impl Sampler {
         Ok(token)
     }
 
-    /// `row` is what [`sample_token`](Self::sample_token) has left of the logits: the weights of the candidates, or with
-    /// greedy sampling the processed logits.
-    fn processed_logprobs(&self, row: &[f32], token: u32) -> TokenLogprobs {
-        if self.params.is_greedy() {
-            return self.logprobs(row, row[token as usize], token);
-        }
+    /// `row` is what a random draw has left of the logits: the weights of the candidates.
+    fn logprobs_of_weights(&self, row: &[f32], token: u32) -> TokenLogprobs {
         let (normalizer, mut top) = (ops::sum(row).ln(), Vec::new());
         let logprob = |weight: f32| (f64::from(weight).ln() - normalizer) as f32;
         ops::top(row, self.params.logprobs.unwrap_or(0) as usize, &mut top);

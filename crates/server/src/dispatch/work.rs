@@ -84,6 +84,7 @@ impl Work {
         4 * (prompt.len() + stop_tokens.len())
             + 16 * inputs.len()
             + 8 * sampling.logit_bias.len()
+            + sampling.rules.as_ref().map_or(0, |rules| rules.bytes())
             + grammar
             + images
             + 1024

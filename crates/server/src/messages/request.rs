@@ -58,14 +58,7 @@ pub(super) fn translate(fields: &Fields, mut images: Attachments) -> Result<Chat
     tool_choice(fields, &mut chat)?;
     output_options(fields, &mut chat, &mut names)?;
     let tools = ToolExtensions { deferred, ..ToolExtensions::default() };
-    Ok(ChatRequest {
-        fields: fields.translated(chat),
-        names,
-        tools,
-        images,
-        clamps_max_tokens: true,
-        reasoning_refusal: None,
-    })
+    Ok(ChatRequest { fields: fields.translated(chat), names, tools, images, clamps_max_tokens: true })
 }
 
 fn tool_choice(fields: &Fields, chat: &mut Map<String, Value>) -> Result<(), ApiError> {
@@ -105,6 +98,10 @@ fn output_options(fields: &Fields, chat: &mut Map<String, Value>, names: &mut Fi
         let variables = chat.entry("chat_template_kwargs").or_insert_with(|| json!({}));
         if let Value::Object(variables) = variables {
             variables.entry("enable_thinking").or_insert(wanted.into());
+        }
+        if let Some(budget) = thinking.get("budget_tokens").filter(|_| wanted) {
+            chat.insert("thinking_token_budget".into(), budget.clone());
+            names.push(("thinking_token_budget".into(), "thinking.budget_tokens".into()));
         }
     }
     Ok(())

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// The version covers the messages of links and calls, listings and descriptions.
-const PROTOCOL: Protocol = Protocol { name: "protocol between the HTTP servers of nodes", version: 16 };
+const PROTOCOL: Protocol = Protocol { name: "protocol between the HTTP servers of nodes", version: 17 };
 pub const PATH: &str = "/peer/requests";
 pub const UPGRADE: &str = "distkv";
 pub const HELLO_HEADER: &str = "x-distkv-hello";

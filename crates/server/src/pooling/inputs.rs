@@ -33,7 +33,13 @@ pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Res
             drop(fields);
             let (text, _waiting) = (model.text.clone(), tokenizing.checkpoint.guard());
             return for_client(move |_| {
-                let tokens = conversation.prompt(&*text, tokenizing.purpose())?.tokens;
+                let tokens = match conversation.prompt(&*text, tokenizing.purpose()) {
+                    Err(error) if error.code == "context_length_exceeded" => {
+                        Err(tokenizing.too_long(format_args!("prompt is too long")))
+                    }
+                    prompt => prompt,
+                };
+                let tokens = tokens?.tokens;
                 tokenizing.each(vec![Source::Tokens(tokens)])
             })
             .await;

@@ -2,23 +2,26 @@
 
 use std::sync::{Arc, OnceLock};
 
+use anyhow::Context;
 use distkv_error::model::ModelError;
 use distkv_kv::name::Salt;
 use distkv_model::encoder::Input;
 use distkv_model::load::{EmbeddingConfig, PairFormat};
-use distkv_text::chat::Chat;
+use distkv_text::chat::{Chat, Ending};
 use distkv_text::tokenizer::{Joined, Purpose, Tokenizer};
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value, json};
 
 use crate::budget::Reservation;
 use crate::completions;
+use crate::conversation::{check_trust, variables};
 use crate::dispatch::work::Work;
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::model::Model;
 use crate::offload::{Checkpoint, for_client};
 use crate::text::{TextModel, tokenize_error};
+use crate::truncation::{Side, Truncation};
 use crate::unsupported;
 
 /// Less text than this takes less time to tokenize than a handoff to the blocking pool.
@@ -57,23 +60,6 @@ impl Source {
     }
 }
 
-/// The end of an input that truncation removes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Side {
-    Left,
-    Right,
-}
-
-impl Side {
-    /// Returns the number of tokens that it has removed from the beginning.
-    fn cut(self, tokens: &mut Vec<u32>, keep: usize) -> usize {
-        let removed = if self == Self::Left { tokens.drain(..tokens.len().saturating_sub(keep)).len() } else { 0 };
-        tokens.truncate(keep);
-        tokens.shrink_to_fit();
-        removed
-    }
-}
-
 /// How the inputs of one request are tokenized.
 pub(crate) struct Tokenizing {
     model: Arc<Model>,
@@ -81,14 +67,16 @@ pub(crate) struct Tokenizing {
     /// The field that errors name.
     field: &'static str,
     /// The most tokens of an input.
-    pub limit: usize,
+    limit: usize,
     /// Inputs are truncated to this length.
     keep: Option<usize>,
     side: Option<Side>,
     add_special: bool,
     salt: Salt,
-    /// For the template of pairs.
-    pub variables: Map<String, Value>,
+    pairs: PairFormat,
+    /// Replaces the template of pairs.
+    template: Option<String>,
+    variables: Map<String, Value>,
     pub checkpoint: Checkpoint,
     /// It lasts until the texts are tokenized, even if the client disconnects.
     _reservation: Arc<Reservation>,
@@ -98,26 +86,8 @@ impl Tokenizing {
     /// `field` has the texts.
     pub fn read(fields: &Fields, field: &'static str, model: &Arc<Model>, work: &Work) -> Result<Self, ApiError> {
         let mut config = model.embedding.clone().unwrap_or_default();
-        // A decoder's engine keeps one position for an output token.
-        let context = model.max_len.saturating_sub((!model.pooler.is_encoder).into());
-        let limit = context.min(config.max_tokens.unwrap_or(usize::MAX));
-        let keep = match fields.i64("truncate_prompt_tokens")? {
-            None => None,
-            Some(-1) => Some(limit),
-            Some(tokens) if tokens >= 1 && tokens as u64 <= limit as u64 => Some(tokens as usize),
-            Some(tokens) => {
-                let message = format!("`truncate_prompt_tokens` must be -1 or from 1 to {limit}, not {tokens}");
-                return Err(ApiError::field("truncate_prompt_tokens", message));
-            }
-        };
-        let side = match fields.string("truncation_side")? {
-            None => None,
-            Some("left") => Some(Side::Left),
-            Some("right") => Some(Side::Right),
-            Some(_) => {
-                return Err(ApiError::field("truncation_side", "`truncation_side` must be \"left\" or \"right\""));
-            }
-        };
+        let limit = model.max_len.min(config.max_tokens.unwrap_or(usize::MAX));
+        let truncation = Truncation::read(fields, model.pooler.truncate_prompt_tokens, limit)?;
         unsupported::reject(fields, unsupported::POOLING)?;
         if let Some(name) = fields.string("prompt_name")? {
             let unknown = || {
@@ -131,8 +101,10 @@ impl Tokenizing {
             config,
             field,
             limit,
-            keep,
-            side: side.filter(|_| keep.is_some()),
+            keep: truncation.map(|it| it.keep),
+            side: truncation.and_then(|it| it.side),
+            pairs: model.pooler.pairs,
+            template: None,
             add_special: fields.bool("add_special_tokens")?.unwrap_or(true),
             salt: work.salts.of(model.separation),
             variables: Map::new(),
@@ -141,11 +113,26 @@ impl Tokenizing {
         })
     }
 
+    /// Reads the fields for the template of pairs.
+    pub fn read_template(&mut self, fields: &Fields) -> Result<(), ApiError> {
+        self.variables = variables(fields)?;
+        if let Some(instruction) = fields.string("instruction")? {
+            self.variables.entry("instruction").or_insert_with(|| instruction.into());
+        }
+        let Some(template) = fields.string("chat_template")?.filter(|it| !it.is_empty()) else { return Ok(()) };
+        if self.config.classifier.is_none() {
+            return Err(ApiError::unsupported("chat_template", "this model embeds each text by itself"));
+        }
+        check_trust(self.text())?;
+        (self.pairs, self.template) = (PairFormat::Template(Ending::Message), Some(template.into()));
+        Ok(())
+    }
+
     /// Uses several threads for much text.
     pub async fn inputs(self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
         static CORES: OnceLock<usize> = OnceLock::new();
         let bytes: usize = sources.iter().map(Source::bytes).sum();
-        let has_template = self.config.chat.is_some() || matches!(self.model.pooler.pairs, PairFormat::Template(_));
+        let has_template = self.config.chat.is_some() || matches!(self.pairs, PairFormat::Template(_));
         if bytes + sources.len() * (self.config.prompt.len() + 1) <= MAX_INLINE_BYTES && !has_template {
             return self.each(sources);
         }
@@ -161,12 +148,11 @@ impl Tokenizing {
     }
 
     pub fn purpose(&self) -> Purpose<'_> {
-        let context = self.model.max_len.min(self.config.max_tokens.unwrap_or(usize::MAX));
         // A text that will be truncated may have any length.
         if self.keep.is_some() {
             self.model.counting(self.salt, &self.checkpoint)
         } else {
-            Purpose::Prompt { context, salt: self.salt }
+            Purpose::Prompt { context: self.limit, salt: self.salt }
         }
     }
 
@@ -200,7 +186,7 @@ impl Tokenizing {
         sources.into_iter().map(input).collect()
     }
 
-    fn too_long(&self, cause: std::fmt::Arguments<'_>) -> ApiError {
+    pub fn too_long(&self, cause: std::fmt::Arguments<'_>) -> ApiError {
         ApiError::too_long(format!("{cause}; set `truncate_prompt_tokens` to -1 to truncate it"), self.field)
     }
 
@@ -213,11 +199,12 @@ impl Tokenizing {
     }
 
     fn single(&self, text: &str, limit: Option<usize>) -> anyhow::Result<Input> {
-        if self.config.chat.is_some()
-            && let Some(chat) = self.config.conversation(&self.shortened(text, limit)?)
-        {
-            let tokens = self.text().prompt(&chat, None, false, self.purpose())?.tokens;
-            return Ok(self.sliced(Joined { tokens, second_segment: None }));
+        if self.config.chat.is_some() {
+            let render = |[text]: [String; 1]| {
+                let chat = self.config.conversation(&text).unwrap_or_default();
+                Ok(self.text().prompt(&chat, None, false, self.purpose())?.tokens)
+            };
+            return Ok(Input { tokens: self.fitted([(text, limit)], 0, render)?, ..Input::default() });
         }
         let prompt = &self.config.prompt;
         let text = if prompt.is_empty() { text } else { &(prompt.clone() + text) };
@@ -231,15 +218,19 @@ impl Tokenizing {
 
     fn pair(&self, texts: [(&str, Option<usize>); 2]) -> anyhow::Result<Input> {
         let [(query, query_limit), (document, document_limit)] = texts;
-        if self.model.pooler.pairs != PairFormat::Segments {
-            let (query, document) = (self.shortened(query, query_limit)?, self.shortened(document, document_limit)?);
-            let PairFormat::Template(ending) = self.model.pooler.pairs else {
-                return self.enclosed(self.bare(&(query + &document), None)?);
+        if let PairFormat::Template(ending) = self.pairs {
+            let render = |[query, document]: [String; 2]| {
+                let messages =
+                    vec![json!({"role": "query", "content": query}), json!({"role": "document", "content": document})];
+                let chat = Chat { messages, variables: self.variables.clone(), ending, ..Chat::default() };
+                Ok(self.text().prompt(&chat, self.template.as_deref(), false, self.purpose())?.tokens)
             };
-            let messages =
-                vec![json!({"role": "query", "content": query}), json!({"role": "document", "content": document})];
-            let chat = Chat { messages, variables: self.variables.clone(), ending, ..Chat::default() };
-            return self.enclosed(self.text().prompt(&chat, None, false, self.purpose())?.tokens);
+            let added = if self.add_special { self.tokenizer()?.added_tokens(false) } else { 0 };
+            return self.enclosed(self.fitted(texts, added, render)?);
+        }
+        if self.pairs == PairFormat::Concatenated {
+            let (query, document) = (self.shortened(query, query_limit)?, self.shortened(document, document_limit)?);
+            return self.enclosed(self.bare(&(query + &document), None)?);
         }
         let (query, mut document) = (self.bare(query, query_limit)?, self.bare(document, document_limit)?);
         let added = if self.add_special { self.tokenizer()?.added_tokens(true) } else { 0 };
@@ -315,10 +306,46 @@ impl Tokenizing {
             }
             (None, _) => return Ok(text.into()),
         };
-        match self.end(text, limit, Side::Right)? {
-            tokens if tokens.len() <= limit => Ok(text.into()),
-            // The last token may have only a part of a character.
-            tokens => Ok(self.text().decode(&tokens[..limit], false)?.trim_end_matches('\u{fffd}').into()),
+        self.cut(text, limit, Side::Right)
+    }
+
+    /// What is left of `text` if it is truncated to `keep` tokens.
+    fn cut(&self, text: &str, keep: usize, side: Side) -> anyhow::Result<String> {
+        let mut tokens = self.end(text, keep, side)?;
+        if tokens.len() <= keep {
+            return Ok(text.into());
+        }
+        side.cut(&mut tokens, keep);
+        // The token at the cut may have only a part of a character.
+        Ok(self.text().decode(&tokens, false)?.trim_matches('\u{fffd}').into())
+    }
+
+    /// The tokens of a template around `texts`. Truncation shortens the longest text, and leaves room for `added` tokens.
+    /// It never removes a part of the template, because the model's output is read at its end.
+    fn fitted<const N: usize>(
+        &self,
+        texts: [(&str, Option<usize>); N],
+        added: usize,
+        render: impl Fn([String; N]) -> anyhow::Result<Vec<u32>>,
+    ) -> anyhow::Result<Vec<u32>> {
+        let mut kept = std::array::from_fn(|_| String::new());
+        for (kept, (text, limit)) in kept.iter_mut().zip(texts) {
+            *kept = self.shortened(text, limit)?;
+        }
+        loop {
+            let tokens = render(kept.clone())?;
+            let Some(keep) = self.keep.filter(|keep| tokens.len() + added > *keep) else { return Ok(tokens) };
+            let count = |text: &String| Ok(self.text().encode_for(self.purpose(), text, false)?.len());
+            let mut lengths = kept.iter().map(count).collect::<anyhow::Result<Vec<_>>>()?;
+            for _ in keep..tokens.len() + added {
+                let longest = lengths.iter_mut().max().filter(|length| **length > 0);
+                *longest.with_context(|| format!("the template alone has more than {keep} tokens"))? -= 1;
+            }
+            let before: usize = kept.iter().map(String::len).sum();
+            for (text, length) in kept.iter_mut().zip(lengths) {
+                *text = self.cut(text, length, self.side.unwrap_or(Side::Right))?;
+            }
+            anyhow::ensure!(kept.iter().map(String::len).sum::<usize>() < before, "the text cannot be truncated");
         }
     }
 

@@ -88,7 +88,6 @@ pub(super) fn translate(
             tools: tools.extensions,
             images,
             clamps_max_tokens: true,
-            reasoning_refusal: None,
         },
         tools.toolbox,
     ))
