@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from .errors import unsupported
+from .pooling_params import PoolingParams
 from .sampling_params import SamplingParams
 
 COMPLETIONS, CHAT = "/v1/completions", "/v1/chat/completions"
@@ -52,10 +53,22 @@ def given(**fields: Any) -> dict[str, Any]:
 
 
 def tokenization(options: Mapping[str, Any] | None) -> dict[str, Any]:
-    for name in options or {}:
+    """As in vLLM, `truncation` and `max_length` are other names of `truncate_prompt_tokens`."""
+    fields = dict(options or {})
+    length = fields.pop("max_length", None)
+    if fields.pop("truncation", False) not in (None, False, "do_not_truncate"):
+        fields["truncate_prompt_tokens"] = -1 if length is None else length
+    for name in fields:
         if name not in ("add_special_tokens", "truncate_prompt_tokens", "truncation_side"):
             raise unsupported(f"tokenization_kwargs[{name!r}]", "the node's tokenizer does not have this option")
-    return dict(options or {})
+    return fields
+
+
+def pooling(params: PoolingParams) -> dict[str, Any]:
+    extra = params.extra_kwargs or {}
+    for name in extra.keys() - {"max_tokens_per_query", "max_tokens_per_doc", "instruction", "chat_template_kwargs"}:
+        raise unsupported(f"extra_kwargs[{name!r}]", "DistKV loads no plugins that could read it")
+    return given(use_activation=params.use_activation, dimensions=params.dimensions, **extra)
 
 
 def derived_seed(seed: object, request_id: str) -> int | None:
@@ -75,7 +88,7 @@ def sampling(params: SamplingParams, route: str, default_seed: int | None) -> di
         # As in vLLM, where -inf is a common way to ban a token.
         fields["logit_bias"] = {str(token): min(max(bias, -100), 100) for token, bias in params.logit_bias.items()}
     if params.logprobs is not None and route == CHAT:
-        fields.update(logprobs=True, top_logprobs=params.logprobs)
+        fields.update(logprobs=True, top_logprobs=fields["logprobs"])
     fields.setdefault("max_tokens", -1)
     return {**fields, "raw_output": True, "return_token_ids": True, "return_tokens_as_token_ids": True}
 

@@ -7,13 +7,16 @@ import base64
 import itertools
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 from . import _replies, _requests
 from ._cluster import Cluster
 from ._http import Connection
 from ._progress import progress
 from ._requests import CHAT, for_each, given
+from .config import Engine, ModelConfig
 from .errors import DistKVError, NodeError, RequestError, unsupported
 from .inputs import TextPrompt, TokensPrompt
 from .lora.request import LoRARequest
@@ -55,7 +58,7 @@ class LLM:
     def __init__(self, model: str | os.PathLike[str] | None = None, *, url: str | None = None, **options: Any) -> None:
         self._cluster = Cluster(None if model is None else os.fspath(model), url, options)
         self._ids = map(str, itertools.count())
-        self._token_texts: dict[int, str] = {}
+        self._token_bytes: dict[int, bytes] = {}
 
     def close(self) -> None:
         """Stops the node that this object has started, and waits until its memory is free."""
@@ -69,6 +72,17 @@ class LLM:
 
     def get_tokenizer(self) -> Tokenizer:
         return Tokenizer(self._cluster)
+
+    @cached_property
+    def model_config(self) -> ModelConfig:
+        name, server = self._cluster.model, self._cluster.server
+        root = next((it["root"] for it in server.call("/v1/models")["data"] if it["id"] == name), None)
+        info = server.look_up(f"/tokenizer_info?model={quote(name)}")
+        return ModelConfig(root or name, name, info["model_max_length"], info["vocab_size"])
+
+    @property
+    def llm_engine(self) -> Engine:
+        return Engine(self.model_config)
 
     def get_default_sampling_params(self) -> SamplingParams:
         """Its sampling fields are `None`, which leaves them to the model's `generation_config.json`."""
@@ -134,6 +148,9 @@ class LLM:
             mm_processor_kwargs=mm_processor_kwargs,
             **_requests.tokenization(tokenization_kwargs),
         )
+        variables = chat_template_kwargs or {}
+        if (tools or variables.get("tools") or variables.get("enable_thinking")) and self._has_special_markers:
+            common["skip_special_tokens"] = False
 
         def request(index: int) -> tuple[str, dict[str, Any], str | None]:
             return CHAT, {**common, "messages": _requests.conversation(listed[index])}, None
@@ -186,6 +203,7 @@ class LLM:
         pooling_params: PoolingParams | None = None,
         lora_request: Adapters = None,
         tokenization_kwargs: dict[str, Any] | None = None,
+        chat_template: str | None = None,
         cache_salt: str | None = None,
     ) -> list[ScoringRequestOutput]:
         """Scores one text against each of `data_2`, or the pairs of two lists."""
@@ -198,7 +216,7 @@ class LLM:
             "queries": for_each("data_1", queries * len(documents) if len(queries) == 1 else queries, len(documents)),
             "documents": documents,
         }
-        common = given(cache_salt=cache_salt, **_requests.tokenization(tokenization_kwargs))
+        common = given(cache_salt=cache_salt, chat_template=chat_template, **_requests.tokenization(tokenization_kwargs))
         return self._pool("/v1/score", pairs, common, read, pooling_params, use_tqdm, lora_request)
 
     def _generate(
@@ -224,7 +242,7 @@ class LLM:
             (route, fields, text), params, adapter = request(index), all_params[index], adapters[index]
             model = adapter.lora_name if adapter else self._cluster.model
             sampling = _requests.sampling(params, route, _requests.derived_seed(self._cluster.seed, ids[index]))
-            body = {**fields, **sampling, **given(model=model, priority=priorities[index])}
+            body = {**sampling, **fields, **given(model=model, priority=priorities[index])}
             try:
                 reply = await _within_context(connection, route, body)
             except RequestError as error:
@@ -249,15 +267,19 @@ class LLM:
         return str((await connection.call("/detokenize", {"model": self._cluster.model, "tokens": tokens}))["prompt"])
 
     async def _name_tokens(self, connection: Connection, result: RequestOutput) -> None:
-        positions = [position for output in result.outputs for position in output.logprobs or []]
-        if new := list({token for position in positions for token in position if token not in self._token_texts}):
+        positions = (position for _, positions in _replies.scored(result) for position in positions)
+        if new := list({token for position in positions for token in position or () if token not in self._token_bytes}):
             body = {"model": self._cluster.model, "tokens": new, "separately": True}
-            if (texts := (await connection.call("/detokenize", body)).get("texts")) is None:
+            if (lists := (await connection.call("/detokenize", body)).get("bytes")) is None:
                 raise NodeError("logprobs need a node of the same release as this package")
-            self._token_texts.update(zip(new, texts))
-        for position in positions:
-            for token, logprob in position.items():
-                logprob.decoded_token = self._token_texts[token]
+            self._token_bytes.update(zip(new, map(bytes, lists)))
+        _replies.name_tokens(result, self._token_bytes)
+
+    @cached_property
+    def _has_special_markers(self) -> bool:
+        """Gemma 4 marks its reasoning and its calls with special tokens."""
+        tokenizer = self.get_tokenizer()
+        return not tokenizer.decode(tokenizer.encode("<|channel>", add_special_tokens=False), skip_special_tokens=True)
 
     def _pool(
         self,
@@ -285,7 +307,7 @@ class LLM:
             batch = batches[number]
             params, adapter = all_params[batch[0]], adapters[batch[0]]
             body = {name: [values[index] for index in batch] for name, values in inputs.items()}
-            fields = given(model=adapter.lora_name if adapter else self._cluster.model, **vars(params))
+            fields = given(model=adapter.lora_name if adapter else self._cluster.model, **_requests.pooling(params))
             try:
                 reply = await connection.call(route, {**body, **common, **fields})
             except RequestError as error:

@@ -36,7 +36,7 @@ class StructuredOutputsParams:
 class SamplingParams:
     """The fields have the meaning that docs/api.md gives them. `None` for a sampling field selects the model's default.
 
-    The fields from `allowed_token_ids` on are refused, unless they have their defaults.
+    The fields from `logprob_token_ids` on are refused, unless they have their defaults.
     """
 
     n: int = 1
@@ -64,17 +64,22 @@ class SamplingParams:
     skip_reading_prefix_cache: bool | None = None
     allowed_token_ids: list[int] | None = None
     bad_words: list[str] | None = None
+    thinking_token_budget: int | None = None
+    truncate_prompt_tokens: int | None = None
     logprob_token_ids: list[int] | None = None
     prompt_logprob_start: int | None = None
     prompt_logprob_token_ids: list[list[int]] | None = None
     repetition_detection: Any = None
-    thinking_token_budget: int | None = None
     trace_decode_token_ids: list[int] | None = None
     watermarking: bool | None = None
     flat_logprobs: bool = False
     extra_args: dict[str, Any] | None = None
 
     def __post_init__(self) -> None:
+        self.stop = [self.stop] if isinstance(self.stop, str) else list(self.stop or ())
+        self.stop_token_ids, self.bad_words = list(self.stop_token_ids or ()), list(self.bad_words or ())
+        self.logprobs = 1 if self.logprobs is True else self.logprobs
+        self.prompt_logprobs = 1 if self.prompt_logprobs is True else self.prompt_logprobs
         if self.flat_logprobs:
             raise unsupported("flat_logprobs", "logprobs are a list with a dictionary for each token")
         if self.extra_args:

@@ -205,11 +205,29 @@ class Requests(unittest.TestCase):
         self.assertEqual([next(iter(position)) for position in output.logprobs], output.token_ids)
         sampled = [position[token] for position, token in zip(output.logprobs, output.token_ids)]
         self.assertAlmostEqual(output.cumulative_logprob, sum(entry.logprob for entry in sampled))
-        texts = [self.llm.get_tokenizer().decode([token]) for token in output.token_ids]
-        self.assertEqual([entry.decoded_token for entry in sampled], texts)
         for position in output.logprobs:
             best_first = sorted(position.values(), key=lambda entry: -entry.logprob)
             self.assertEqual([entry.rank for entry in best_first[:2]], [1, 2])
+
+    def test_a_character_of_several_tokens_belongs_to_the_last_one(self):
+        result = self.one("a€b", prompt_logprobs=0, logprobs=True, max_tokens=2, allowed_token_ids=[0xE2])
+        scored = zip(result.prompt_token_ids[1:], result.prompt_logprobs[1:])
+        self.assertEqual([position[token].decoded_token for token, position in scored], ["", "", "€", "b"])
+        output = result.outputs[0]
+        self.assertEqual((output.text, output.token_ids, output.logprobs[0][0xE2].decoded_token), ("", [0xE2] * 2, ""))
+
+    def test_what_scripts_read_can_be_pickled(self):
+        params, config = SamplingParams(stop="x", bad_words=["y"]), self.llm.llm_engine.model_config
+        self.assertEqual((params.stop, params.stop_token_ids, config.max_model_len), (["x"], [], 2048))
+        for value in (params, config, self.one("a", logprobs=1), LoRARequest("a", 1, "path"), PoolingParams()):
+            self.assertEqual(pickle.loads(pickle.dumps(value)), value)
+        tokenizer = pickle.loads(pickle.dumps(self.llm.get_tokenizer()))
+        self.assertEqual(tokenizer("abc", truncation=True, max_length=2), {"input_ids": [97, 98], "attention_mask": [1, 1]})
+        self.assertEqual(tokenizer.tokenize("a <|im_end|>"), ["a", "Ġ", "<|im_end|>"])
+        self.assertEqual(tokenizer.convert_tokens_to_ids(["<|im_end|>", "no token"]), [259, None])
+        self.assertEqual(tokenizer.batch_decode([[97, 259], [98]], skip_special_tokens=True), ["a", "b"])
+        cut = self.llm.generate("abc", GREEDY, tokenization_kwargs={"truncation": True, "max_length": 2})
+        self.assertEqual(cut[0].prompt_token_ids, [98, 99])
 
     def test_the_output_ends_with_its_stop_token(self):
         token = self.one("ab").outputs[0].token_ids[0]
@@ -240,7 +258,7 @@ class Requests(unittest.TestCase):
 
     def test_what_cannot_be_honoured_is_refused_by_name(self):
         for name, call in {
-            "bad_words": lambda: self.one("a", bad_words=["x"]),
+            "logprob_token_ids": lambda: self.one("a", logprob_token_ids=[1]),
             "extra_args": lambda: SamplingParams(extra_args={"a": 1}),
             "best_of": lambda: SamplingParams(best_of=2),
             "disable_any_whitespace": lambda: StructuredOutputsParams(json_object=True, disable_any_whitespace=True),
