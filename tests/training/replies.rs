@@ -72,16 +72,16 @@ fn tool_choice_none_shows_the_tools_only_to_trainers() {
 #[test]
 fn a_checkpoint_needs_no_configuration_and_gets_the_overrides() {
     let case = Case::new();
-    let overrides = ["--hf-overrides", r#"{"a_new_scaling": null}"#];
+    let overrides = ["--hf-overrides", r#"{"is_causal": null}"#];
     let with_new_field = |name, seed| {
         let config = case.write(name, seed, json!({})).join("config.json");
-        let text = std::fs::read_to_string(&config).unwrap().replacen('{', r#"{"a_new_scaling": 2,"#, 1);
+        let text = std::fs::read_to_string(&config).unwrap().replacen('{', r#"{"is_causal": false,"#, 1);
         std::fs::write(&config, text).unwrap();
         config.parent().unwrap().to_owned()
     };
     let refused = Command::new(env!("CARGO_BIN_EXE_distkv")).arg("serve").arg(with_new_field("0", 0)).output().unwrap();
     let message = String::from_utf8(refused.stderr).unwrap();
-    assert!(message.contains("a_new_scaling") && message.contains("--hf-overrides"), "{message}");
+    assert!(message.contains("is_causal") && message.contains("--hf-overrides"), "{message}");
     let node = case.node(None, &overrides);
     assert_eq!(update(&node, &with_new_field("new", 1)).0, 200);
     assert_same(&node, &case.reference(1), "1");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use distkv_cluster::control::members::concerns_seats;
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::Stamp;
 use distkv_error::Problem;
@@ -102,7 +103,8 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<NodeId, Stam
     Ok(())
 }
 
-/// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
+/// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows. A further
+/// seat need not know the demand for a node's models.
 pub fn ledgers(all: &[&Instance]) -> Result<(), Problem> {
     let written: Vec<_> = all.iter().map(|it| (it.id, it.worker.control.controller().ledger().get(it.id))).collect();
     for it in all {
@@ -112,7 +114,8 @@ pub fn ledgers(all: &[&Instance]) -> Result<(), Problem> {
         }
         for (instance, own) in &written {
             let known = ledger.get(*instance);
-            if known != *own {
+            let is_enough = |(known, own)| ledger.get(it.id).is_some_and(|row| row.seat_of.is_some()) && !concerns_seats(own, known);
+            if known != *own && !known.zip(*own).is_some_and(is_enough) {
                 let stamps = (known.map(|row| row.stamp), own.map(|row| row.stamp));
                 return Err(Problem(format!(
                     "{}'s copy of {instance}'s row differs from the original: {stamps:?}",
