@@ -17,6 +17,7 @@ use distkv_compute::device::tensor::DType;
 use distkv_engine::node::memory_plan;
 use distkv_hub as hub;
 use distkv_kv::rblock::KvDtype;
+use distkv_model::config::{AttentionKind, Mixer};
 use distkv_model::load::ModelFiles;
 use distkv_model::rope::RopeScaling;
 use distkv_model::share::Share;
@@ -235,7 +236,10 @@ pub fn inspect(model: &ModelFiles) -> Value {
         types.into_iter().map(|(name, (tensors, bytes))| (name, json!({"tensors": tensors, "bytes": bytes}))).collect();
     let windows = config.windows.iter().take(config.model_layers()).flatten().count();
     let (groups, token_bytes) = (config.layer_groups(), config.kv_shape(1, KvDtype::Bf16).token_bytes());
+    let lacks_rope =
+        |mixer: &Mixer| matches!(mixer, Mixer::Recurrent(_) | Mixer::Attention(AttentionKind { rope: false, .. }));
     let rope = match &model.scaling {
+        _ if config.mixers.iter().all(lacks_rope) => "none",
         RopeScaling::Default => "default",
         RopeScaling::Linear { .. } => "linear",
         RopeScaling::Proportional { .. } => "proportional",

@@ -79,7 +79,7 @@ fn bad_requests_name_the_field() {
         (chat("chat_template_kwargs", json!({"tools": 1})), "chat_template_kwargs", "use the top-level field"),
         (chat("documents", json!([{"text": "a"}])), "documents", "ignores it"),
         (chat("modalities", json!(["text", "audio"])), "modalities", "unsupported"),
-        (chat("thinking_token_budget", json!("9")), "thinking_token_budget", "integer"),
+        (chat("reasoning_control", json!(true)), "reasoning_control", "unsupported"),
         (text("xtc_probability", json!(0.5)), "xtc_probability", "unsupported"),
         (chat("functions", json!([{}])), "functions", "unsupported: functions because"),
         (text("min_tokens", json!(-3)), "min_tokens", "an integer of at least 0"),

@@ -114,7 +114,9 @@ pub fn ledgers(all: &[&Instance]) -> Result<(), Problem> {
         }
         for (instance, own) in &written {
             let known = ledger.get(*instance);
-            let is_enough = |(known, own)| ledger.get(it.id).is_some_and(|row| row.seat_of.is_some()) && !concerns_seats(own, known);
+            let is_enough = |(known, own)| {
+                ledger.get(it.id).is_some_and(|row| row.seat_of.is_some()) && !concerns_seats(own, known)
+            };
             if known != *own && !known.zip(*own).is_some_and(is_enough) {
                 let stamps = (known.map(|row| row.stamp), own.map(|row| row.stamp));
                 return Err(Problem(format!(

@@ -58,6 +58,7 @@ const BERT: EncoderFamily = EncoderFamily {
     common: Description {
         family: Family::Bert,
         names: &[("bert", "Bert")],
+        fields: &[&["position_embedding_type"]],
         defaults: &[("max_position_embeddings", 512.0), ("type_vocab_size", 2.0), ("pad_token_id", 1.0)],
         activation: ("hidden_act", ACTIVATIONS),
         describe: |reader| {

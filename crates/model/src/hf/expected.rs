@@ -116,7 +116,7 @@ fn rules(config: &Value) -> Result<Vec<(Pattern, Format)>> {
         }
         Some("gptq" | "awq" | "auto-round") => all((DType::Int4, None)),
         Some("mxfp4") => vec![("experts".into(), (DType::Mxfp4, None))],
-        Some("modelopt") => {
+        Some(method) if method.starts_with("modelopt") => {
             let layers = entries(&config["quantized_layers"]).map(|(name, layer)| (name.into(), of_algorithm(layer)));
             layers.chain(all(of_algorithm(config))).collect()
         }

@@ -23,7 +23,8 @@ pub(super) const COMMON: &str = "architectures model_type hidden_act hidden_size
 
 /// The same, of those that a multimodal model has outside its `text_config` too. The last ones make it a classifier.
 pub(super) const OF_ANY_LEVEL: &str = "architectures model_type tie_word_embeddings bos_token_id eos_token_id pad_token_id \
-    quantization_config is_causal id2label label2id num_labels problem_type classifier_from_token method \
+    quantization_config transformers_weights is_causal \
+    id2label label2id num_labels problem_type classifier_from_token method \
     is_original_qwen3_reranker use_pad_token use_sep_token sentence_transformers sbert_ce_default_activation_function";
 
 /// They matter only for training, for a head that is checked when it is loaded, or for how transformers computes.
@@ -75,6 +76,12 @@ fn default_in(family: &Description, name: &str) -> Option<&'static Value> {
 
 /// Refuses a field that transformers would act on, and DistKV would not.
 pub(crate) fn check(fields: &Fields<'_>, family: &Description) -> Result<()> {
+    let usual = ["model.safetensors", "model.safetensors.index.json", "consolidated.safetensors.index.json"];
+    if let Some(other) = fields.string("transformers_weights")?.filter(|file| !usual.contains(file)) {
+        return Err(
+            fields.error("transformers_weights", format!("{other:?} is not supported; expected one of {usual:?}"))
+        );
+    }
     for (name, value) in fields.iter().filter(|(name, value)| !value.is_null() && !is_handled(family, name)) {
         let Some(default) = default_in(family, name) else { continue };
         let is_off =
@@ -130,6 +137,18 @@ mod tests {
             [""; 0],
             "add them, and run scripts/config_fields.py"
         );
+    }
+
+    #[test]
+    fn weights_in_another_file_are_refused_and_modelopt_has_several_names() {
+        let parse = |name: &str, value: Value| {
+            let config = serde_json::json!({"model_type": "llama", "hidden_size": 64, "intermediate_size": 64,
+                "num_hidden_layers": 1, "num_attention_heads": 1, "vocab_size": 64, name: value});
+            crate::hf::parse(&config, None).map(drop).map_err(|error| error.to_string())
+        };
+        assert!(parse("transformers_weights", "other.safetensors".into()).unwrap_err().contains("other.safetensors"));
+        let fp4 = serde_json::json!({"quant_method": "modelopt_fp4", "quant_algo": "NVFP4"});
+        assert_eq!(parse("quantization_config", fp4), Ok(()));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! | `fp8` | AutoFP8 | `weight_scale`, per tensor |
 //! | `fbgemm_fp8` | transformers with FBGEMM (Llama-3.1-405B-Instruct-FP8) | `weight_scale`, per channel |
 //! | `compressed-tensors` | llm-compressor (RedHatAI) | `weight_scale`, per tensor, channel or 128 × 128 |
-//! | `modelopt` | NVIDIA Model Optimizer | `weight_scale`, per tensor, channel or 128 × 128 |
+//! | `modelopt`, with any suffix | NVIDIA Model Optimizer | `weight_scale`, per tensor, channel or 128 × 128 |
 //!
 //! INT4 (`gptq`, `awq`, `auto-round`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, INT8
 //! by `safetensors/int8.rs`, FP4 by `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
@@ -40,7 +40,7 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
         "fp8" => unpacked(check_fp8(&config)),
         "fbgemm_fp8" | "mxfp4" => Ok(Packing::None),
         "compressed-tensors" => compressed_tensors(&config),
-        "modelopt" => unpacked(check_quant_algo(&config)),
+        method if method.starts_with("modelopt") => unpacked(check_quant_algo(&config)),
         "gptq" => {
             require_4_bits(&config, "bits")?;
             let is_v2 = config.string("checkpoint_format")? == Some("gptq_v2");
