@@ -143,7 +143,8 @@ mod tests {
     fn weights_in_another_file_are_refused_and_modelopt_has_several_names() {
         let parse = |name: &str, value: Value| {
             let config = serde_json::json!({"model_type": "llama", "hidden_size": 64, "intermediate_size": 64,
-                "num_hidden_layers": 1, "num_attention_heads": 1, "vocab_size": 64, name: value});
+                "num_hidden_layers": 1, "num_attention_heads": 1, "vocab_size": 64, "max_position_embeddings": 64,
+                name: value});
             crate::hf::parse(&config, None).map(drop).map_err(|error| error.to_string())
         };
         assert!(parse("transformers_weights", "other.safetensors".into()).unwrap_err().contains("other.safetensors"));
