@@ -13,7 +13,7 @@ use super::error::ApiError;
 use super::stop::{StopMatcher, StopResult};
 use super::text::{TextModel, TextStream};
 use super::timings::{Timings, reason_name};
-use distkv_text::parser::{ParserConfig, ReasoningSplitter};
+use distkv_text::parser::{End, ParserConfig, ReasoningSplitter};
 
 /// One choice (an entry of the response's `choices`) before it is submitted.
 pub(super) struct ChoiceSpec {
@@ -74,6 +74,10 @@ pub(super) struct Finish {
 }
 
 impl Finish {
+    pub fn for_parser(&self) -> End {
+        End::of(self.reason, self.stop.as_deref())
+    }
+
     /// vLLM's `stop_reason`, which is null for the model's EOS tokens.
     pub fn stop_reason(&self) -> Value {
         self.stop.clone().map_or_else(|| self.stop_token.into(), Value::from)

@@ -18,7 +18,7 @@ use crate::text::TextModel;
 use crate::token_details::{Both, Generated, Nulls, Optional, TokenDetails};
 use crate::token_names::TokenNames;
 use distkv_text::parser::ParsedOutput;
-use distkv_text::parser::{End, OutputParser, ParserConfig, Part, ToolCallFormat};
+use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
 /// The fields that vLLM's replies have even if they are null.
@@ -234,7 +234,7 @@ impl ChatFormatter {
 
     fn whole<'a>(&'a self, index: usize, choice: &'a ChoiceOutput, generated: &'a Generated) -> impl Serialize + 'a {
         let ParsedOutput { text, reasoning, calls } =
-            ParsedOutput::parse(&self.parser_config, &choice.text, End::of(choice.end.reason));
+            ParsedOutput::parse(&self.parser_config, &choice.text, choice.end.for_parser());
         let (nulls, has_called) = (self.details.nulls(), !calls.is_empty());
         let reasoning = Some(reasoning).filter(|text| self.include_reasoning && !text.is_empty());
         let message = Message {
@@ -302,7 +302,7 @@ impl ResponseFormatter for ChatFormatter {
     }
 
     fn on_finish(&mut self, choice: usize, end: &Finish, events: &mut Events) {
-        let parts = self.choices[choice].parser.finish(End::of(end.reason));
+        let parts = self.choices[choice].parser.finish(end.for_parser());
         if let Some(rest) = self.delta(choice, parts) {
             self.chunk(choice, rest, None, None, events);
         }

@@ -150,7 +150,7 @@ impl ResponseFormatter for MessagesFormatter {
     }
 
     fn on_finish(&mut self, _: usize, end: &Finish, events: &mut Events) {
-        let parts = self.parser.finish(End::of(end.reason));
+        let parts = self.parser.finish(end.for_parser());
         self.parts(parts, true, events);
         self.end = end.clone();
     }
@@ -172,7 +172,7 @@ impl ResponseFormatter for MessagesFormatter {
 
     fn write(&mut self, output: &Collected, sink: &mut Sink) -> io::Result<()> {
         output.replay(self);
-        let is_cut = End::of(self.end.reason) == End::Cut;
+        let is_cut = self.end.for_parser() == End::Cut;
         let content = self
             .blocks
             .all

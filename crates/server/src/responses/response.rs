@@ -18,7 +18,7 @@ use crate::formatter::{Collected, Events, ResponseFormatter, Usage};
 use crate::generation::{Finish, OutputToken};
 use crate::model::Model;
 use crate::reply::Sink;
-use distkv_text::parser::{End, OutputParser, ParserConfig, Part, ToolCallFormat};
+use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 
 /// The request fields that the response echoes.
 pub(super) struct Echo {
@@ -299,7 +299,7 @@ impl ResponseFormatter for ResponsesFormatter {
     }
 
     fn on_finish(&mut self, _: usize, end: &Finish, events: &mut Events) {
-        let parts = self.parser.finish(End::of(end.reason));
+        let parts = self.parser.finish(end.for_parser());
         self.push(parts, events);
         self.items.truncated = end.reason != "stop";
         self.blocks.end(&mut |change, index, block| self.items.change(&change, index, block, events));

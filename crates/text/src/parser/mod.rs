@@ -51,9 +51,11 @@ pub enum End {
 }
 
 impl End {
-    /// For a `finish_reason`.
-    pub fn of(reason: &str) -> Self {
-        if reason == "stop" { Self::Complete } else { Self::Cut }
+    /// For a `finish_reason` and the client's stop string that has matched. That interrupts the model, unless it is the
+    /// marker which ends a call.
+    pub fn of(reason: &str, stop: Option<&str>) -> Self {
+        let is_intended = stop.is_none_or(|stop| stop.trim() == ToolCallFormat::KeyValue.closing());
+        if reason == "stop" && is_intended { Self::Complete } else { Self::Cut }
     }
 }
 

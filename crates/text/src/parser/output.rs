@@ -28,9 +28,12 @@ enum State {
     /// Inside a reasoning block that has only whitespace so far.
     ReasoningStart,
     Reasoning,
-    /// A call has begun in the reasoning. It is held, because it is only a draft if the reasoning is then closed and an answer
-    /// follows. The text up to this position has no end marker.
-    EarlyCall(usize),
+    /// A call has begun in the reasoning. It is held, because it is only a draft if prose or an answer follows. The first
+    /// `checked` bytes have no answer, and an end marker only where `closed` says.
+    EarlyCall {
+        checked: usize,
+        closed: Option<usize>,
+    },
     /// Skipping whitespace between the reasoning block and the content.
     AfterReasoning,
     Content,
@@ -109,7 +112,7 @@ impl OutputParser {
         // A model may repeat a marker, or write only the one that ends the reasoning.
         let (markers, otherwise) = match self.state {
             State::Reasoning => return self.reasoning(text, end, parts),
-            State::EarlyCall(checked) => return self.early_call(text, checked, end, parts),
+            State::EarlyCall { checked, closed } => return self.early_call(text, (checked, closed), end, parts),
             State::Start => ([(start, State::ReasoningStart), (stop, State::AfterReasoning)], State::Content),
             State::ReasoningStart => {
                 ([(start, State::ReasoningStart), (label, State::ReasoningStart)], State::Reasoning)
@@ -161,29 +164,36 @@ impl OutputParser {
         }
         match self.calls.as_ref().map_or(Some(false), |calls| calls.begins_call(&text[marker.len()..], end)) {
             None => return false,
-            Some(true) => self.state = State::EarlyCall(0),
+            Some(true) => self.state = State::EarlyCall { checked: 0, closed: None },
             Some(false) => self.emit(text, marker.len(), parts),
         }
         true
     }
 
-    fn early_call(&mut self, text: &mut &str, checked: usize, end: End, parts: &mut Vec<Part>) -> bool {
+    fn early_call(
+        &mut self,
+        text: &mut &str,
+        (checked, closed): (usize, Option<usize>),
+        end: End,
+        parts: &mut Vec<Part>,
+    ) -> bool {
         let stop = self.reasoning_mode.markers().1;
-        let closed = text[checked..].find(stop).map(|at| checked + at);
-        let is_draft = closed.is_some_and(|at| !text[at + stop.len()..].trim_start().is_empty());
-        match end {
-            End::Open if !is_draft => {
-                self.state = State::EarlyCall(closed.unwrap_or(text.len() - scan::overlap(text, stop)));
-                return false;
-            }
-            End::Complete if !is_draft => {
-                let calls = self.calls.as_mut().expect("a call has begun");
-                calls.push(&text[..closed.unwrap_or(text.len())], end, parts);
+        let closed = closed.or_else(|| text[checked..].find(stop).map(|at| checked + at));
+        let has_answer = closed.is_some_and(|at| !text[checked.max(at + stop.len())..].trim_start().is_empty());
+        if end == End::Open && !has_answer {
+            let waiting = if closed.is_some() { 0 } else { scan::overlap(text, stop) };
+            self.state = State::EarlyCall { checked: text.len() - waiting, closed };
+            return false;
+        }
+        let (held, calls) = (&text[..closed.unwrap_or(text.len())], self.calls.as_mut().expect("a call has begun"));
+        match if end == End::Complete && !has_answer { calls.end_of_prose(held) } else { held.len() } {
+            0 => {
+                calls.push(held, end, parts);
                 *text = "";
                 (self.state, self.space) = (State::Content, String::new());
             }
-            _ => {
-                self.emit(text, closed.unwrap_or(text.len()), parts);
+            drafts => {
+                self.emit(text, drafts, parts);
                 self.state = State::Reasoning;
             }
         }

@@ -99,6 +99,8 @@ fn a_call_of_a_known_tool_needs_no_opening_marker() {
         check(&config(format), &output, "Look.", "", &[of("x")]);
         let other = ParserConfig { tools: [Tool::default()].into(), ..config(format) };
         check(&other, &output, &output, "", &[]);
+        let example = format!("Like this:\n```\n{output}\n```\nShall I?");
+        check(&config(format), &example, &example, "", &[]);
     }
     let wrapped = "<@toolcalls><@invoke name=\"f\"><@parameter name=\"arguments\">{\"n\": 2}</@parameter></@invoke>";
     check(&config(F::DsmlV4), &dsml_v4(wrapped), "", "", &[("f", json!({"n": 2}))]);
@@ -111,6 +113,9 @@ fn a_call_in_the_reasoning_counts_unless_an_answer_follows() {
         check(&config, &draft, "", "Hm.", &[of("x")]);
         check(&config, &format!("{draft}</think>\n"), "", "Hm.", &[of("x")]);
         check(&config, &format!("{draft}</think>{}", call(format, "y")), "", &draft, &[of("y")]);
+        let rejected = format!("{draft} But that is dangerous.");
+        check(&config, &format!("{rejected}</think>"), "", &rejected, &[]);
+        check(&config, &format!("{rejected} {}", call(format, "y")), "", &rejected, &[of("y")]);
         let mention = format!("I use {} tags, and so on.", format.opening());
         check(&config, &format!("<think>{mention}</think></think>Yes."), "Yes.", &mention, &[]);
         assert_eq!(ParsedOutput::parse(&config, &draft, End::Cut).calls, []);
@@ -140,6 +145,7 @@ fn gemmas_strings_may_have_other_quotes_or_lack_the_first() {
         ("{a:Bonn, Germany@,n:2}", json!({"a": "Bonn, Germany", "n": 2})),
         ("{a:if x { y },z:1@}", json!({"a": "if x { y },z:1"})),
         ("{l:['red','it's',\"q\",b],a:12,b:word}", json!({"l": ["red", "it's", "q", "b"], "a": "12", "b": "word"})),
+        ("{a:007,b:+4917012345}", json!({"a": "007", "b": "+4917012345"})),
         ("(a=@x@, n=-2)", json!({"a": "x", "n": -2})),
         (
             "{l:[1.5,true,null,@@,{@k@:{}}],a:@it's {\"a\"}, <b>\\@}",
@@ -160,6 +166,49 @@ fn a_marker_inside_a_value_is_text() {
     }
     let raw = "<tool_call>{\"name\": \"f\", \"arguments\": {\"a\": \"x\n\ty\",\n\"n\": 2}}</tool_call>";
     check(&config(F::Hermes), raw, "", "", &[of("x\n\ty")]);
+}
+
+#[test]
+fn a_value_may_quote_a_call_or_another_argument() {
+    for format in FORMATS {
+        let call_of_x = call(format, "x");
+        for value in [
+            &format!("Write\n{call_of_x}\nto call it."),
+            "Use:\n<parameter=b>\n/etc\n</parameter>\nor <x><parameter name=\"b\">v</parameter></x>",
+            "See <arg_key>b</arg_key> in the manual.",
+        ] {
+            if !value.contains(QUOTE) {
+                check(&config(format), &call(format, value), "", "", &[of(value)]);
+            }
+        }
+    }
+}
+
+#[test]
+fn what_follows_a_call_or_a_closing_tag_is_not_part_of_it() {
+    let repeated = call(F::Tagged, "x").replace("</parameter>", "</parameter>\n</parameter>");
+    check(&config(F::Tagged), &repeated, "", "", &[of("x")]);
+    for format in [F::Hermes, F::Tagged] {
+        let output = call(format, "x").replace(format.closing(), "\nDone.");
+        check(&config(format), &output, "Done.", "", &[of("x")]);
+    }
+}
+
+#[test]
+fn arguments_with_two_readings_are_not_valid() {
+    for (format, call) in [
+        (F::Tagged, "<function=f><parameter=a>\nls\n</parameter>\nok\n</function>"),
+        (F::Tagged, "<function=f><parameter=a>\nls\n</parameter>\n<parameter=>\n5\n</parameter></function>"),
+        (F::KeyValue, "f<arg_key>a</arg_key><arg_value>x</arg_value>,<arg_key>b</arg_key> y"),
+        (F::Gemma, "call:f{a:\"d = {\"k\"} + more\"}"),
+        (F::Gemma, "call:f{a:x.txt,unlisted:5}"),
+        (F::Python, "[f(n=(5))]"),
+    ] {
+        let output = format!("{}{call}{}", format.opening(), format.closing());
+        let calls = ParsedOutput::parse(&config(format), &output, End::Complete).calls;
+        assert!(serde_json::from_str::<Value>(&calls[0].1).is_err(), "{calls:?}");
+    }
+    assert_eq!([None, Some("\n\n")].map(|stop| End::of("stop", stop)), [End::Complete, End::Cut]);
 }
 
 #[test]

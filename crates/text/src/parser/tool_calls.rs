@@ -18,6 +18,8 @@ pub(super) struct ToolCallParser {
     /// Whitespace that is content only if no call follows.
     space: String,
     held: String,
+    /// The content has opened a code span or a code block of Markdown.
+    is_in_code: bool,
     state: State,
 }
 
@@ -32,6 +34,8 @@ enum State {
     Arguments(Reader, Option<usize>),
     /// Skipping the rest of the JSON object that contains the arguments.
     Rest(JsonScanner),
+    /// After whole arguments, where prose shows that the closing marker is missing.
+    AfterArguments,
     /// Skipping to the end of the tool call.
     Tail,
     /// After a call in a list or a section: another call or the closing marker follows.
@@ -49,7 +53,8 @@ enum Reader {
 impl ToolCallParser {
     pub(super) fn new(format: ToolCallFormat, tools: &Arc<[Tool]>, parallel: bool) -> Self {
         let (space, held) = Default::default();
-        Self { format, tools: tools.clone(), parallel, call_count: 0, space, held, state: State::Text(true) }
+        let (tools, state) = (tools.clone(), State::Text(true));
+        Self { format, tools, parallel, call_count: 0, space, held, is_in_code: false, state }
     }
 
     pub(super) fn has_calls(&self) -> bool {
@@ -77,6 +82,20 @@ impl ToolCallParser {
             Head::Streamable { name, .. } => Some(self.tool(&name).is_some()),
             head => Some(head == Head::Whole),
         }
+    }
+
+    /// Where the part of a complete `output` begins that has only calls.
+    pub(super) fn end_of_prose(&self, output: &str) -> usize {
+        let (mut trial, mut parts) = (Self::new(self.format, &self.tools, true), Vec::new());
+        let (mut read, mut prose) = (0, 0);
+        for next in output.match_indices(self.format.opening()).map(|(at, _)| at).chain([output.len()]) {
+            trial.push(&output[read..next], if next == output.len() { End::Complete } else { End::Open }, &mut parts);
+            if parts.drain(..).any(|part| matches!(part, Part::Text(_))) {
+                prose = next;
+            }
+            read = next;
+        }
+        prose
     }
 
     fn tool(&self, name: &str) -> Option<usize> {
@@ -112,11 +131,12 @@ impl ToolCallParser {
                     Reader::Literal(reader) => reader.feed(text, end, tool, &mut json),
                 };
                 parts.extend((!json.is_empty()).then_some(Part::Arguments(json)));
-                if progress == Progress::Open {
-                    return false;
-                }
-                self.state =
-                    if self.format.has_objects() { State::Rest(JsonScanner::inside_object()) } else { State::Tail };
+                self.state = match progress {
+                    Progress::Open => return false,
+                    _ if self.format.has_objects() => State::Rest(JsonScanner::inside_object()),
+                    Progress::Ended => State::AfterArguments,
+                    Progress::Broken => State::Tail,
+                };
             }
             State::Rest(object) => {
                 let Some(next) = text.chars().next() else { return false };
@@ -125,8 +145,14 @@ impl ToolCallParser {
                 let (len, has_ended) = if is_marker { (0, true) } else { object.feed(&text[..next.len_utf8()]) };
                 *text = &text[len..];
                 if has_ended {
-                    self.state = State::Tail;
+                    self.state = State::AfterArguments;
                 }
+            }
+            State::AfterArguments => {
+                *text = text.trim_start();
+                let Some(next) = text.chars().next() else { return false };
+                let is_prose = next.is_alphabetic() && self.parallel && self.closes_each_call();
+                self.state = if is_prose { State::Text(false) } else { State::Tail };
             }
             State::Tail => return self.tail(text),
             State::BetweenCalls => return self.between_calls(text, end),
@@ -143,6 +169,7 @@ impl ToolCallParser {
         let (content, space) = text[..len].split_at(text[..len].trim_end().len());
         if !content.is_empty() {
             parts.push(Part::Text(std::mem::take(&mut self.space) + content));
+            self.is_in_code ^= content.matches('`').count() % 2 == 1;
             self.state = State::Text(false);
         }
         self.space.push_str(space);
@@ -178,7 +205,11 @@ impl ToolCallParser {
         };
         self.emit_text(text, at, parts);
         let is_unmarked = Some(marker) == unmarked;
-        self.state = State::Head { marker: if is_unmarked { 0 } else { marker.len() }, is_unmarked };
+        if is_unmarked && self.is_in_code {
+            self.emit_text(text, marker.len(), parts);
+        } else {
+            self.state = State::Head { marker: if is_unmarked { 0 } else { marker.len() }, is_unmarked };
+        }
         true
     }
 
@@ -258,16 +289,21 @@ impl ToolCallParser {
         parts.push(Part::ToolCall(name));
     }
 
+    /// False if the format's markers enclose all calls together.
+    fn closes_each_call(&self) -> bool {
+        use ToolCallFormat as F;
+        matches!(self.format, F::Hermes | F::Tagged | F::KeyValue | F::Gemma)
+    }
+
     /// Skips to the marker that ends the call. If that is missing, it stops at whichever marker comes next.
     fn tail(&mut self, text: &mut &str) -> bool {
-        use ToolCallFormat as F;
-        let own_end = match (self.format, self.format.call_syntax()) {
+        let own_end = match self.format.call_syntax() {
             _ if !self.parallel => {
                 self.state = State::Done;
                 return true;
             }
-            (_, Some(syntax)) => syntax.end,
-            (F::Hermes | F::Tagged | F::KeyValue | F::Gemma, _) => self.format.closing(),
+            Some(syntax) => syntax.end,
+            None if self.closes_each_call() => self.format.closing(),
             _ => {
                 self.state = State::BetweenCalls;
                 return true;

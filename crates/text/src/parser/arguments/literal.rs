@@ -75,6 +75,7 @@ struct Container {
     closing: char,
     is_object: bool,
     is_empty: bool,
+    has_comma: bool,
 }
 
 pub(in super::super) struct LiteralReader {
@@ -100,7 +101,7 @@ impl LiteralReader {
             match self.step(ahead, ahead_end, tool, out) {
                 Ok(rest) => *text = &text[ahead.len() - rest.len()..],
                 Err(Head::Incomplete) if ahead_end == End::Open => return Progress::Open,
-                Err(_) => return Progress::Ended,
+                Err(_) => return Progress::Broken,
             }
             if self.open.is_empty() {
                 return Progress::Ended;
@@ -115,7 +116,14 @@ impl LiteralReader {
         let (closing, is_object) = self.open.last().map_or((' ', false), |it| (it.closing, it.is_object));
         match self.state {
             State::Start => self.begin(next, true, out).map(|()| rest),
+            // These parentheses are no tuple, but a list has already been begun for them.
+            State::AfterValue if next == ')' && !is_object && self.open.last().is_some_and(|it| !it.has_comma) => {
+                Err(Head::Invalid)
+            }
             State::Item | State::AfterValue if next == closing => {
+                if self.is_gemma && self.open.len() == 1 {
+                    ends_call(rest, end)?;
+                }
                 self.close(out);
                 Ok(rest)
             }
@@ -135,6 +143,7 @@ impl LiteralReader {
             }
             State::Value => self.read_value(text, out),
             State::AfterValue if next == ',' => {
+                self.open.last_mut().into_iter().for_each(|inner| inner.has_comma = true);
                 self.state = State::Item;
                 Ok(rest)
             }
@@ -154,7 +163,7 @@ impl LiteralReader {
         let closing = "{[(".find(bracket).and_then(|at| "}])".chars().nth(at));
         let closing = closing.filter(|_| self.open.len() < MAX_DEPTH).ok_or(Head::Invalid)?;
         out.push(if is_object { '{' } else { '[' });
-        self.open.push(Container { closing, is_object, is_empty: true });
+        self.open.push(Container { closing, is_object, is_empty: true, has_comma: false });
         self.state = State::Item;
         Ok(())
     }
@@ -286,19 +295,7 @@ impl LiteralReader {
             };
             match ends {
                 Ok(()) => {
-                    let value = constant(word.trim()).map_or(word.trim().into(), |value| {
-                        let typed = Parameter::of(tool, &self.key, false).typed(word.trim());
-                        if tool.is_some()
-                            && typed.is_string()
-                            && !value.is_null()
-                            && serde_json::from_str::<Value>(word).is_ok()
-                        {
-                            typed
-                        } else {
-                            value
-                        }
-                    });
-                    *out += &value.to_string();
+                    *out += &bare(word.trim(), tool, &self.key)?.to_string();
                     self.state = State::AfterValue;
                     return Ok(text);
                 }
@@ -309,6 +306,29 @@ impl LiteralReader {
         word.push_str(&text[..plain]);
         Ok(&text[plain..])
     }
+}
+
+/// Succeeds if `text` can follow one of Gemma's calls. Otherwise the bracket before it may have been part of a string.
+fn ends_call(text: &str, end: End) -> Result<(), Head> {
+    let text = text.trim_start_matches(|c: char| c.is_whitespace() || c == '}');
+    let ends = [ToolCallFormat::Gemma.closing(), ToolCallFormat::Gemma.opening()].map(|marker| after(text, marker));
+    match ends.contains(&Err(Head::Incomplete)) {
+        true if end == End::Open => Err(Head::Incomplete),
+        false if ends.iter().all(Result::is_err) => Err(Head::Invalid),
+        _ => Ok(()),
+    }
+}
+
+/// The value of a `word` that has no delimiters. `key` is its name if it is an argument of `tool`.
+fn bare(word: &str, tool: Option<&Tool>, key: &str) -> Result<Value, Head> {
+    // That may be an argument which the tool does not list.
+    if word.split(',').skip(1).any(|part| name(part).is_ok_and(|(_, rest)| rest.starts_with([':', '=']))) {
+        return Err(Head::Invalid);
+    }
+    Ok(match constant(word) {
+        Some(_) if word != "null" => Parameter::of(tool, key, false).typed(word),
+        other => other.unwrap_or(word.into()),
+    })
 }
 
 /// Succeeds if `text` can follow one of Gemma's values.
@@ -325,7 +345,12 @@ fn constant(word: &str) -> Option<Value> {
         "True" | "true" => true.into(),
         "False" | "false" => false.into(),
         "None" | "null" => Value::Null,
-        _ => word.parse::<Number>().ok().or_else(|| word.parse().ok().and_then(Number::from_f64))?.into(),
+        _ if word.starts_with('_') => return None,
+        _ => {
+            let digits = word.strip_prefix('+').unwrap_or(word).replace('_', "");
+            let fraction = || digits.parse().ok().filter(|_| digits.contains('.')).and_then(Number::from_f64);
+            digits.parse::<Number>().ok().or_else(fraction)?.into()
+        }
     })
 }
 
@@ -337,11 +362,21 @@ fn unescape(text: &str, is_raw: bool) -> Result<(String, &str), Head> {
         let hex = text.get(..digits).ok_or(if text.len() < digits { Head::Incomplete } else { Head::Invalid })?;
         u32::from_str_radix(hex, 16).map_err(|_| Head::Invalid)
     };
-    let known = "ntrbfav0\\'\"/".find(first).and_then(|at| "\n\t\r\x08\x0c\x07\x0b\0\\'\"/".chars().nth(at));
+    let known = "ntrbfav\\'\"/".find(first).and_then(|at| "\n\t\r\x08\x0c\x07\x0b\\'\"/".chars().nth(at));
     let digits = [('x', 2), ('u', 4), ('U', 8)].into_iter().find(|(letter, _)| *letter == first);
     let (code, rest) = match (known, digits) {
         _ if is_raw => return Ok((format!("\\{first}"), rest)),
         (Some(c), _) => (c.into(), rest),
+        (_, None) if first.is_digit(8) => {
+            let octal = text.chars().take(3).take_while(|c| c.is_digit(8)).count();
+            if octal == text.len() && octal < 3 {
+                return Err(Head::Incomplete);
+            }
+            (u32::from_str_radix(&text[..octal], 8).map_err(|_| Head::Invalid)?, &text[octal..])
+        }
+        (_, None) if first == 'N' && rest.is_empty() => return Err(Head::Incomplete),
+        // Unicode's names of characters are not known here.
+        (_, None) if first == 'N' && rest.starts_with('{') => return Err(Head::Invalid),
         (_, None) if first == '\n' => return Ok((String::new(), rest)),
         (_, Some((_, digits))) if rest.chars().take(digits).all(|c| c.is_ascii_hexdigit()) => {
             (number(rest, digits)?, &rest[digits..])
@@ -368,7 +403,8 @@ mod tests {
             r#"[1, 'it\'s', (1.5, True, None,), {"k": (1,), 2: ''}, """a"b""", r'\n\'', '\d\x41\ud83d\ude00\u00f3']"#;
         let expected = json!([1, "it's", [1.5, true, null], {"k": [1], "2": ""}, "a\"b", "\\n\\'", "\\dA😀ó"]);
         assert_eq!(parse(text), Some(expected));
-        for text in ["[1", "x", "1 2", "1, b=2", &"[".repeat(1_000_000)] {
+        assert_eq!(parse(r"['\033[0m\101\0', 1_000, +5, .5]"), Some(json!(["\x1b[0mA\0", 1000, 5, 0.5])));
+        for text in ["(5)", "010", r"'\N{BULLET}'", "[1", "x", "1 2", "1, b=2", &"[".repeat(1_000_000)] {
             assert_eq!(parse(text), None);
         }
     }

@@ -28,11 +28,13 @@ pub(super) fn push_escaped(out: &mut String, text: &str) {
     out.push_str(&quoted[1..quoted.len() - 1]);
 }
 
-/// The state of a call's arguments. If they end in a way that the model cannot have meant, their JSON is left incomplete.
+/// The state of a call's arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Open,
     Ended,
+    /// They go on in a way that the model cannot have meant, so their JSON is left incomplete.
+    Broken,
 }
 
 /// The result of parsing the start of a tool call.

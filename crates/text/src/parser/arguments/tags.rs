@@ -1,7 +1,7 @@
 //! Turns arguments between XML-like tags into JSON as they arrive: the formats of Qwen3-Coder, GLM, MiniMax and DeepSeek.
 //!
-//! Values are not escaped, so a tag in a value is text unless what follows it continues the call. A value whose closing
-//! tag is missing ends where another of the tool's arguments begins, or where the call ends.
+//! Values are not escaped, so a tag in a value is text unless what follows it continues the call. A value without any
+//! closing tag ends where another of the tool's arguments begins, or where the call ends.
 
 use serde_json::Value;
 
@@ -83,6 +83,23 @@ enum Next<'a> {
     End,
 }
 
+/// What a tag in a value means.
+enum Meaning<'a> {
+    /// The value ends, and this follows its closing tag.
+    End(&'a str),
+    /// The tag is text that changes how the value is read.
+    Text(Quoted),
+}
+
+/// The tags that a value has as text.
+#[derive(Clone, Copy, Default)]
+struct Quoted {
+    has_key: bool,
+    has_closing: bool,
+    /// A call has begun in the value, and has not ended.
+    is_in_call: bool,
+}
+
 pub(in super::super) struct TagReader {
     format: ToolCallFormat,
     tags: &'static Tags,
@@ -97,6 +114,7 @@ struct OpenValue {
     is_empty: bool,
     /// The model may have wrapped all arguments in this one.
     is_wrapper: bool,
+    quoted: Quoted,
 }
 
 impl TagReader {
@@ -137,16 +155,53 @@ impl TagReader {
         first([ended.map(|rest| (Next::End, rest)), self.key(text)])
     }
 
-    /// If a value ends where `text` begins, returns what follows its closing tag.
-    fn value_end<'a>(&self, text: &'a str, starts_line: bool, tool: Option<&Tool>, end: End) -> Result<&'a str, Head> {
-        let closed = after_tag(text, self.tags.value[1]).and_then(|rest| self.next(rest, end).map(|_| rest));
-        let is_new = |name: &str| tool.is_some_and(|tool| tool.may_take(name)) && self.keys.iter().all(|it| it != name);
-        let next_key = self.key(text).and_then(|(next, _)| match next {
-            Next::Key { name, .. } if is_new(name) && (starts_line || !self.tags.has_lines) => Ok(text),
-            _ => Err(Head::Invalid),
-        });
+    /// Succeeds if an argument of the tool begins with `text`, and the call goes on after its value.
+    fn begins_argument(&self, text: &str, tool: Option<&Tool>, end: End) -> Result<(), Head> {
+        let (name, _, rest) = name(after_tag(text, self.tags.key[0])?, self.tags.key[1])?;
+        if !tool.is_some_and(|tool| tool.may_take(name)) || self.keys.iter().any(|it| it == name) {
+            return Err(Head::Invalid);
+        }
+        let value = if self.tags.value[0].is_empty() { rest } else { after_tag(rest, self.tags.value[0])? };
+        match value.split_once(self.tags.value[1]) {
+            Some((_, rest)) => self.next(rest, end).map(drop),
+            None if end == End::Open => Err(Head::Incomplete),
+            None => Ok(()),
+        }
+    }
+
+    /// Of the tag with which `text` begins. The result is invalid for plain text.
+    fn meaning<'a>(
+        &self,
+        text: &'a str,
+        (starts_line, quoted): (bool, Quoted),
+        tool: Option<&Tool>,
+        end: End,
+    ) -> Result<Meaning<'a>, Head> {
         let call_end = first([self.tags.call[1], self.format.closing()].map(|tag| after_tag(text, tag)));
-        first([closed, next_key, call_end.and_then(|rest| self.outside(rest, end)).map(|()| text)])
+        if quoted.is_in_call {
+            return call_end.map(|_| Meaning::Text(Quoted { is_in_call: false, has_closing: true, ..quoted }));
+        }
+        let closed = after_tag(text, self.tags.value[1]).and_then(|rest| {
+            let goes_on = |rest| first([self.next(rest, end).map(drop), after_tag(rest, self.tags.key[0]).map(drop)]);
+            let repeated = after_tag(rest, if quoted.has_key { "" } else { self.tags.value[1] });
+            let ends =
+                [Ok(rest), repeated].map(|rest| rest.and_then(|rest| goes_on(rest).map(|()| Meaning::End(rest))));
+            first(ends.into_iter().chain([Ok(Meaning::Text(Quoted { has_closing: true, ..quoted }))]))
+        });
+        let unclosed = match (quoted.has_closing, starts_line || !self.tags.has_lines) {
+            (true, _) => Err(Head::Invalid),
+            (_, may_be_key) => first([
+                if may_be_key { self.begins_argument(text, tool, end) } else { Err(Head::Invalid) },
+                call_end.and_then(|rest| self.outside(rest, end)),
+            ]),
+        };
+        let call = if self.tags.call[0].is_empty() { after_tag(text, self.format.opening()) } else { Ok(text) };
+        first([
+            closed,
+            unclosed.map(|()| Meaning::End(text)),
+            call.and_then(|call| self.head(call, end)).map(|_| Meaning::Text(Quoted { is_in_call: true, ..quoted })),
+            after_tag(text, self.tags.key[0]).map(|_| Meaning::Text(Quoted { has_key: true, ..quoted })),
+        ])
     }
 
     /// Consumes the start of `text`, and appends JSON to `out`.
@@ -159,7 +214,7 @@ impl TagReader {
             let (next, rest) = match self.next(ahead, ahead_end) {
                 Ok(found) => found,
                 Err(Head::Incomplete) if ahead_end == End::Open => return Progress::Open,
-                Err(_) => return Progress::Ended,
+                Err(_) => return Progress::Broken,
             };
             *text = &text[ahead.len() - rest.len()..];
             let Next::Key { name, is_string } = next else {
@@ -175,17 +230,22 @@ impl TagReader {
             }
             self.keys.push(name.to_owned());
             let parameter = Parameter::of(tool, name, is_string);
-            self.value = Some(OpenValue { parameter, buffer: Some(String::new()), is_empty: true, is_wrapper });
+            let (buffer, quoted) = (Some(String::new()), Quoted::default());
+            self.value = Some(OpenValue { parameter, buffer, is_empty: true, is_wrapper, quoted });
         }
     }
 
     /// Returns true once the value has ended.
     fn read_value(&mut self, text: &mut &str, end: End, tool: Option<&Tool>, out: &mut String) -> bool {
-        let mut found = (text.len(), None);
+        let (mut found, mut quoted) = ((text.len(), None), self.value.as_ref().expect("a value is open").quoted);
         for (at, _) in text.match_indices('<') {
             let (ahead, ahead_end) = window(&text[at..], end);
-            found = match self.value_end(ahead, text[..at].ends_with('\n'), tool, ahead_end) {
-                Ok(rest) => (at, Some(at + ahead.len() - rest.len())),
+            found = match self.meaning(ahead, (text[..at].ends_with('\n'), quoted), tool, ahead_end) {
+                Ok(Meaning::End(rest)) => (at, Some(at + ahead.len() - rest.len())),
+                Ok(Meaning::Text(changed)) => {
+                    quoted = changed;
+                    continue;
+                }
                 Err(Head::Incomplete)
                     if ahead_end == End::Open
                         || ahead_end == End::Cut && end == End::Cut && ahead.len() == text.len() - at =>
@@ -197,6 +257,7 @@ impl TagReader {
             break;
         }
         let (value, has_lines) = (self.value.as_mut().expect("a value is open"), self.tags.has_lines);
+        value.quoted = quoted;
         // The last line break waits, because it is the tag's if the value ends.
         let part = &text[..found.0];
         let part = part.strip_suffix('\n').filter(|_| has_lines).unwrap_or(part);
