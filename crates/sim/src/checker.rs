@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use distkv_cluster::control::members::concerns_seats;
 use distkv_cluster::control::rmanager::RManager;
-use distkv_cluster::control::row::Stamp;
+use distkv_cluster::control::row::{Row, Stamp};
 use distkv_error::Problem;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, LoanId, NodeId};
@@ -103,6 +102,14 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<NodeId, Stam
     Ok(())
 }
 
+fn without_demand(row: &Row) -> Row {
+    let mut row = Row { stamp: Stamp { version: 0, ..row.stamp }, ..row.clone() };
+    for resident in row.residency.iter_mut().flat_map(|row| &mut row.residents) {
+        (resident.left_ms, resident.hourly_requests, resident.occupancy) = (0, 0, 0);
+    }
+    row
+}
+
 /// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows. A further
 /// seat need not know the demand for a node's models.
 pub fn ledgers(all: &[&Instance]) -> Result<(), Problem> {
@@ -115,7 +122,8 @@ pub fn ledgers(all: &[&Instance]) -> Result<(), Problem> {
         for (instance, own) in &written {
             let known = ledger.get(*instance);
             let is_enough = |(known, own)| {
-                ledger.get(it.id).is_some_and(|row| row.seat_of.is_some()) && !concerns_seats(own, known)
+                ledger.get(it.id).is_some_and(|row| row.seat_of.is_some())
+                    && without_demand(own) == without_demand(known)
             };
             if known != *own && !known.zip(*own).is_some_and(is_enough) {
                 let stamps = (known.map(|row| row.stamp), own.map(|row| row.stamp));

@@ -448,7 +448,8 @@ impl Controller {
                     Some(note(member.node))
                 }
                 Change::Replaced(member) => {
-                    self.replaced(now, member.node);
+                    let seats = Vec::from_iter(self.peers.members.seats_of(member.node));
+                    seats.into_iter().chain([member.node]).for_each(|member| self.replaced(now, member));
                     None
                 }
                 Change::Rejoined { me, was_declared_dead } => {
@@ -514,7 +515,10 @@ impl Controller {
             Some(Packet::Digest(digest)) => {
                 self.peers.gossip.compare(&digest).iter().for_each(|packet| self.peers.send_datagram(from, packet));
             }
-            Some(Packet::Rows(rows)) => rows.into_iter().for_each(|row| self.learn(now, row)),
+            Some(Packet::Rows(mut rows)) => {
+                rows.retain(|row| !self.peers.is_of_own_seat(row));
+                rows.into_iter().for_each(|row| self.learn(now, row));
+            }
             Some(Packet::Hints(delta)) => Caching::receive_hints(from, &delta, &mut self.peers),
             Some(Packet::HintsMissing { node, version }) => self.caching.advertiser.rewind(node, version),
             Some(Packet::Swim(_) | Packet::Join { .. }) | None => {}

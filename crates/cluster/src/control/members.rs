@@ -21,7 +21,7 @@ pub enum Relay {
 
 /// False if `row` differs from the `known` one only in the demand for its node's models. Those figures decay for minutes
 /// after a request, and only nodes read them.
-pub fn concerns_seats(row: &Row, known: &Row) -> bool {
+pub(super) fn concerns_seats(row: &Row, known: &Row) -> bool {
     let without_demand = |mut row: Row| {
         let residents = row.residency.iter_mut().flat_map(|row| &mut row.residents);
         residents.for_each(|it| (it.left_ms, it.hourly_requests, it.occupancy) = (0, 0, 0));

@@ -79,7 +79,8 @@ impl Peers {
     pub fn merge(&mut self, row: Row) -> bool {
         let node = row.node();
         let is_relayed = self.has_seats() || self.config.seat_of.is_some() && node == self.swim.me().node;
-        let is_news = || self.gossip.ledger().node(node).is_none_or(|known| concerns_seats(&row, known));
+        let ledger = self.gossip.ledger();
+        let is_news = || ledger.node(node).is_none_or(|known| concerns_seats(&row, ledger.as_published(known)));
         let relay = (is_relayed && is_news()).then(|| ControlAction::Relay(Relay::Row(row.clone().into())));
         let is_new = self.gossip.learn(row);
         if is_new {
@@ -87,6 +88,11 @@ impl Peers {
             self.outputs.extend(relay);
         }
         is_new
+    }
+
+    /// True for the row of a seat of this member. Those come by relay: one from the network would stay for ever.
+    pub fn is_of_own_seat(&self, row: &Row) -> bool {
+        row.seat_of.is_some_and(|seat| seat.node == self.swim.me().node)
     }
 
     fn has_seats(&self) -> bool {

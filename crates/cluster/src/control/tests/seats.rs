@@ -1,8 +1,12 @@
 //! Nodes with further seats.
 
-use super::network::{NodeSpec, World, ms};
+use distkv_kv::rblock::InstanceId;
+
+use super::network::{NodeSpec, World, gossip, ms};
 use crate::control::controller::{Input, Note};
+use crate::control::message::Packet;
 use crate::control::residency_row::{ModelId, ResidencyRow};
+use crate::control::seal::Seal;
 
 const SEEDS: u64 = 10;
 
@@ -66,6 +70,23 @@ fn seats_go_down_with_their_node_and_return_with_it() {
         assert_eq!(rows(&world), [7; 7], "seed {seed}");
         world.check_quiet();
     }
+}
+
+#[test]
+fn nobody_else_can_give_a_member_a_seat() {
+    let mut world = cluster(0, 1);
+    for member in [1, 2] {
+        let mut row = world.nodes[2].control.ledger().get(world.nodes[2].instance).unwrap().clone();
+        row.seat_of.as_mut().unwrap().node = world.nodes[member].instance.node();
+        row.instance = InstanceId(0xabcdef);
+        let mut plain = Vec::new();
+        Packet::Rows(vec![row]).encode(&mut plain);
+        let bytes = Seal::new(&[0; 32], [1; 16]).seal([3; 24], &plain);
+        world.input(member, Input::Datagram { from: gossip("a"), bytes: &bytes });
+    }
+    world.run_for(ms(1000));
+    assert_eq!(rows(&world), [3; 3]);
+    assert!(world.nodes.iter().all(|node| node.control.stats().unsealed + node.control.stats().garbage == 0));
 }
 
 #[test]
