@@ -20,7 +20,8 @@ fn only_allowed_tokens_and_no_bad_words_are_generated() {
     let limited = text(json!({"allowed_token_ids": b"xyz", "temperature": 5, "bad_words": ["xy", "z"]}));
     assert!(limited.ends_with('x') && !limited.contains("xy") && !limited.contains('z'), "{limited}");
     for (fields, expected) in [
-        (json!({"prompt": "a", "allowed_token_ids": []}), "needs a token"),
+        (json!({"prompt": "a", "allowed_token_ids": [97], "bad_words": ["aa"]}), "needs a token"),
+        (json!({"prompt": "a", "allowed_token_ids": [97], "stop_token_ids": [97], "min_tokens": 2}), "needs a token"),
         (json!({"prompt": "a", "allowed_token_ids": [97], "bad_words": ["a"]}), "needs a token"),
         (json!({"prompt": "a", "allowed_token_ids": [320]}), "`allowed_token_ids`"),
         (json!({"prompt": "a", "allowed_token_ids": [97], "guided_regex": "a+"}), "both constrain"),
@@ -43,10 +44,13 @@ fn a_prompt_is_truncated_on_request() {
         json!(b"ab")
     );
     assert_eq!(prompt(json!({"truncate_prompt_tokens": 1 << 30})), json!(b"ab"));
+    assert_eq!(prompt(json!({"truncate_prompt_tokens": 0, "allowed_token_ids": []})), json!(b"ab"));
     let context = real.post("/tokenize", &json!({"prompt": ""}))["max_model_len"].take();
     let messages = json!([{"role": "user", "content": long}]);
     let body = json!({"messages": messages, "truncate_prompt_tokens": -1, "max_tokens": 3, "ignore_eos": true});
     assert_eq!(real.post("/v1/chat/completions", &body)["usage"]["total_tokens"], context);
+    let body = json!({"prompt": long, "truncate_prompt_tokens": context.as_u64().unwrap() - 2, "max_tokens": 3});
+    assert_eq!(real.server.as_ref().unwrap().post("/v1/completions", &body).status, 400);
 }
 
 #[test]

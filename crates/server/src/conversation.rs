@@ -194,7 +194,8 @@ pub(super) fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError>
     let mut variables = fields.object("chat_template_kwargs")?.cloned().unwrap_or_default();
     if let Some(effort) = fields.string("reasoning_effort")? {
         // Templates use either `enable_thinking` or `reasoning_effort`.
-        variables.entry("enable_thinking").or_insert((effort != "none").into());
+        let thinks = variables.get("thinking").and_then(Value::as_bool).unwrap_or(effort != "none");
+        variables.entry("enable_thinking").or_insert(thinks.into());
         variables.entry("reasoning_effort").or_insert_with(|| effort.into());
     }
     match RESERVED.iter().find(|name| variables.contains_key(**name)) {

@@ -118,6 +118,7 @@ impl Options {
         let include_in_output = fields.bool("include_stop_str_in_output")?.unwrap_or(false);
         let mut sampling = sampling(fields, model)?;
         sampling.keeps_stop_token |= is_raw;
+        let rules = token_rules::read(fields, model, if sampling.min_tokens > 0 { &stop_tokens } else { &[] })?;
         Ok(Self {
             sampling,
             is_raw,
@@ -138,8 +139,11 @@ impl Options {
             include_usage,
             details: DetailOptions::read(fields, stream, policy)?,
             request_id: request_id(fields)?.map(String::from),
-            truncation: Truncation::read(fields, None, room)?,
-            rules: token_rules::read(fields, model)?,
+            truncation: match fields.i64("truncate_prompt_tokens")? {
+                Some(0) => None,
+                _ => Truncation::read(fields, None, room, model.max_len.saturating_sub(1))?,
+            },
+            rules,
             reasoning_budget: token_rules::budget(fields)?,
             format: None,
             salt,

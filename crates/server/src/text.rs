@@ -123,7 +123,9 @@ impl ModelText {
         match (replacement, &self.chat) {
             (None, Some(own)) => Ok(own.clone()),
             (None, None) => {
-                anyhow::bail!("this model has no chat template; pass --chat-template or use /v1/completions")
+                anyhow::bail!(
+                    "this model has no chat template, or an empty one; pass --chat-template or use /v1/completions"
+                )
             }
             (Some(source), Some(own)) => Ok(own.replaced_by(source)?),
             (Some(source), None) => Ok(ChatTemplate::with_tokenizer("chat_template", source, &self.tokenizer)?),

@@ -15,20 +15,24 @@ const MAX_WORD_BYTES: usize = MAX_RULE_TOKENS / 4;
 /// The end of a prompt that tells whether it has opened the reasoning.
 const ENDING_TOKENS: usize = 16;
 
-/// The rules that do not depend on the prompt.
-pub(super) fn read(fields: &Fields, model: &Model) -> Result<TokenRules, ApiError> {
+/// The rules that do not depend on the prompt. They must always leave a token, also while some are `suppressed`.
+pub(super) fn read(fields: &Fields, model: &Model, suppressed: &[u32]) -> Result<TokenRules, ApiError> {
     let banned = bad_words(fields, &*model.text)?;
-    let Some(ids) = fields.array("allowed_token_ids")? else { return Ok(TokenRules { banned, ..Default::default() }) };
+    let Some(ids) = fields.array("allowed_token_ids")?.filter(|ids| !ids.is_empty()) else {
+        return Ok(TokenRules { banned, ..Default::default() });
+    };
     let mut allowed = vec![0; model.vocab.div_ceil(32)];
     for id in token_ids("allowed_token_ids", ids, model.vocab)? {
         allowed[id as usize / 32] |= 1 << (id % 32);
     }
     let mut left = allowed.clone();
-    for id in banned.iter().filter(|word| word.len() == 1).map(|word| word[0]) {
+    for id in banned.iter().filter_map(|word| word.last()).chain(suppressed).copied() {
         left.get_mut(id as usize / 32).into_iter().for_each(|bits| *bits &= !(1 << (id % 32)));
     }
     if left.iter().all(|bits| *bits == 0) {
-        return Err(ApiError::field("allowed_token_ids", "`allowed_token_ids` needs a token that is no bad word"));
+        let message =
+            "`allowed_token_ids` needs a token that ends no bad word, and that `min_tokens` does not suppress";
+        return Err(ApiError::field("allowed_token_ids", message));
     }
     Ok(TokenRules { allowed: Some(allowed), banned, reasoning: None })
 }

@@ -18,8 +18,8 @@ pub(crate) enum Side {
 }
 
 impl Truncation {
-    /// At most `room` tokens are kept, whatever the request or the node's `default` says.
-    pub fn read(fields: &Fields, default: Option<i64>, room: usize) -> Result<Option<Self>, ApiError> {
+    /// The request's field, or else the node's `default`. -1 keeps `room` tokens, and no value keeps more than `limit`.
+    pub fn read(fields: &Fields, default: Option<i64>, room: usize, limit: usize) -> Result<Option<Self>, ApiError> {
         let side = match fields.string("truncation_side")? {
             None => None,
             Some("left") => Some(Side::Left),
@@ -31,7 +31,7 @@ impl Truncation {
         match fields.i64("truncate_prompt_tokens")?.or(default) {
             None => Ok(None),
             Some(-1) => Ok(Some(Self { keep: room, side })),
-            Some(tokens @ 1..) => Ok(Some(Self { keep: room.min(tokens as usize), side })),
+            Some(tokens @ 1..) => Ok(Some(Self { keep: limit.min(tokens as usize), side })),
             Some(tokens) => {
                 let message = format!("`truncate_prompt_tokens` must be -1 or at least 1, not {tokens}");
                 Err(ApiError::field("truncate_prompt_tokens", message))

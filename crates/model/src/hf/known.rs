@@ -36,7 +36,7 @@ const WITHOUT_EFFECT: &str = "dtype torch_dtype transformers_version _name_or_pa
     deterministic_flash_attn num_mtp_layers mtp_layer_types mtp_layers_block_type mtp_hybrid_override_pattern \
     use_mamba_kernels chunk_size mamba_chunk_size expand residual_in_fp32 time_step_floor time_step_min time_step_max \
     embedding_size hop_length spatial_scale_factor model_patch_size mamba_expand \
-    kv_sharing_modes mtp mamba_dt_init_floor mamba_dt_min mamba_dt_max";
+    kv_sharing_modes mtp mamba_dt_init_floor mamba_dt_min mamba_dt_max is_matryoshka matryoshka_dimensions";
 
 /// transformers takes the names in each list for one field.
 const ALIASES: [&str; 2] = ["num_experts num_local_experts n_routed_experts", "layer_types layers_block_type"];

@@ -53,6 +53,8 @@ impl Overrides {
 }
 
 const ROPE_SPELLINGS: [&str; 2] = ["rope_scaling", "rope_parameters"];
+/// These may have RoPE parameters of their own.
+const LAYER_KINDS: [&str; 4] = ["full_attention", "sliding_attention", "main", "compress"];
 /// A file may have these beside its RoPE parameters or among them.
 const OF_ANY_ROPE: [&str; 3] = ["rope_theta", "partial_rotary_factor", "original_max_position_embeddings"];
 
@@ -92,9 +94,11 @@ fn merge(overrides: &Map<String, Value>, config: &mut Value, path: &str) -> Resu
             *field = value.clone();
         }
     }
-    // As in vLLM, linear scaling stretches the context. YaRN says its own length.
-    let (factor, length) = (linear_factor(config) / before, "max_position_embeddings");
-    if let Some(tokens) = config[length].as_f64().filter(|_| factor != 1.0 && !overrides.contains_key(length)) {
+    // As in vLLM, linear scaling stretches the context, except Gemma 3's, which already is. YaRN says its own length.
+    let (factor, length) = (linear_factor(config), "max_position_embeddings");
+    let is_stretched = config["model_type"].as_str().is_some_and(|kind| kind.contains("gemma3"));
+    let stretches = factor != before && !is_stretched && !overrides.contains_key(length);
+    if let Some(tokens) = config[length].as_f64().filter(|_| stretches) {
         config[length] = ((tokens * factor) as u64).into();
     }
     if of_text.is_empty() { Ok(()) } else { merge(&of_text, &mut config["text_config"], path) }
@@ -136,6 +140,9 @@ fn merge_rope(spelling: &str, given: &Value, config: &mut Value) -> Result<(), S
     };
     let (by_layer, flat): (Map<_, _>, Map<_, _>) = fields.clone().into_iter().partition(|(_, value)| value.is_object());
     for (kind, fields) in by_layer.iter().filter_map(|(kind, fields)| Some((kind, fields.as_object()?))) {
+        if !LAYER_KINDS.contains(&kind.as_str()) && config["rope_parameters"][kind].is_null() {
+            return Err(kind.clone());
+        }
         match config["rope_scaling"].as_object().is_some_and(|rope| rope.values().all(|it| !it.is_object())) {
             true if kind == "full_attention" => merge_parameters(fields, &mut config["rope_scaling"])?,
             _ if config["rope_parameters"].is_object() || config["rope_parameters"].is_null() => {
@@ -222,10 +229,15 @@ mod tests {
         let by_layer = |factor: u32| json!({"full_attention": {"rope_type": "linear", "factor": factor}, "sliding_attention": {"rope_theta": 1e4}});
         let gemma = |factor, tokens: u32| json!({"model_type": "gemma3_text", "max_position_embeddings": tokens, "rope_parameters": by_layer(factor)});
         for given in [json!({"factor": 16}), json!({"full_attention": {"factor": 16}})] {
-            assert_eq!(applied(gemma(8, 1000), json!({"rope_scaling": given})).unwrap(), gemma(16, 2000));
+            assert_eq!(applied(gemma(8, 1000), json!({"rope_scaling": given})).unwrap(), gemma(16, 1000));
         }
         let both = json!({"rope_scaling": {"factor": 16}, "max_position_embeddings": 1500});
         assert_eq!(applied(gemma(8, 1000), both).unwrap(), gemma(16, 1500));
+        let file = llama(json!({"max_position_embeddings": 1000, "rope_scaling": {"type": "linear", "factor": 4}}));
+        for (given, tokens) in [(json!({"factor": 8}), 8000), (Value::Null, 1000)] {
+            let changed = applied(file.clone(), json!({"rope_scaling": given})).unwrap();
+            assert_eq!(changed["max_position_embeddings"], tokens);
+        }
     }
 
     #[test]
@@ -246,6 +258,7 @@ mod tests {
             (json!({"rope_teta": 1}), "`rope_teta`"),
             (json!({"text_config": {"new_field": 2}}), "`text_config.new_field`"),
             (json!({"rope_scaling": {"rope_type": "yarn", "faktor": 2}}), "`rope_scaling.faktor`"),
+            (json!({"rope_parameters": {"full_atention": {"factor": 2}}}), "`rope_parameters.full_atention`"),
         ] {
             let error = applied(file.clone(), overrides).unwrap_err();
             assert!(error.starts_with("--hf-overrides") && error.contains(field), "{error}");

@@ -366,7 +366,7 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
     }
     let weights = if weights { tensors.clone() } else { Arc::new(NoWeights) };
     let tokenizer = crate::gguf::read_tokenizer(&parsed)?;
-    let template = parsed.get("tokenizer.chat_template").and_then(|v| v.as_str());
+    let template = parsed.get("tokenizer.chat_template").and_then(|v| v.as_str()).filter(|it| !it.trim().is_empty());
     let chat = match (template, &tokenizer) {
         (Some(template), Some(tokenizer)) => Some(ChatTemplate::with_tokenizer(mapping.name(), template, tokenizer)?),
         _ => None,

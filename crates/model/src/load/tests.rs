@@ -56,6 +56,7 @@ fn missing_chat_template_is_reported() {
     synth::synth_to(&path, &config, 1, DType::F32).unwrap();
     let generation = "\u{feff}{\"temperature\": 0.5, \"eos_token_id\": [3.0, 4]}";
     std::fs::write(path.join("generation_config.json"), generation).unwrap();
+    std::fs::write(path.join("chat_template.jinja"), "\n").unwrap();
     let model = open(&path).unwrap();
     assert!(model.tokenizer.is_none());
     assert!(model.chat().err().unwrap().to_string().contains("tiny has no chat template"));

@@ -7,7 +7,8 @@ use distkv_error::model::{ModelError, Result};
 use super::{File, TensorInfo, names, scales};
 use crate::config::ModelConfig;
 
-/// Refuses those without which the model would compute something else: a bias that is not zero, a norm, a scale or a layer.
+/// Refuses those without which the model would compute something else: a bias that is not zero, a norm, a sink, a
+/// scale or a layer.
 pub(super) fn check(files: &[File<'_>], unused: &HashMap<String, TensorInfo>, config: &ModelConfig) -> Result<()> {
     for (name, tensor) in unused {
         let (file, bytes) = files[tensor.file];
@@ -20,7 +21,8 @@ pub(super) fn check(files: &[File<'_>], unused: &HashMap<String, TensorInfo>, co
             ));
         }
         let is_zero = || bytes[tensor.start..][..tensor.len].iter().all(|byte| *byte == 0);
-        if if name.ends_with(".bias") { !is_zero() } else { name.contains("norm") } {
+        let is_bias = name.ends_with(".bias") || name.ends_with("_bias");
+        if if is_bias { !is_zero() } else { name.contains("norm") || name.ends_with(".sinks") } {
             return Err(ModelError::tensor(
                 file,
                 name,

@@ -87,7 +87,7 @@ impl Tokenizing {
     pub fn read(fields: &Fields, field: &'static str, model: &Arc<Model>, work: &Work) -> Result<Self, ApiError> {
         let mut config = model.embedding.clone().unwrap_or_default();
         let limit = model.max_len.min(config.max_tokens.unwrap_or(usize::MAX));
-        let truncation = Truncation::read(fields, model.pooler.truncate_prompt_tokens, limit)?;
+        let truncation = Truncation::read(fields, model.pooler.truncate_prompt_tokens, limit, limit)?;
         unsupported::reject(fields, unsupported::POOLING)?;
         if let Some(name) = fields.string("prompt_name")? {
             let unknown = || {

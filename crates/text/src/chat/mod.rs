@@ -82,12 +82,13 @@ impl ChatTemplate {
 
     /// Loads the template of a Hugging Face directory from the first of `chat_template.jinja`, `chat_template.json` and
     /// `tokenizer_config.json` that has one. If none does, returns the [built-in](built_in_template) template of
-    /// `model_type`, if there is one.
+    /// `model_type`, if there is one. An empty template is none, so that a model can still start without it.
     pub fn open(dir: &Path, model_type: &str) -> Result<Option<Self>> {
         let config = read_json(&dir.join("tokenizer_config.json"))?.unwrap_or(Value::Null);
         let special = special_tokens(&config);
         let jinja = dir.join("chat_template.jinja");
         match distkv_support::text_file::read(&jinja) {
+            Ok(template) if template.trim().is_empty() => return Ok(None),
             Ok(template) => return Self::new(&jinja.display().to_string(), &template, special).map(Some),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
             Err(e) => return Err(ModelError::io(&jinja, e)),
@@ -99,6 +100,7 @@ impl ChatTemplate {
             let file = dir.join(name).display().to_string();
             match json.as_ref().and_then(|json| json.get("chat_template")) {
                 None | Some(Value::Null) => {}
+                Some(Value::String(template)) if template.trim().is_empty() => return Ok(None),
                 Some(Value::String(template)) => return Self::new(&file, template, special).map(Some),
                 Some(Value::Array(list)) => return Self::named(&file, list, special).map(Some),
                 Some(_) => return Err(ModelError::field(&file, "chat_template", "expected a string or a list")),
