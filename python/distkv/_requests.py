@@ -52,9 +52,9 @@ def given(**fields: Any) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def tokenization(options: Mapping[str, Any] | None) -> dict[str, Any]:
+def tokenization(options: Mapping[str, Any] | None, truncate_prompt_tokens: int | None = None) -> dict[str, Any]:
     """As in vLLM, `truncation` and `max_length` are other names of `truncate_prompt_tokens`."""
-    fields = dict(options or {})
+    fields = {**given(truncate_prompt_tokens=truncate_prompt_tokens), **(options or {})}
     length = fields.pop("max_length", None)
     if fields.pop("truncation", False) not in (None, False, "do_not_truncate"):
         fields["truncate_prompt_tokens"] = -1 if length is None else length

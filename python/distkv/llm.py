@@ -164,6 +164,7 @@ class LLM:
         use_tqdm: Bar = True,
         pooling_params: PoolingParams | Sequence[PoolingParams] | None = None,
         lora_request: Adapters = None,
+        truncate_prompt_tokens: int | None = None,
         tokenization_kwargs: dict[str, Any] | None = None,
         cache_salt: str | None = None,
     ) -> list[EmbeddingRequestOutput]:
@@ -171,7 +172,8 @@ class LLM:
             vector = array.array("f", base64.b64decode(entry["embedding"])).tolist()
             return EmbeddingRequestOutput(next(self._ids), EmbeddingOutput(vector))
 
-        common = given(encoding_format="base64", cache_salt=cache_salt, **_requests.tokenization(tokenization_kwargs))
+        tokenization = _requests.tokenization(tokenization_kwargs, truncate_prompt_tokens)
+        common = given(encoding_format="base64", cache_salt=cache_salt, **tokenization)
         inputs = {"input": _inputs(prompts)}
         return self._pool("/v1/embeddings", inputs, common, read, pooling_params, use_tqdm, lora_request)
 
@@ -182,13 +184,15 @@ class LLM:
         pooling_params: PoolingParams | Sequence[PoolingParams] | None = None,
         use_tqdm: Bar = True,
         lora_request: Adapters = None,
+        truncate_prompt_tokens: int | None = None,
         tokenization_kwargs: dict[str, Any] | None = None,
         cache_salt: str | None = None,
     ) -> list[ClassificationRequestOutput]:
         def read(entry: dict[str, Any]) -> ClassificationRequestOutput:
             return ClassificationRequestOutput(next(self._ids), ClassificationOutput(entry["probs"]))
 
-        common = given(cache_salt=cache_salt, **_requests.tokenization(tokenization_kwargs))
+        tokenization = _requests.tokenization(tokenization_kwargs, truncate_prompt_tokens)
+        common = given(cache_salt=cache_salt, **tokenization)
         return self._pool(
             "/classify", {"input": _inputs(prompts)}, common, read, pooling_params, use_tqdm, lora_request
         )
@@ -202,6 +206,7 @@ class LLM:
         use_tqdm: Bar = True,
         pooling_params: PoolingParams | None = None,
         lora_request: Adapters = None,
+        truncate_prompt_tokens: int | None = None,
         tokenization_kwargs: dict[str, Any] | None = None,
         chat_template: str | None = None,
         cache_salt: str | None = None,
@@ -216,7 +221,8 @@ class LLM:
             "queries": for_each("data_1", queries * len(documents) if len(queries) == 1 else queries, len(documents)),
             "documents": documents,
         }
-        common = given(cache_salt=cache_salt, chat_template=chat_template, **_requests.tokenization(tokenization_kwargs))
+        tokenization = _requests.tokenization(tokenization_kwargs, truncate_prompt_tokens)
+        common = given(cache_salt=cache_salt, chat_template=chat_template, **tokenization)
         return self._pool("/v1/score", pairs, common, read, pooling_params, use_tqdm, lora_request)
 
     def _generate(

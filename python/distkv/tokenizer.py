@@ -33,7 +33,7 @@ class Tokenizer:
     def __getstate__(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in ("_server", "name_or_path", "truncation_side")}
 
-    def __call__(self, text: str | Sequence[str], add_special_tokens: bool = True, **options: Any) -> Encoding:
+    def __call__(self, text: str | Sequence[str], *, add_special_tokens: bool = True, **options: Any) -> Encoding:
         options.pop("return_attention_mask", None)
         if isinstance(text, str):
             ids = self.encode(text, add_special_tokens, **options)
@@ -92,6 +92,28 @@ class Tokenizer:
     def eos_token_id(self) -> int | None:
         return self._id(self.eos_token)
 
+    @cached_property
+    def pad_token(self) -> str | None:
+        """A script may assign it, as it may `pad_token_id`."""
+        return self._info["pad_token"] or None
+
+    @cached_property
+    def pad_token_id(self) -> int | None:
+        return self._id(self.pad_token)
+
+    @property
+    def unk_token(self) -> str | None:
+        return self._info["unk_token"] or None
+
+    @cached_property
+    def unk_token_id(self) -> int | None:
+        return self._id(self.unk_token)
+
+    @property
+    def special_tokens_map(self) -> dict[str, str]:
+        names = ("bos_token", "eos_token", "unk_token", "pad_token")
+        return {name: getattr(self, name) for name in names if getattr(self, name)}
+
     def _id(self, special_token: str | None) -> int | None:
         return None if special_token is None else self.encode(special_token, add_special_tokens=False)[-1]
 
@@ -117,13 +139,17 @@ class Tokenizer:
         kept = plain[excess:] if self.truncation_side == "left" else plain[:-excess]
         return ids[:start] + kept + ids[start + len(plain) :]
 
-    def decode(self, token_ids: int | Sequence[int], skip_special_tokens: bool = False) -> str:
+    def decode(self, token_ids: int | Sequence[int], skip_special_tokens: bool = False, **options: Any) -> str:
+        for name in (name for name, value in options.items() if value):
+            raise unsupported(name, "the text is returned as the tokens spell it")
         tokens = token_ids if hasattr(token_ids, "__len__") else [token_ids]
         body = {"model": self.name_or_path, "tokens": tokens, "skip_special_tokens": skip_special_tokens}
         return str(self._server.look_up("/detokenize", body)["prompt"])
 
-    def batch_decode(self, sequences: Iterable[int | Sequence[int]], skip_special_tokens: bool = False) -> list[str]:
-        return [self.decode(tokens, skip_special_tokens) for tokens in sequences]
+    def batch_decode(
+        self, sequences: Iterable[int | Sequence[int]], skip_special_tokens: bool = False, **options: Any
+    ) -> list[str]:
+        return [self.decode(tokens, skip_special_tokens, **options) for tokens in sequences]
 
     def tokenize(self, text: str, add_special_tokens: bool = False) -> list[str]:
         return list(self.convert_ids_to_tokens(self.encode(text, add_special_tokens)))
@@ -154,10 +180,11 @@ class Tokenizer:
         continue_final_message: bool = False,
         tokenize: bool = True,
         chat_template: str | None = None,
+        return_dict: bool = False,
         **variables: Any,
     ) -> Any:
         """Token ids, or text without `tokenize`. A list of conversations gives a list of those."""
-        for name in ("padding", "truncation", "max_length", "return_tensors", "return_dict"):
+        for name in ("padding", "truncation", "max_length", "return_tensors"):
             if variables.pop(name, None):
                 raise unsupported(name, "the result is the whole prompt, as text or as a list of token ids")
 
@@ -173,7 +200,11 @@ class Tokenizer:
             return tokens if tokenize else self.decode(tokens)
 
         is_one = not conversation or isinstance(conversation[0], Mapping)
-        return render(conversation) if is_one else [render(messages) for messages in conversation]
+        rendered = render(conversation) if is_one else [render(messages) for messages in conversation]
+        if not (return_dict and tokenize):
+            return rendered
+        mask = [1] * len(rendered) if is_one else [[1] * len(ids) for ids in rendered]
+        return Encoding(input_ids=rendered, attention_mask=mask)
 
     def _tokenize(self, **fields: Any) -> list[int]:
         return list(self._server.look_up("/tokenize", _requests.given(model=self.name_or_path, **fields))["tokens"])

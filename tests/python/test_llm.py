@@ -297,7 +297,10 @@ class Requests(unittest.TestCase):
         self.assertEqual((tokenizer.eos_token, tokenizer.eos_token_id, tokenizer.decode(2)), ("<|im_end|>", 2, "<|im_end|>"))
         tokens = tokenizer("Hi<|im_end|>").input_ids
         self.assertEqual(tokenizer(["Hi<|im_end|>"])["input_ids"], [tokens])
-        self.assertEqual(tokenizer.decode(tokens, skip_special_tokens=True), "Hi")
+        self.assertEqual(tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False), "Hi")
+        self.assertEqual(tokenizer.convert_tokens_to_ids(tokenizer.special_tokens_map["pad_token"]), tokenizer.pad_token_id)
+        chat = [{"role": "user", "content": "Hi"}]
+        self.assertEqual(tokenizer.apply_chat_template(chat, return_dict=True).input_ids, tokenizer.apply_chat_template(chat))
 
     def test_a_tokenizer_keeps_its_connection_and_shares_it_with_no_other_process(self):
         tokenizer = LLM(url=served(self, MODEL).url).get_tokenizer()

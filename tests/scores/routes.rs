@@ -92,16 +92,20 @@ fn an_embedding_has_the_requested_encoding_and_may_be_of_a_conversation() {
     for (dtype, endianness, expected) in [
         ("float32", "big", &first.to_be_bytes()[..]),
         ("float16", "little", &f16::from_f32(first).to_le_bytes()[..]),
+        ("fp8_e4m3", "big", &[distkv_compute::e4m3::from_f32(first)][..]),
         ("bfloat16", "big", &bf16::from_f32(first).to_be_bytes()[..]),
     ] {
         let response = post(&node, "/v1/embeddings", body(dtype, endianness));
         let bytes = STANDARD.decode(response["data"][0]["embedding"].as_str().unwrap()).unwrap();
         assert!(bytes.len() == HIDDEN * expected.len() && bytes.starts_with(expected), "{dtype}");
     }
-    assert_refused(&node, "/v1/embeddings", body("fp8_e4m3", "native"), "embed_dtype");
+    assert_refused(&node, "/v1/embeddings", body("int8", "native"), "embed_dtype");
     for field in ["input", "messages"] {
         let chat = json!({field: [{"role": "user", "content": "mills"}], "add_special_tokens": true});
         assert_close(&numbers(&post(&node, "/v1/embeddings", chat)["data"], "embedding"), &vector);
+        let batch = ["mills", "rivers"].map(|text| json!([{"role": "user", "content": text}]));
+        let data = post(&node, "/v1/embeddings", json!({field: batch, "add_special_tokens": true}))["data"].take();
+        assert_close(&numbers(&data, "embedding"), &embed(&node, json!(["mills", "rivers"]), json!({})));
     }
 }
 

@@ -222,6 +222,7 @@ pub(super) async fn tokenizer_info(
     let mut info = json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.input_vocab, "model_max_length": model.max_len,
         "bos_token": bos, "eos_token": eos, "chat_template": model.text.template(),
+        "pad_token": model.text.special_token("pad_token"), "unk_token": model.text.special_token("unk_token"),
     });
     let Some(tokenizer) = model.text.tokenizer().filter(|_| query.get("vocab").is_some_and(|it| it == "true")) else {
         return Ok(Json(info).into_response());

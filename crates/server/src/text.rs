@@ -82,6 +82,10 @@ pub trait TextModel: Send + Sync {
     }
     /// The text of the BOS and EOS tokens.
     fn bos_eos(&self) -> [Option<String>; 2];
+    /// The text of another special token, such as `pad_token`.
+    fn special_token(&self, _name: &str) -> Option<&str> {
+        None
+    }
     /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
     fn trusts_templates(&self) -> bool;
     /// The source of the chat template, if the model has one.
@@ -220,6 +224,10 @@ impl TextModel for ModelText {
 
     fn bos_eos(&self) -> [Option<String>; 2] {
         [self.tokenizer.bos(), self.tokenizer.eos()].map(|id| id.map(|id| self.tokenizer.token_text(id)))
+    }
+
+    fn special_token(&self, name: &str) -> Option<&str> {
+        self.chat.as_ref()?.special_token(name)
     }
 
     fn trusts_templates(&self) -> bool {

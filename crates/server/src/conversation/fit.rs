@@ -32,6 +32,7 @@ pub(super) fn fit(chat: &mut Chat, probe: &Probe<'_>, format: ToolCallFormat) {
         // The text of a message that is continued must stay a string.
         let settled = messages.len() - usize::from(chat.ending == Ending::ContinueMessage);
         fit_reasoning(&mut messages[..settled], probe.reasoning());
+        fit_reasoning(&mut messages[settled..], Reasoning::Field);
     }
     if messages.iter().any(has_calls) {
         probe.call_style().apply(messages);

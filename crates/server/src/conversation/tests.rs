@@ -273,3 +273,11 @@ fn deepseek_v4_gets_a_system_message_where_it_would_discard_a_developer_message(
     let prompt = render(template, json!({"messages": messages, "reasoning_effort": "low"})).unwrap();
     assert!(prompt.contains("s\n\nd<｜User｜>"), "{prompt}");
 }
+
+#[test]
+fn a_continued_message_keeps_its_reasoning_in_every_field() {
+    let template = "{% for m in messages %}[{{ m.role }}]{{ m.thinking }}|{{ m.content }}{% endfor %}";
+    let messages = json!([{"role": "user", "content": "a"}, {"role": "assistant", "reasoning": "hm", "content": "So"}]);
+    let request = json!({"messages": messages, "continue_final_message": true, "add_generation_prompt": false});
+    assert_eq!(render(template, request).unwrap(), "[user]|a[assistant]hm|So");
+}

@@ -1,9 +1,9 @@
-//! The inputs of `/v1/embeddings` and `/classify`: texts, token ids or a conversation.
+//! The inputs of `/v1/embeddings` and `/classify`: texts, token ids or conversations.
 
 use std::sync::Arc;
 
 use distkv_model::encoder::Input;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::check_count;
 use super::tokens::{Source, Tokenizing};
@@ -17,6 +17,9 @@ use crate::model::Model;
 use crate::offload::for_client;
 use crate::tools::ToolExtensions;
 
+/// The most bytes of the other fields of a request, times its conversations, each of which gets a copy.
+const MAX_REPEATED_BYTES: usize = 64 << 20;
+
 pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Result<Vec<Input>, ApiError> {
     let field = match (fields.has("input"), fields.has("messages")) {
         (true, true) => return Err(ApiError::field("messages", "set only one of `input` and `messages`")),
@@ -24,43 +27,57 @@ pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Res
         (_, false) => "input",
     };
     let tokenizing = Tokenizing::read(&fields, field, model, work)?;
-    let sources: Vec<_> = match fields.get(field).filter(|given| field == "messages" || given[0]["role"].is_string()) {
-        Some(messages) => {
-            let conversation = fields.aside(|| {
-                let (chat, tools) = (as_chat(&fields, messages), ToolExtensions::default());
-                Conversation::translated(&chat, &*model.text, model.policy, &tools, Attachments::new(false))
-            })?;
-            drop(fields);
-            let (text, _waiting) = (model.text.clone(), tokenizing.checkpoint.guard());
-            return for_client(move |_| {
-                let tokens = match conversation.prompt(&*text, tokenizing.purpose()) {
-                    Err(error) if error.code == "context_length_exceeded" => {
-                        Err(tokenizing.too_long(format_args!("prompt is too long")))
-                    }
-                    prompt => prompt,
-                };
-                let tokens = tokens?.tokens;
-                tokenizing.each(vec![Source::Tokens(tokens)])
-            })
-            .await;
-        }
-        None => {
+    let conversations = match fields.get(field) {
+        Some(Value::Array(batch)) if batch.first().is_some_and(|first| first[0]["role"].is_string()) => batch,
+        Some(one) if field == "messages" || one[0]["role"].is_string() => std::slice::from_ref(one),
+        _ => {
             let inputs = fields.aside(|| read_inputs(&fields, field, model))?;
             drop(fields);
-            inputs.into_iter().map(Into::into).collect()
+            check_count(field, inputs.len())?;
+            return tokenizing.inputs(inputs.into_iter().map(Into::into).collect()).await;
         }
     };
-    check_count(field, sources.len())?;
-    tokenizing.inputs(sources).await
+    check_count(field, conversations.len())?;
+    let conversations = fields.aside(|| read_conversations(&fields, field, conversations, model))?;
+    drop(fields);
+    let (text, _waiting) = (model.text.clone(), tokenizing.checkpoint.guard());
+    for_client(move |checkpoint| {
+        let tokens = |conversation: Conversation| {
+            checkpoint.pass()?;
+            match conversation.prompt(&*text, tokenizing.purpose()) {
+                Err(error) if error.code == "context_length_exceeded" => {
+                    Err(tokenizing.too_long(format_args!("prompt is too long")))
+                }
+                prompt => Ok(Source::Tokens(prompt?.tokens)),
+            }
+        };
+        tokenizing.each(conversations.into_iter().map(tokens).collect::<Result<_, _>>()?)
+    })
+    .await
 }
 
-/// The fields of a chat that has no generation prompt by default.
-fn as_chat(fields: &Fields, messages: &Value) -> Fields {
+/// They have no generation prompt by default.
+fn read_conversations(
+    fields: &Fields,
+    field: &str,
+    all: &[Value],
+    model: &Model,
+) -> Result<Vec<Conversation>, ApiError> {
     let others = fields.iter().filter(|(name, _)| !["input", "messages"].contains(&name.as_str()));
-    let mut map = Map::from_iter(others.map(|(name, value)| (name.clone(), value.clone())));
-    map.insert("messages".into(), messages.clone());
+    let mut common = Value::from_iter(others.map(|(name, value)| (name.clone(), value.clone())));
     if fields.get("add_generation_prompt").is_none() {
-        map.insert("add_generation_prompt".into(), false.into());
+        common["add_generation_prompt"] = false.into();
     }
-    fields.translated(map)
+    // A tree of values takes many times the bytes of its JSON.
+    if (all.len() - 1) * size_of::<Value>() * common.to_string().len() > MAX_REPEATED_BYTES {
+        let message = format!("the other fields are too large for {} conversations; send fewer at once", all.len());
+        return Err(ApiError::field(field, message));
+    }
+    let read = |messages: &Value| {
+        let mut chat = common.as_object().cloned().unwrap_or_default();
+        chat.insert("messages".into(), messages.clone());
+        let (chat, tools) = (fields.translated(chat), ToolExtensions::default());
+        Conversation::translated(&chat, &*model.text, model.policy, &tools, Attachments::new(false))
+    };
+    all.iter().map(read).collect()
 }

@@ -187,7 +187,9 @@ impl Tokenizing {
     }
 
     pub fn too_long(&self, cause: std::fmt::Arguments<'_>) -> ApiError {
-        ApiError::too_long(format!("{cause}; set `truncate_prompt_tokens` to -1 to truncate it"), self.field)
+        let advice =
+            "set `truncate_prompt_tokens` to -1 to truncate it, in the request or in the node's --pooler-config";
+        ApiError::too_long(format!("{cause}; {advice}"), self.field)
     }
 
     /// The tokens at the beginning of each text that pooling leaves out.

@@ -1,6 +1,7 @@
 //! Chat templates: renders messages to a prompt with the model's Jinja template, emulating the environment of Hugging
 //! Face transformers.
 
+mod effort;
 mod json;
 mod methods;
 mod operators;
@@ -52,8 +53,7 @@ struct Shared {
     needs_parts: OnceLock<bool>,
     /// See [`ChatTemplate::separators`].
     separators: OnceLock<Vec<String>>,
-    /// Which of the standard reasoning efforts the template accepts.
-    efforts: OnceLock<[bool; prompt::EFFORTS.len()]>,
+    efforts: OnceLock<effort::KnownEfforts>,
 }
 
 /// A template as data for another process.
@@ -73,6 +73,11 @@ impl ChatTemplate {
         };
         let special = special.iter().filter_map(|(name, text)| Some((name.clone(), text.as_str()?.to_owned())));
         TemplateData { sources: parts.iter().map(part).collect(), special: special.collect() }
+    }
+
+    /// The text of a special token such as `pad_token`, if the model's files name it.
+    pub fn special_token(&self, name: &str) -> Option<&str> {
+        self.shared.special.get(name)?.as_str()
     }
 
     pub fn import(TemplateData { sources, special }: TemplateData) -> Result<Self> {

@@ -9,8 +9,6 @@ use super::ChatTemplate;
 use crate::tokenizer::{MARK, Purpose, Tokenizer};
 use distkv_error::model::{ModelError, Result};
 
-/// The values of `reasoning_effort` that the APIs define, in ascending order.
-pub(super) const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
 const CONTINUE_TAG: &str = "DISTKV_CONTINUES_HERE ";
 
 /// The inputs of a chat template.
@@ -102,9 +100,7 @@ impl ChatTemplate {
         let mut variables = chat.variables.clone();
         variables.insert("documents".into(), chat.documents.clone().map_or(Value::Null, Value::Array));
         let add_generation_prompt = chat.ending == Ending::GenerationPrompt;
-        if let Some(effort) = variables.get_mut("reasoning_effort") {
-            *effort = effort.as_str().and_then(|it| self.nearest_effort(it)).map_or(effort.clone(), Value::from);
-        }
+        self.fit_effort(&mut variables);
         let mut messages = Cow::Borrowed(&chat.messages[..]);
         if self.needs_parts() {
             messages = chat.messages.iter().map(with_parts).collect();
@@ -123,20 +119,6 @@ impl ChatTemplate {
         let end = text.rfind(CONTINUE_TAG.trim_end()).filter(|_| text.contains(&continued)).ok_or_else(failed)?;
         text.truncate(if text[end..].starts_with(CONTINUE_TAG) { end } else { text[..end].trim_end().len() });
         Ok(text)
-    }
-
-    /// The closest of the [`EFFORTS`] that the template does not refuse, or the higher one of two. Only `none` can become `none`.
-    fn nearest_effort(&self, effort: &str) -> Option<&'static str> {
-        let wanted = EFFORTS.iter().position(|it| *it == effort)?;
-        let accepted = self.shared.efforts.get_or_init(|| {
-            EFFORTS.map(|effort| {
-                let variables = [("reasoning_effort", json!(effort)), ("enable_thinking", json!(effort != EFFORTS[0]))];
-                let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-                self.render_with(&[json!({"role": "user", "content": "@probe"})], None, true, &variables).is_ok()
-            })
-        });
-        let levels = (wanted.min(1)..EFFORTS.len()).rev().filter(|level| accepted[*level]);
-        levels.min_by_key(|level| level.abs_diff(wanted)).map(|level| EFFORTS[level])
     }
 
     /// The texts that the template writes before, between and after the contents of messages.

@@ -275,22 +275,26 @@ fn a_continued_message_keeps_its_text_and_the_whitespace_that_the_template_keeps
 }
 
 #[test]
-fn an_effort_that_the_template_refuses_becomes_the_nearest_one() {
-    for (accepted, expected) in [
-        ("['low', 'medium', 'xhigh']", "low low low medium xhigh xhigh xhigh"),
-        ("['none', 'high']", "none high high high high high high"),
+fn an_effort_that_the_template_does_not_know_becomes_the_nearest_one() {
+    let only =
+        |known| format!("{{% if reasoning_effort not in {known} %}}{{{{ raise_exception('no') }}}}{{% endif %}}");
+    let with_default =
+        "{% set reasoning_effort = reasoning_effort if reasoning_effort in ['low', 'high'] else 'max' %}";
+    for (start, expected) in [
+        (only("['low', 'medium', 'xhigh']"), "low low low medium xhigh xhigh xhigh"),
+        (only("['none', 'high']"), "none high high high high high high"),
+        (only("['off', 'low', 'high']"), "off low low high high high high"),
+        (with_default.into(), "low low low high high max max"),
+        (String::new(), "low low low medium high high high"),
     ] {
-        let check =
-            format!("{{% if reasoning_effort not in {accepted} %}}{{{{ raise_exception('no') }}}}{{% endif %}}");
-        let template = compiled(&(check + "{{ reasoning_effort }}"));
-        let render = |effort: &str| {
-            template.text(&Chat {
-                variables: Map::from_iter([("reasoning_effort".into(), effort.into())]),
-                ..Chat::default()
-            })
+        let template = compiled(&format!("{start}{{{{ reasoning_effort }}}}"));
+        let render = |effort: &str, thinks: bool| {
+            let variables = [("reasoning_effort".into(), effort.into()), ("enable_thinking".into(), thinks.into())];
+            template.text(&Chat { variables: Map::from_iter(variables), ..Chat::default() })
         };
-        assert_eq!(prompt::EFFORTS.map(|effort| render(effort).unwrap()).join(" "), expected);
-        assert!(render("other").is_err());
+        assert_eq!(effort::EFFORTS.map(|effort| render(effort, effort != "none").unwrap()).join(" "), expected);
+        assert_eq!(render("high", false).unwrap() == "off", start.contains("off"));
+        assert_eq!(render("other", true).is_err(), start.contains("raise"));
     }
 }
 
