@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use std::io::Read;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use half::{bf16, f16};
@@ -99,6 +101,15 @@ fn an_embedding_has_the_requested_encoding_and_may_be_of_a_conversation() {
         let bytes = STANDARD.decode(response["data"][0]["embedding"].as_str().unwrap()).unwrap();
         assert!(bytes.len() == HIDDEN * expected.len() && bytes.starts_with(expected), "{dtype}");
     }
+    let (mut raw, request) = (Vec::new(), json!({"input": ["rivers", "mills"], "encoding_format": "bytes"}));
+    node.open("POST", "/v1/embeddings", &request.to_string()).read_to_end(&mut raw).unwrap();
+    let (head, bytes) = raw.split_at(raw.len() - 2 * 4 * HIDDEN);
+    let metadata = str::from_utf8(head).unwrap().lines().find_map(|line| line.strip_prefix("metadata: ")).unwrap();
+    let start = metadata.parse::<Value>().unwrap()["data"][1]["start"].as_u64().unwrap() as usize;
+    assert_close(
+        &Vec::from_iter(bytes[start..].as_chunks().0.iter().map(|it| f32::from_le_bytes(*it).into())),
+        &vector,
+    );
     assert_refused(&node, "/v1/embeddings", body("int8", "native"), "embed_dtype");
     for field in ["input", "messages"] {
         let chat = json!({field: [{"role": "user", "content": "mills"}], "add_special_tokens": true});

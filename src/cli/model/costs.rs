@@ -45,7 +45,11 @@ impl ModelCosts {
         let planner = Planner::new(&model, &*weights, (gpu.memory, Some(HOST_GPUS)), host);
         let partition = planner.partition(Layout { tensor: ranks.into(), pipeline: 1 })?;
         let (plan, _) = planner.plan(partition.clone(), 1)?;
-        ensure!(plan.pool_tokens > 0, "{} does not fit; raise --tensor-parallel-size", model.name);
+        let advice = match ranks as usize == HOST_GPUS {
+            true => "step times are derived for one host, so choose a larger --gpu or a quantized checkpoint",
+            false => "raise --tensor-parallel-size",
+        };
+        ensure!(plan.pool_tokens > 0, "{} does not fit on {ranks} of these GPUs; {advice}", model.name);
         let partition = partition.divide(&*weights, Division::GPU)?;
         let (share, groups) = (partition.share(0), partition.local_groups(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16));
         let StepWork { layers, experts, selected_share, lm_head, mixers } = StepWork::of(&share, &*weights);

@@ -30,9 +30,9 @@ pub(super) struct Caching {
 }
 
 impl Caching {
-    pub fn new(cleared_at: u64) -> Self {
+    pub fn new(cleared_at: u64, is_of_seat: bool) -> Self {
         Self {
-            advertiser: Advertiser::default(),
+            advertiser: Advertiser::new(is_of_seat),
             advertised_prefills: Prefills::new(),
             clear_requested: cleared_at,
             cleared_at,
@@ -44,7 +44,11 @@ impl Caching {
     /// For the node's next instance, whose tiers were last cleared at `cleared_at`.
     pub fn restart(&mut self, cleared_at: u64, peers: &mut Peers) {
         let requested = self.clear_requested;
-        *self = Self { received: self.received, refused: self.refused, ..Self::new(cleared_at) };
+        *self = Self {
+            received: self.received,
+            refused: self.refused,
+            ..Self::new(cleared_at, peers.config.seat_of.is_some())
+        };
         self.request_clear(requested, peers);
     }
 

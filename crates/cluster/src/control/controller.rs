@@ -67,7 +67,7 @@ impl Controller {
     pub fn new(config: Config, rmanager: RManager, seed: u64) -> Result<Self, ConfigError> {
         config.check()?;
         Ok(Self {
-            caching: Caching::new(config.cleared_at),
+            caching: Caching::new(config.cleared_at, config.seat_of.is_some()),
             peers: Peers::new(config, seed),
             lending: Lending { main: rmanager, host: None, hosting: Hosting::default() },
             creditors: Creditors::default(),
@@ -455,6 +455,9 @@ impl Controller {
                 Change::Rejoined { me, was_declared_dead } => {
                     self.own_row.stamp = Stamp { incarnation: me.incarnation, version: 0 };
                     self.own_row.next = now;
+                    // The others have dropped its hints, and a seat's rare probes would show that only much later.
+                    let peers = self.peers.members.up().keys().filter(|_| self.peers.config.seat_of.is_some());
+                    peers.for_each(|peer| self.caching.advertiser.reset(*peer));
                     was_declared_dead.then_some(Note::Rejoined(me.incarnation))
                 }
             };

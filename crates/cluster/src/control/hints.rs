@@ -33,6 +33,8 @@ const SLOT_BYTES: u64 = 6;
 /// Datagrams sent to one peer before the rotation moves on.
 const DATAGRAMS_PER_VISIT: usize = 4;
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// That of a further seat once it has probed each peer. A probe wakes its receiver, and a node has many seats.
+const SEAT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Probes per peer after the table has become empty; then the instance is silent.
 const FINAL_PROBES: usize = 4;
 
@@ -136,11 +138,17 @@ pub(super) struct Advertiser {
     last_probed: Option<NodeId>,
     next_probe: Duration,
     probes_since_change: usize,
+    is_of_seat: bool,
     /// The time at which the rate limit will have covered all bytes sent so far.
     budget_spent_until: Duration,
 }
 
 impl Advertiser {
+    /// `is_of_seat` is true for a further seat of a node.
+    pub(super) fn new(is_of_seat: bool) -> Self {
+        Self { is_of_seat, ..Self::default() }
+    }
+
     /// Records that `tier` now has `blocks` blocks of `segment`. A full bucket evicts its smallest hint. Returns the
     /// slot and its new value if that changed.
     pub(super) fn record(&mut self, tier: CacheTier, segment: Segment, blocks: u32) -> Option<(u16, u32)> {
@@ -213,7 +221,7 @@ impl Advertiser {
             self.serve_peers(now, own, up, &mut deltas);
         }
         if probing
-            && self.next_probe <= now
+            && self.next_probe + self.further_wait(up.len()) <= now
             && let Some(peer) = rotation(up, self.last_probed).next()
         {
             (self.last_probed, self.next_probe) = (Some(peer.node), now + PROBE_INTERVAL);
@@ -221,6 +229,11 @@ impl Advertiser {
             deltas.push((peer.address, self.next_delta(own, peer.node)));
         }
         deltas
+    }
+
+    fn further_wait(&self, peers: usize) -> Duration {
+        let is_settled = self.is_of_seat && self.probes_since_change >= peers;
+        if is_settled { SEAT_PROBE_INTERVAL - PROBE_INTERVAL } else { Duration::ZERO }
     }
 
     fn serve_peers(

@@ -182,7 +182,8 @@ impl Assembly {
             let open =
                 move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);
             let (table, link, stop) = (exchange.paths.clone(), self.link.clone(), threads.stop.clone());
-            let thread = PathProber { table, view: self.node.view().clone(), host, link, open, stop }.start()?;
+            let (of_node, view) = (self.node.paths().clone(), self.node.view().clone());
+            let thread = PathProber { table, of_node, view, host, link, open, stop }.start()?;
             let paths = thread.thread().clone();
             threads.wakers.push(Waker::new(move || paths.unpark()));
             threads.handles.push(thread);

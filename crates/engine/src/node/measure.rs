@@ -2,16 +2,16 @@
 //! transports because an engine in the middle of a step would poll for replies too late.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::controller::Input;
-use distkv_cluster::control::row::{LinkRow, PoolRow};
+use distkv_cluster::control::row::{LinkRow, PoolRow, Row};
 use distkv_cluster::lane::error::LaneError;
 use distkv_fabric::Address;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, NodeId};
 
 use super::ClusterView;
 use super::control_loop::{NodeCommand, NodeLink};
@@ -26,10 +26,33 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The least time between checks for new creditors.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// What a node has measured, by the creditor's process, whether that is a host tier, and the transport. All the instances
+/// of two nodes have the same paths, so each is measured once.
+#[derive(Clone, Default)]
+pub(super) struct NodePaths(Arc<Mutex<BTreeMap<PathKey, PathCost>>>);
+
+type PathKey = (NodeId, bool, &'static str);
+
+impl NodePaths {
+    /// Failures are not shared. The paths to processes that are not `up` are forgotten.
+    fn get_or_measure(
+        &self,
+        key: PathKey,
+        is_up: impl Fn(NodeId) -> bool,
+        measure: impl FnOnce() -> Result<PathCost, LaneError>,
+    ) -> Result<PathCost, LaneError> {
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        lock().retain(|(process, ..), _| is_up(*process));
+        let known = lock().get(&key).copied();
+        known.map_or_else(|| measure().inspect(|cost| _ = lock().insert(key, *cost)), Ok)
+    }
+}
+
 /// State of the measuring thread.
 pub(super) struct PathProber<F> {
     /// Receives the measured latency and bandwidth per creditor and transport.
     pub table: PathTable,
+    pub of_node: NodePaths,
     pub view: ClusterView,
     pub host: u64,
     /// Reports the price of the path to each creditor to the control loop.
@@ -46,7 +69,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
     }
 
     fn run(self) {
-        let Self { table, view, host, link, open, stop } = self;
+        let Self { table, of_node, view, host, link, open, stop } = self;
         let (mut open, mut transports, start) = (Some(open), Transports::new(), Instant::now());
         let (machine, mut published) = (machine_tag().map(Address), BTreeMap::new());
         while !stop.load(Ordering::Acquire) {
@@ -62,13 +85,16 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
             };
             transports.extend(open.take().into_iter().flat_map(|open| open()));
             let known = table.paths(creditor);
-            let mut paths = Vec::new();
+            let process_of = |node| view.read(|_, ledger| ledger.node(node).map(Row::process));
+            let (process, mut paths) = (process_of(creditor.node()).unwrap_or(creditor.node()), Vec::new());
             for transport in &mut transports {
                 let name = transport.name();
                 let fits = |address: &&Address| address.0.split_once("://").is_some_and(|(scheme, _)| scheme == name);
                 let Some(address) = addresses.iter().find(fits) else { continue };
                 let before = known.iter().find(|path| path.transport == name).and_then(|path| path.cost.clone().ok());
-                let cost = before.map_or_else(|| measure(&mut **transport, address, PROBE_TIMEOUT, &stop), Ok);
+                let (key, is_up) = ((process, creditor.is_host_tier(), name), |node| process_of(node).is_some());
+                let measure = || measure(&mut **transport, address, PROBE_TIMEOUT, &stop);
+                let cost = before.map_or_else(|| of_node.get_or_measure(key, is_up, measure), Ok);
                 tracing::debug!(%creditor, transport = name, ?cost, "measured a path");
                 paths.push(PathEntry { transport: name, cost });
             }
@@ -137,6 +163,20 @@ fn creditors(view: &ClusterView, host: u64) -> Vec<(InstanceId, Vec<Address>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_to_a_node_is_measured_until_it_works_and_again_after_its_absence() {
+        let (paths, cost) = (NodePaths::default(), PathCost { exchange: Duration::from_micros(9), bytes_per_s: 1e9 });
+        let mut count = 0;
+        for (works, is_up, expected) in [(false, true, 1), (true, true, 2), (true, true, 2), (true, false, 3)] {
+            let measure = || {
+                count += 1;
+                works.then_some(cost).ok_or(LaneError::TimedOut("a probe"))
+            };
+            assert_eq!(paths.get_or_measure((NodeId(1), false, "tcp"), |_| is_up, measure).is_ok(), works);
+            assert_eq!(count, expected);
+        }
+    }
 
     #[test]
     fn a_price_is_published_again_when_it_has_changed_by_more_than_noise() {

@@ -21,6 +21,7 @@ use super::control_loop::{ControlLoop, Hooks, NodeCommand, NodeLink, Occupant, R
 use super::datagrams::Datagrams;
 use super::identity::{host_id, new_node};
 use super::listen::{listen, parse};
+use super::measure::NodePaths;
 use super::transports::Ports;
 use super::{ClusterView, NodeConfig, NodeError};
 
@@ -39,6 +40,7 @@ struct Shared {
     /// Set for a further seat.
     seat_of: Option<NodeId>,
     relays: Relays,
+    paths: NodePaths,
     next_instance: Mutex<InstanceId>,
     phase: Mutex<Phase>,
 }
@@ -65,7 +67,7 @@ impl Node {
         Self::bind_seat(config, None)
     }
 
-    fn bind_seat(config: &NodeConfig, seat_of: Option<NodeId>) -> Result<Self, NodeError> {
+    fn bind_seat(config: &NodeConfig, of: Option<&Self>) -> Result<Self, NodeError> {
         let security = config.security();
         let (control, gossip) = match config.ports {
             Some(Ports(first, last)) if config.fabric_listen.port() == 0 => {
@@ -82,8 +84,9 @@ impl Node {
             directory: Directory::new(first),
             view: ClusterView::new(first),
             link,
-            seat_of,
+            seat_of: of.map(|node| node.view().read(|own, _| own.node())),
             relays: Relays::default(),
+            paths: of.map(|node| node.paths().clone()).unwrap_or_default(),
             next_instance: Mutex::new(first),
             phase: Mutex::new(Phase::Bound(Box::new((control, gossip, inbox)))),
         })))
@@ -98,11 +101,15 @@ impl Node {
             peers: None,
             ..self.0.config.clone()
         };
-        let seat = Self::bind_seat(&config, Some(self.view().read(|own, _| own.node())))?;
+        let seat = Self::bind_seat(&config, Some(self))?;
         self.0.relays.add(seat.0.link.clone());
         seat.0.relays.add(self.0.link.clone());
         seat.vacate()?;
         Ok(seat)
+    }
+
+    pub(super) fn paths(&self) -> &NodePaths {
+        &self.0.paths
     }
 
     /// Address that other nodes join.

@@ -211,6 +211,16 @@ fn traffic_is_bounded_at_1024_nodes_and_every_peer_is_served() {
 }
 
 #[test]
+fn a_seat_probes_each_peer_after_a_change_and_then_rarely() {
+    let (own, up, mut advertiser) = (InstanceId(0), members(3), Advertiser::new(true));
+    for (start, segment) in [(0, Segment(1)), (300, Segment(1 << 40))] {
+        advertiser.record(CacheTier::Main, segment, 1);
+        let sent: usize = (start..start + 300).map(|round| advertiser.poll(ROUND * round, own, &up).len()).sum();
+        assert_eq!(sent, 3 + 3 + 2, "the deltas, a probe of each peer, and one every 10 s");
+    }
+}
+
+#[test]
 fn an_instance_without_cached_blocks_is_silent() {
     let (own, up, mut advertiser) = (InstanceId(0), members(3), Advertiser::default());
     let sent = |advertiser: &mut Advertiser, rounds: std::ops::Range<u32>| -> usize {
