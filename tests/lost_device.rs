@@ -97,7 +97,7 @@ fn the_node_is_no_longer_healthy() {
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
-    let served = runtime.spawn(serve(listener, Arc::new(state), async { drop(ended.await) }));
+    let served = runtime.spawn(serve(listener, Arc::new(state.into()), async { drop(ended.await) }));
     assert_eq!(tokens(cluster.submit(prompt(1, 20), 3, false)).len(), 3);
     assert_eq!(get(address, "/health"), (200, json!({"status": "ok"})));
     outcome(cluster.submit(prompt(2, 20), 64, false)).unwrap_err();

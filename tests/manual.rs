@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clap::{Arg, Command};
 use distkv_engine::engine::EngineStats;
-use distkv_server::Metrics;
+use distkv_node::Metrics;
 use serde_json::json;
 
 use crate::ingress::cluster::{self, Node};
@@ -304,7 +304,7 @@ fn reference_has_the_metrics() {
     let on_gpu = Metrics::new(Arc::new(|| EngineStats { device_ns: (1, 1), ..Default::default() }));
     existing.extend(exported_metrics(&on_gpu.encode().unwrap()));
     // These have no sample before a failover or a move.
-    let source = read("crates/server/src/dispatch/stats.rs");
+    let source = read("crates/node/src/dispatch/stats.rs");
     for name in ["requests_continued", "requests_moved"].iter().filter(|name| source.contains(&format!("(\"{name}\"")))
     {
         existing.insert(format!("{name}_total{{reason}}"));

@@ -16,8 +16,6 @@ use distkv_support::web::Trust;
 use distkv_tools::batch::plan::{self, BatchPlan};
 use distkv_tools::batch::{Ending, remote};
 
-use super::serve;
-
 /// Arguments of `distkv batch`.
 #[derive(clap::Args)]
 #[group(skip)]
@@ -54,7 +52,7 @@ pub struct Args {
     #[command(flatten)]
     trust: Trust,
     #[command(flatten)]
-    node: serve::Args,
+    node: distkv_command::serve::ServeOptions,
 }
 
 impl Args {
@@ -96,7 +94,7 @@ pub fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     if distkv_command::rank()?.is_none_or(|rank| rank.size == 1) {
         args.node.keep_to_itself();
     }
-    let mut role = distkv_lifecycle::Role::form(&args.node)?;
+    let mut role = distkv_node::lifecycle::Role::form(&args.node)?;
     if role.is_follower() {
         return role.follow([args.node].into());
     }

@@ -1,21 +1,17 @@
 //! The command line, with one module per subcommand.
 
-mod access;
 pub mod batch;
 pub mod bench;
 pub mod chat_backend;
-mod clients;
 pub mod generate;
-pub mod http;
+mod hosts;
 pub mod key;
 pub mod keygen;
 pub mod launch;
-mod media;
 pub mod model;
 mod output;
 pub mod run;
 mod secrets;
-pub mod serve;
 pub mod sim;
 pub mod vllm;
 
@@ -24,6 +20,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
+use distkv_command::serve::{Reread, ServeOptions, Source};
 use distkv_support::error_line;
 use distkv_support::log::{self, LogFormat};
 use distkv_tools::{doctor, status};
@@ -50,7 +47,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a node: an OpenAI-compatible HTTP server and a member of the cluster.
-    Serve(Box<serve::Args>),
+    Serve(Box<ServeOptions>),
     /// Run a file of requests in OpenAI's batch format, and exit.
     Batch(Box<batch::Args>),
     /// Start a distkv command on several hosts, without mpirun or srun.
@@ -110,7 +107,7 @@ pub fn main(line: CommandLine) -> ExitCode {
     log::init(filter, cli.log_format);
     distkv_engine::node::host::raise_locked_memory_limit();
     if let Command::Serve(args) = &cli.command
-        && let Some(result) = serve::launch_ranks(args).transpose()
+        && let Some(result) = hosts::launch_ranks(args).transpose()
     {
         return result.unwrap_or_else(|error| fail(&error));
     }
@@ -127,7 +124,7 @@ pub fn main(line: CommandLine) -> ExitCode {
                 _ => unreachable!("all models have the same subcommand"),
             };
             let models = [*args].into_iter().chain(further.into_iter().map(of_model)).collect();
-            return serve::run(models).unwrap_or_else(|error| fail(&error));
+            return distkv_server::run(models).unwrap_or_else(|error| fail(&error));
         }
         Command::Batch(args) => return batch::run(*args).unwrap_or_else(|error| fail(&error)),
         Command::Doctor(args) => return doctor::run(*args, VERSION).unwrap_or_else(|error| fail(&error)),
@@ -154,22 +151,28 @@ pub fn main(line: CommandLine) -> ExitCode {
 }
 
 /// Reads the arguments of `serve` for each model again.
-fn read_again() -> anyhow::Result<Vec<serve::Args>> {
+fn read_again() -> anyhow::Result<Vec<ServeOptions>> {
     let line = CommandLine::translate(arguments(std::env::args_os()), &|name| std::env::var_os(name));
     line.map_err(anyhow::Error::msg)?.finish(check_gpu).0.into_iter().map(parse_entry).collect()
 }
 
 /// For one model of a running node's list.
-fn parse_entry(line: Line) -> anyhow::Result<serve::Args> {
+fn parse_entry(line: Line) -> anyhow::Result<ServeOptions> {
     let origin = line.source.origin.clone().context("--config has no list `models`")?;
     match line.parse::<Cli>().map(|cli| cli.command) {
-        Ok(Command::Serve(args)) => Ok(args.with_source(line.source)),
+        Ok(Command::Serve(args)) => Ok(ServeOptions { source: rereadable(line.source), ..*args }),
         Ok(_) => unreachable!("the subcommand has not changed"),
         Err(error) => {
             let text = error.to_string();
             anyhow::bail!("{origin}: {}", text.lines().next().unwrap_or_default().trim_start_matches("error: "))
         }
     }
+}
+
+fn rereadable(mut source: Source) -> Source {
+    source.reread =
+        Some(Reread { entry: |source, model| parse_entry(Line::for_model(source, model)), list: read_again });
+    source
 }
 
 fn check_gpu() -> Result<(), String> {
@@ -196,7 +199,7 @@ fn parse(lines: Vec<Line>) -> Vec<Cli> {
             error.exit()
         });
         if let Command::Serve(args) = &mut cli.command {
-            args.source = source;
+            args.source = rereadable(source);
         }
         cli
     };

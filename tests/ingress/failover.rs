@@ -8,7 +8,7 @@ use std::time::Instant;
 use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Output, Refusal, Reply, Source};
 use distkv_engine::engine::{FinishReason, Rejected, RequestError};
 use distkv_model::sampler::TokenLogprobs;
-use distkv_server::dispatch::work::Detail;
+use distkv_node::dispatch::work::Detail;
 use serde_json::json;
 
 use super::cluster::until;

@@ -9,9 +9,10 @@ use distkv_cluster::dispatch::Loss;
 use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Message};
 use distkv_engine::engine::{Output, Rejected};
 use distkv_kv::rblock::NodeId;
-use distkv_server::dispatch::work::decode_frame;
-use distkv_server::peer::channel::{self, Hello, PATH, Purpose};
-use distkv_server::{CacheSeparation, ServerState};
+use distkv_node::CacheSeparation;
+use distkv_node::dispatch::work::decode_frame;
+use distkv_node::peer::channel::{self, Hello, PATH, Purpose};
+use distkv_server::ServerState;
 use serde_json::{Value, json};
 
 use super::cluster::until;
@@ -31,7 +32,7 @@ impl Pair {
         Self::with(is_manual, |_, state| state)
     }
 
-    fn with(is_manual: bool, configure: impl Fn(usize, ServerState) -> ServerState) -> Self {
+    fn with(is_manual: bool, configure: impl Fn(usize, distkv_node::Node) -> distkv_node::Node) -> Self {
         let (mesh, engines) = (Mesh::default(), [Engine::busy(), Engine { is_manual, ..Engine::default() }.into()]);
         let servers = [0, 1].map(|at| mesh.server(1 + at as u64, engines[at].model(), |state| configure(at, state)));
         mesh.introduce(&servers[0]);
@@ -193,7 +194,8 @@ fn a_stream_that_is_not_read_leaves_its_engine_and_is_resumed_without_a_gap() {
 #[test]
 fn a_stream_that_no_engine_has_accepted_yet_gets_comments_and_then_its_error_as_an_event() {
     let (mesh, engine) = (Mesh::default(), Engine::busy());
-    let ingress = mesh.server(1, engine.model(), |state| state.with_keep_alive(Duration::from_millis(10)));
+    let ingress =
+        mesh.server(1, engine.model(), |state| ServerState::new(state).with_keep_alive(Duration::from_millis(10)));
     mesh.runner(2, |mut runner| while runner.receive().is_some() {});
     mesh.introduce(&ingress);
     *engine.refuses.lock().unwrap() = Some(Rejected::Overloaded { waiting: 3 });

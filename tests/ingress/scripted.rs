@@ -16,10 +16,10 @@ use distkv_engine::engine::{
 };
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::dispatch::work::{Detail, Work, decode_message};
+use distkv_node::peer::Membership;
+use distkv_node::peer::channel::{self, HELLO_HEADER, Hello, NONCE_HEADER, Receiver, Sender};
 use distkv_server::ServerState;
-use distkv_server::dispatch::work::{Detail, Work, decode_message};
-use distkv_server::peer::Member;
-use distkv_server::peer::channel::{self, HELLO_HEADER, Hello, NONCE_HEADER, Receiver, Sender};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -180,11 +180,16 @@ impl Mesh {
         result
     }
 
-    pub fn server(&self, id: u64, model: Model, configure: impl FnOnce(ServerState) -> ServerState) -> Server {
+    pub fn server<S: Into<ServerState>>(
+        &self,
+        id: u64,
+        model: Model,
+        configure: impl FnOnce(distkv_node::Node) -> S,
+    ) -> Server {
         let (directory, mesh) = (Directory::new(InstanceId(id)), self.clone());
         self.change(|members| members.directories.push(directory.clone()));
         let publish = Box::new(move |listing| mesh.change(|members| _ = members.listings.insert(id, listing)));
-        let member = Member {
+        let member = Membership {
             directory,
             key: KEY,
             takes_links: true,

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Instant;
 
-use distkv_server::tls_acceptor;
+use distkv_server::{ServerState, tls_acceptor};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream, crypto};
@@ -27,8 +27,8 @@ fn preflight(server: &Server, origin: &str) -> Option<String> {
 
 #[test]
 fn cors_allows_localhost_and_configured_origins() {
-    let state =
-        toy::state(Some(fixed_model("x"))).with_api_key(Some("key")).with_origins(vec!["https://chat.example".into()]);
+    let state = ServerState::new(toy::state(Some(fixed_model("x"))).with_api_key(Some("key")))
+        .with_origins(vec!["https://chat.example".into()]);
     let server = Server::with(state);
     for origin in ["http://localhost:3000", "http://127.0.0.1:8080", "https://chat.example"] {
         assert_eq!(preflight(&server, origin).as_deref(), Some(origin));
@@ -43,9 +43,9 @@ fn cors_allows_localhost_and_configured_origins() {
 
 #[test]
 fn a_web_page_or_a_proxy_needs_a_key_although_it_connects_from_the_nodes_account() {
-    let state = || toy::state(Some(fixed_model("x"))).with_origins(vec!["https://chat.example".into()]);
-    let (own, open) =
-        (Server::with(state().with_default_api_key("key")), Server::with(state().without_authentication()));
+    let state = || toy::state(Some(fixed_model("x")));
+    let serve = |node| Server::with(ServerState::new(node).with_origins(vec!["https://chat.example".into()]));
+    let (own, open) = (serve(state().with_default_api_key("key")), serve(state().without_authentication()));
     for (header, is_owner) in [
         (("Host", "LOCALHOST:8000"), true),
         (("Host", "[::1]:8000"), true),

@@ -27,7 +27,7 @@ impl Scripted {
         Self::with(output, |state| state)
     }
 
-    fn with(output: &'static str, configure: impl FnOnce(ServerState) -> ServerState) -> Self {
+    fn with<S: Into<ServerState>>(output: &'static str, configure: impl FnOnce(distkv_node::Node) -> S) -> Self {
         let last = Arc::new(Mutex::new(None));
         let seen = last.clone();
         let model = toy::model(move |submitted| {
@@ -110,7 +110,8 @@ fn a_prompt_beyond_the_kv_memory_makes_agents_compact() {
 #[test]
 fn every_error_of_the_messages_api_has_anthropics_format_and_headers() {
     let model = toy::model(|_| Err(Rejected::Overloaded { waiting: 9 }));
-    let server = Server::with(toy::state(Some(model)).with_api_key(Some("key")).with_max_body_bytes(200));
+    let server =
+        Server::with(ServerState::new(toy::state(Some(model)).with_api_key(Some("key"))).with_max_body_bytes(200));
     let body = |prompt: &str| json!({"max_tokens": 1, "messages": [user(prompt)]}).to_string();
     for (path, key, body, status, kind) in [
         (MESSAGES, "wrong", body("a"), 401, "authentication_error"),
@@ -143,7 +144,7 @@ fn a_waiting_stream_has_events_that_agents_notice() {
         waiting.lock().unwrap().push(submitted);
         Ok(())
     });
-    let server = Server::with(toy::state(Some(model)).with_keep_alive(Duration::from_millis(10)));
+    let server = Server::with(ServerState::new(toy::state(Some(model))).with_keep_alive(Duration::from_millis(10)));
     for (path, body, event) in [
         (MESSAGES, json!({"max_tokens": 1, "stream": true, "messages": [user("a")]}), "event: ping"),
         (RESPONSES, json!({"input": "a", "stream": true}), "event: response.in_progress"),
@@ -278,7 +279,7 @@ fn a_previous_response_stands_for_its_conversation() {
 
 #[test]
 fn the_response_store_evicts_the_conversations_that_are_not_in_use() {
-    let model = Scripted::with("b", |state| state.with_response_store(32 << 10));
+    let model = Scripted::with("b", |state| ServerState::new(state).with_response_store(32 << 10));
     let start = || model.post(RESPONSES, json!({"input": "a".repeat(2000)}))["id"].take();
     let next = |id: &Value| model.server.post(RESPONSES, &json!({"previous_response_id": id, "input": "a"}));
     let (idle, mut active) = (start(), start());
@@ -287,7 +288,7 @@ fn the_response_store_evicts_the_conversations_that_are_not_in_use() {
         active = next(&active).json()["id"].take();
     }
     assert_eq!((next(&active).status, next(&idle).status), (200, 400));
-    let off = Scripted::with("b", |state| state.with_response_store(0));
+    let off = Scripted::with("b", |state| ServerState::new(state).with_response_store(0));
     assert_eq!(off.post(RESPONSES, json!({"input": "a"}))["store"], false);
 }
 

@@ -7,7 +7,7 @@ use distkv_engine::engine::{FinishReason, Output};
 use distkv_engine::node::ClearReport;
 use distkv_kv::name::Salt;
 use distkv_kv::rblock::InstanceId;
-use distkv_server::{CacheSeparation, ServerState};
+use distkv_node::{CacheSeparation, Node};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
@@ -17,7 +17,7 @@ use super::toy::{self, Model};
 type Salts = Arc<Mutex<Vec<Salt>>>;
 
 /// A server state whose engine records the salt of each request.
-fn recording() -> (ServerState, Salts) {
+fn recording() -> (Node, Salts) {
     let salts = Salts::default();
     let seen = salts.clone();
     let model = toy::model(move |submitted| {
@@ -33,7 +33,7 @@ fn recording() -> (ServerState, Salts) {
 }
 
 /// Accepts the keys `operator`, `north` and `south`.
-pub fn with_keys(state: ServerState) -> (ServerState, NamedTempFile) {
+pub fn with_keys(state: Node) -> (Node, NamedTempFile) {
     let file = NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "north\nsouth\n").unwrap();
     (state.with_api_key(Some("operator")).with_api_key_file(file.path().to_owned()).unwrap(), file)

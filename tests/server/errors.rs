@@ -1,6 +1,7 @@
 //! Error responses: status, `param` and message.
 
 use distkv_engine::engine::{FinishReason, Output, Rejected};
+use distkv_server::ServerState;
 use proptest::prelude::{Just, Strategy, any, prop, prop_assert, prop_assert_eq, prop_oneof};
 use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
@@ -264,7 +265,7 @@ fn unknown_paths_and_methods_have_error_bodies() {
 
 #[test]
 fn a_body_beyond_the_limit_is_413() {
-    let server = Server::with(toy::state(Some(fixed_model("x"))).with_max_body_bytes(100));
+    let server = Server::with(ServerState::new(toy::state(Some(fixed_model("x")))).with_max_body_bytes(100));
     let reply = server.post("/v1/completions", &json!({"prompt": "x".repeat(200)}));
     assert_eq!(reply.status, 413);
     assert!(reply.json()["error"]["message"].as_str().unwrap().contains("limit of 100 bytes"));

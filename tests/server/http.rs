@@ -29,16 +29,16 @@ impl Server {
         Self::with(toy::state(Some(model)))
     }
 
-    pub fn with(state: ServerState) -> Self {
+    pub fn with(state: impl Into<ServerState>) -> Self {
         Self::on(state, |listener| listener)
     }
 
-    pub fn with_tls(state: ServerState, acceptor: TlsAcceptor) -> Self {
+    pub fn with_tls(state: impl Into<ServerState>, acceptor: TlsAcceptor) -> Self {
         Self::on(state, |listener| listener.with_tls(acceptor))
     }
 
-    fn on(state: ServerState, wrap: impl FnOnce(Listener) -> Listener + Send + 'static) -> Self {
-        let state = Arc::new(state);
+    fn on(state: impl Into<ServerState>, wrap: impl FnOnce(Listener) -> Listener + Send + 'static) -> Self {
+        let state = Arc::new(state.into());
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();

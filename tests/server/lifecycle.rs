@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use distkv_engine::engine::{EngineStats, FinishReason};
+use distkv_node::peer::Membership;
 use distkv_schedule::waits::{Wait, Waiter};
-use distkv_server::peer::Member;
+use distkv_server::ServerState;
 use distkv_tools::status;
 use serde_json::json;
 
@@ -156,7 +157,7 @@ fn responses_at_shutdown(sent_before: bool, clients: usize) -> Vec<HttpResponse>
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (shutdown, stop) = tokio::sync::oneshot::channel::<()>();
-        let state = Arc::new(toy::state(Some(fixed_model("x"))));
+        let state = Arc::new(toy::state(Some(fixed_model("x"))).into());
         let server = tokio::spawn(distkv_server::serve(listener, state, async { drop(stop.await) }));
         tokio::task::yield_now().await;
         let mut clients: Vec<_> = (0..clients).map(|_| TcpStream::connect(address).unwrap()).collect();
@@ -192,7 +193,7 @@ fn a_stalled_client_cannot_block_shutdown() {
         sender.send(request).unwrap();
         Ok(())
     })));
-    let mut server = Server::with(state.with_drain_limit(Duration::from_millis(20)));
+    let mut server = Server::with(ServerState::new(state).with_drain_limit(Duration::from_millis(20)));
     let body = json!({"prompt": "a", "stream": true}).to_string();
     let stuck = server.open("POST", "/v1/completions", &[], body.as_bytes());
     let request = submitted.recv_timeout(TIMEOUT).unwrap();
@@ -209,7 +210,7 @@ fn requests_that_a_drain_cuts_off_are_told_to_retry() {
         sender.send(request).unwrap();
         Ok(())
     })));
-    let mut server = Server::with(state.with_drain_limit(Duration::from_millis(20)));
+    let mut server = Server::with(ServerState::new(state).with_drain_limit(Duration::from_millis(20)));
     let messages = json!([{"role": "user", "content": "a"}]);
     let routes = [
         ("/v1/completions", json!({"prompt": "a"})),
@@ -241,7 +242,7 @@ fn requests_that_a_drain_cuts_off_are_told_to_retry() {
 fn requests_get_503_until_the_node_is_ready() {
     let ready = Arc::new(AtomicBool::new(false));
     let model = fixed_model("x");
-    let state = toy::state_in(Member::default(), Some(model), None, ready.clone());
+    let state = toy::state_in(Membership::default(), Some(model), None, ready.clone());
     let server = Server::with(state);
     assert_eq!(server.get("/ready").status, 503);
     assert_eq!(server.get("/health").status, 200);
@@ -267,7 +268,7 @@ fn health_fails_while_a_request_is_stuck_unless_the_node_drains() {
         requests.send(request).unwrap();
         Ok(())
     });
-    let mut server = Server::with(toy::state_in(Member::default(), Some(model), Some(Arc::new(stats)), ready));
+    let mut server = Server::with(toy::state_in(Membership::default(), Some(model), Some(Arc::new(stats)), ready));
     assert_eq!(server.get("/health").status, 200);
     is_stuck.store(true, Ordering::Release);
     let failed = server.get("/health");

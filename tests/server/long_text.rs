@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 
 use distkv_engine::engine::{FinishReason, Output};
 use distkv_model::synth::write_tokenizer;
-use distkv_server::ModelText;
+use distkv_node::ModelText;
 use distkv_text::chat::ChatTemplate;
 use distkv_text::structured_output::GrammarCompiler;
 use distkv_text::tokenizer::Tokenizer;

@@ -13,7 +13,7 @@ use distkv_kv::rblock::KvDtype;
 use distkv_model::sampler::SamplingParams;
 use distkv_model::synth::write_tokenizer;
 use distkv_model::weights::Param;
-use distkv_server::ModelText;
+use distkv_node::ModelText;
 use distkv_text::structured_output::GrammarCompiler;
 use serde_json::{Value, json};
 use tempfile::TempDir;

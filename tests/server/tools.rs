@@ -1,7 +1,7 @@
 //! Tool calls and reasoning in the chat, Messages and Responses APIs, with and without streaming.
 
 use distkv_engine::engine::FinishReason;
-use distkv_server::TextModel;
+use distkv_node::TextModel;
 use serde_json::{Value, json};
 
 use super::http::Server;

@@ -1,8 +1,7 @@
 //! A byte-level tokenizer and a scripted engine, for testing the server in isolation.
 
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -16,10 +15,10 @@ use distkv_error::Problem;
 use distkv_kv::name::Salt;
 use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
-use distkv_server::peer::Member;
-use distkv_server::{
-    Description, Instance, KnownModel, Monitor, Order, Outline, OwnModel, Packed, Residence, ResidenceConfig, Seat,
-    ServerState, Settings, Stats, TextModel, TextStream,
+use distkv_node::peer::Membership;
+use distkv_node::{
+    Description, KnownModel, LoadedModel, ModelSettings, Monitor, Node, Order, Outline, OwnModel, Packed, Residence,
+    ResidenceConfig, Seat, Stats, TextModel, TextStream,
 };
 use distkv_text::chat::{Chat, Ending, Prompt};
 use distkv_text::structured_output::{Constraint, GrammarSource};
@@ -248,13 +247,13 @@ pub fn fixed_model(text: &'static str) -> Model {
     })
 }
 
-/// The state of a server that is ready.
-pub fn state(model: Option<Model>) -> ServerState {
-    state_in(Member::default(), model, None, Arc::new(AtomicBool::new(true)))
+/// A node that is ready.
+pub fn state(model: Option<Model>) -> Node {
+    state_in(Membership::default(), model, None, Arc::new(AtomicBool::new(true)))
 }
 
 /// Without `stats`, it reports those of its engine.
-pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, ready: Arc<AtomicBool>) -> ServerState {
+pub fn state_in(member: Membership, model: Option<Model>, stats: Option<Stats>, ready: Arc<AtomicBool>) -> Node {
     let (engine, id) = (model.as_ref().map(|model| model.engine.clone()), member.directory.read().own);
     let stats = stats.unwrap_or(Arc::new(move || engine.as_ref().map(EngineHandle::stats).unwrap_or_default()));
     let cluster = || json!({"self": "0", "instances": [], "loans": [], "links": []});
@@ -262,7 +261,7 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
     let Some(Model { engine, text, name, root, aliases, max_len, vocab, hidden, eos, defaults, embedding }) = model
     else {
         let residence = residence(&member, None);
-        return ServerState::new(member, residence, Vec::new(), monitor, ready);
+        return Node::new(member, residence, Vec::new(), monitor, ready);
     };
     let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
     let own = OwnModel {
@@ -275,7 +274,7 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
         is_batch_invariant: false,
     };
     let packed = Packed { outline: Outline { max_len, ..Outline::default() }, ..Packed::default() };
-    let settings = Settings {
+    let settings = ModelSettings {
         max_len,
         vocab,
         input_vocab: vocab,
@@ -288,7 +287,7 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
     }
     .into();
     let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
-    let instance = Instance {
+    let instance = LoadedModel {
         id,
         model: 0,
         engine,
@@ -313,11 +312,11 @@ pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, read
         activity,
     };
     let residence = residence(&member, Some(&own));
-    ServerState::new(member, residence, vec![(own, packed)], monitor, ready).with_instance(instance)
+    Node::new(member, residence, vec![(own, packed)], monitor, ready).with_instance(instance)
 }
 
 /// That of a node whose fixed `model` has been loaded.
-fn residence(member: &Member, model: Option<&OwnModel>) -> Arc<Residence> {
+fn residence(member: &Membership, model: Option<&OwnModel>) -> Arc<Residence> {
     let known = |own: &OwnModel| KnownModel {
         name: own.names[0].clone(),
         load: Duration::ZERO,

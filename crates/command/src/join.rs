@@ -1,18 +1,17 @@
 //! Cluster bootstrap. A node either joins explicit addresses (`--join`), or is a rank of a launched job and joins
 //! rank 0. Ranks find rank 0 through `--master`, the launcher's environment, PMI, or a shared file (`--rendezvous`).
 
-use std::fmt;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use anyhow::{Context, anyhow, bail};
 use distkv_engine::node::host::{self, Launcher};
 use distkv_engine::node::rank::Rank;
-use distkv_engine::node::{Job, Node};
+use distkv_engine::node::{Job, NodeControl};
 
 use super::pmi::Pmi;
 
@@ -278,7 +277,7 @@ impl Bootstrap {
     /// Passes the seed addresses to `node` and waits until `wanted` other members are up. Meanwhile publishes or
     /// discovers rank 0's address through the file or PMI, and warns if no peer responds. May be canceled and called
     /// again for another node.
-    pub async fn wait_for_members(&mut self, node: &Node, wanted: usize) -> anyhow::Result<()> {
+    pub async fn wait_for_members(&mut self, node: &NodeControl, wanted: usize) -> anyhow::Result<()> {
         let (view, own, join) = (node.view(), node.control_address(), |address| node.join(address));
         self.join.iter().for_each(|seed| join(*seed));
         if let Some((path, true)) = &self.file {

@@ -6,6 +6,7 @@ pub mod cluster_key;
 pub mod join;
 pub mod pmi;
 pub mod rendezvous;
+pub mod serve;
 pub mod signals;
 
 use anyhow::anyhow;

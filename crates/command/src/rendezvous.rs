@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use distkv_engine::node::transports::{self, Ports};
-use distkv_engine::node::{Node, NodeConfig};
+use distkv_engine::node::{NodeConfig, NodeControl};
 use distkv_fabric::select::Kind;
 use distkv_fabric::{Address, Transport};
 
@@ -40,7 +40,7 @@ pub fn announce(
 
 /// On the other ranks: waits for the address.
 pub fn find_coordinator(config: &NodeConfig, bootstrap: &mut Bootstrap, timeout: Duration) -> Result<Address> {
-    let first_rank = |node: &Node| {
+    let first_rank = |node: &NodeControl| {
         Ok(node.view().read(|_, ledger| {
             ledger.rows().find(|row| row.profile.rank == 0).map(|row| Address(row.profile.http.clone()))
         }))
@@ -59,10 +59,10 @@ fn join_until<T>(
     config: NodeConfig,
     bootstrap: &mut Bootstrap,
     timeout: Duration,
-    mut condition: impl FnMut(&Node) -> Result<Option<T>>,
+    mut condition: impl FnMut(&NodeControl) -> Result<Option<T>>,
 ) -> Result<Option<T>> {
     let config = NodeConfig { job: bootstrap.job, is_transient: true, ..config };
-    let node = Node::bind(&config)?;
+    let node = NodeControl::bind(&config)?;
     node.vacate()?;
     let polling = async {
         loop {

@@ -1,7 +1,7 @@
 //! A model's description as a peer sends it, without the compression. One that decodes can be used.
 #![no_main]
 
-use distkv_server::DescriptionParts;
+use distkv_node::DescriptionParts;
 use distkv_text::chat::Chat;
 use distkv_text::tokenizer::Purpose;
 use libfuzzer_sys::fuzz_target;

@@ -4,7 +4,8 @@
 use std::sync::LazyLock;
 
 use distkv_model::synth::write_tokenizer;
-use distkv_server::{ModelText, compile_structured_output};
+use distkv_node::ModelText;
+use distkv_server::compile_structured_output;
 use distkv_text::structured_output::GrammarCompiler;
 use distkv_text::tokenizer::Tokenizer;
 use libfuzzer_sys::fuzz_target;

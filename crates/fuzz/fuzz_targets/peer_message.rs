@@ -4,10 +4,11 @@
 
 use distkv_codec::{decode, to_vec};
 use distkv_model::vision::ImageFile;
-use distkv_server::dispatch::work::{decode_frame, decode_message};
-use distkv_server::peer::channel::Hello;
-use distkv_server::peer::{Call, CallError};
-use distkv_server::{Listing, StoreReply};
+use distkv_node::Listing;
+use distkv_node::dispatch::work::{decode_frame, decode_message};
+use distkv_node::peer::channel::Hello;
+use distkv_node::peer::{Call, CallError};
+use distkv_server::{ApiCall, StoreReply};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -16,6 +17,7 @@ fuzz_target!(|bytes: &[u8]| {
         decode_frame(bytes).map(|it| to_vec(&it)),
         Listing::decode(bytes).map(|it| to_vec(&it)),
         decode::<Call>(bytes).map(|it| to_vec(&it)),
+        decode::<ApiCall>(bytes).map(|it| to_vec(&it)),
         decode::<Result<StoreReply, CallError>>(bytes).map(|it| to_vec(&it)),
         decode::<Result<Vec<Option<ImageFile>>, CallError>>(bytes).map(|it| to_vec(&it)),
     ];

@@ -7,11 +7,11 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use distkv_node::keys::{Caller, Presented};
 
 use super::account::LocalClient;
 use super::cors;
 use super::error::ApiError;
-use super::keys::{Caller, Presented};
 use super::state::ServerState;
 
 /// A proxy connects from its own account, on behalf of anyone.
@@ -23,7 +23,7 @@ pub(super) async fn authorize(
     next: Next,
 ) -> Result<Response, ApiError> {
     let (head, client) = (request.headers().clone(), request.extensions().get::<LocalClient>().cloned());
-    let caller = match state.authorize(Presented::of(&head)).await {
+    let caller = match state.authorize(presented(&head)).await {
         Err(_) if state.api_keys.admits_owner() => admit_owner(&head, client, &state.origins).await?,
         caller => caller?,
     };
@@ -50,4 +50,13 @@ async fn admit_owner(head: &HeaderMap, client: Option<LocalClient>, origins: &[S
         return refuse("which a web page needs unless it is local or --allow-origin names it");
     }
     if client.is_owner().await { Ok(Caller::EXEMPT) } else { refuse("which other accounts than the node's need") }
+}
+
+fn presented(headers: &HeaderMap) -> Presented {
+    let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
+        let (scheme, key) = value.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then_some(key)
+    });
+    // Anthropic clients use `x-api-key` instead.
+    Presented::of(bearer.or_else(|| headers.get("x-api-key")?.to_str().ok()))
 }

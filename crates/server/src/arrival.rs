@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::state::unix_time;
+use distkv_node::node::unix_time;
 
 /// The ID and the time of a response.
 #[derive(Clone, Copy, Debug)]

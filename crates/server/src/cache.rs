@@ -6,13 +6,13 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Extension, State};
 use distkv_engine::node::ClearReport;
+use distkv_node::keys::{Caller, Salts};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::fields::Fields;
-use super::keys::{Caller, Salts};
-use super::offload::blocking;
 use super::state::ServerState;
+use crate::offload::blocking;
 
 const MAX_SALT_BYTES: usize = 1024;
 /// How long a request to clear the cache waits for all nodes to confirm.

@@ -6,6 +6,11 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use distkv_text::parser::ParserConfig;
+use response::ChatFormatter;
+pub(super) use response::call_id;
 
 use super::arrival::Arrival;
 use super::conversation::Conversation;
@@ -14,18 +19,13 @@ use super::error::ApiError;
 use super::fields::Fields;
 use super::formatter::ResponseFormatter;
 use super::job::Job;
-use super::keys::Caller;
 use super::length::MaxTokens;
-use super::model::Model;
-use super::offload::for_client;
 use super::request::Options;
 use super::state::ServerState;
 use super::token_names::TokenNames;
 use super::tools::ToolExtensions;
 use super::upload::Upload;
-use distkv_text::parser::ParserConfig;
-use response::ChatFormatter;
-pub(super) use response::call_id;
+use crate::offload::for_client;
 
 /// Pairs of a chat field and its name in the client's API, for error messages.
 pub(super) type FieldNames = Vec<(String, String)>;
@@ -48,14 +48,14 @@ pub(super) async fn chat_completions(
     let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
-    let model = Model::generating(&state, &fields).await?;
+    let model = crate::model::generating(&state, &fields).await?;
     let names = TokenNames::read(&fields)?;
     let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
     let request = ChatRequest {
         fields,
         names: Vec::new(),
         tools: ToolExtensions::default(),
-        images: model.attachments(),
+        images: Attachments::new(model.text.images().is_some()),
         clamps_max_tokens: false,
     };
     run(state, caller, model, request, arrival, |model, options, parser_config| {

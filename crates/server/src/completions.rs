@@ -6,7 +6,12 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
+use distkv_node::TextModel;
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use distkv_text::parser::ParserConfig;
 use distkv_text::tokenizer::Purpose;
+use response::CompletionFormatter;
 use serde_json::Value;
 
 use super::arrival::Arrival;
@@ -14,17 +19,13 @@ use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::job::Job;
-use super::keys::Caller;
 use super::length::MaxTokens;
-use super::model::Model;
-use super::offload::for_client;
 use super::request::{Options, logprob_count};
 use super::state::ServerState;
-use super::text::{TextModel, tokenize_error};
 use super::token_names::TokenNames;
 use super::upload::Upload;
-use distkv_text::parser::ParserConfig;
-use response::CompletionFormatter;
+use crate::error::tokenize_error;
+use crate::offload::for_client;
 
 /// OpenAI's default.
 const DEFAULT_MAX_TOKENS: usize = 16;
@@ -69,7 +70,7 @@ pub(super) async fn completions(
     let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::with_tokens(body, TokenField::Prompt).await?;
-    let model = &Model::generating(&state, &fields).await?;
+    let model = &crate::model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
     let mut options = fields.aside(|| Options::read(&fields, caller, model))?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {

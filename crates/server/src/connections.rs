@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::http::{HeaderValue, header};
-use axum::middleware;
 use axum::response::Response;
+use axum::{Router, middleware};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::ApiError;
-use super::{access_log, messages, peer};
+use super::{access_log, messages};
 
 /// Each has buffers that the budget for requests does not count.
 const MAX_CONNECTIONS: usize = 16_384;
@@ -54,7 +53,7 @@ impl Connections {
 
 /// What a connection beyond the `limit` gets of `app`: only the routes of probes and peers.
 pub(super) fn beyond(limit: usize, app: Router) -> Router {
-    let paths = ["/health", "/ready", "/version", "/metrics", peer::channel::PATH];
+    let paths = ["/health", "/ready", "/version", "/metrics", distkv_node::peer::channel::PATH];
     let refuse =
         async move || ApiError::overloaded(format!("overloaded: this node has its limit of {limit} connections"));
     let close = async |mut response: Response| {

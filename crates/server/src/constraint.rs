@@ -1,33 +1,24 @@
 //! Reads the structured output fields of OpenAI, vLLM and llama-server, and has their grammar compiled.
 
-use std::sync::{Arc, LazyLock};
-use std::time::Duration;
-
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
-use distkv_text::structured_output::{Bound, Constraint, GrammarSource, compilations, excerpt};
+use distkv_node::TextModel;
+use distkv_node::grammar::Recipe;
+use distkv_text::constraint::Form;
+use distkv_text::parser::ParserConfig;
+use distkv_text::structured_output::{Constraint, excerpt};
 use serde_json::{Map, Value, json};
-use tokio::sync::Semaphore;
 
 use super::body::count_values;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
-use super::offload::{Checkpoint, for_client};
-use super::text::TextModel;
-use distkv_text::constraint::{Form, derive};
-use distkv_text::parser::ParserConfig;
-
-/// Further requests that must compile wait here. They hold no thread, and leave when their client does.
-static TURNS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(compilations()));
-/// A request gets a 429 if it has to wait for its turn for this long.
-const WAIT: Duration = Duration::from_secs(60);
 
 /// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StructuredOutput {
     /// The request field it came from, for error messages.
     pub field: String,
-    form: Form,
+    pub form: Form,
 }
 
 impl StructuredOutput {
@@ -61,58 +52,6 @@ impl StructuredOutput {
     }
 }
 
-/// What the grammar of a request's whole output is made from.
-pub(super) enum Recipe {
-    Parts(Option<StructuredOutput>, ParserConfig),
-    /// From another node.
-    Text(Constraint),
-}
-
-impl Recipe {
-    /// Finds the grammar in the cache of `salt`, or compiles it when its turn has come. The inner error is the grammar's.
-    pub(super) async fn constraint(
-        self,
-        text: Arc<dyn TextModel>,
-        salt: Salt,
-    ) -> Result<Result<Constraint, Problem>, ApiError> {
-        let look_up = move |_: &Checkpoint| {
-            let cached = self.with_source(&*text, |source| text.cached_grammar(source, salt).transpose());
-            Ok(cached.transpose().ok_or((self, text)))
-        };
-        let (recipe, text) = match for_client(look_up).await? {
-            Ok(cached) => return Ok(cached),
-            Err(missed) => missed,
-        };
-        let overloaded = || ApiError::overloaded("overloaded: too many grammars are being compiled");
-        let turn = tokio::time::timeout(WAIT, TURNS.acquire()).await.map_err(|_| overloaded())?;
-        for_client(move |_| {
-            let _turn = turn;
-            match recipe.compile(&*text, salt) {
-                Err(problem) if problem == Bound::Busy.into() => Err(overloaded()),
-                compiled => Ok(compiled),
-            }
-        })
-        .await
-    }
-
-    fn compile(&self, text: &dyn TextModel, salt: Salt) -> Result<Constraint, Problem> {
-        self.with_source(text, |source| text.compile(source, salt))
-    }
-
-    fn with_source<T>(
-        &self,
-        text: &dyn TextModel,
-        work: impl FnOnce(GrammarSource<'_>) -> Result<T, Problem>,
-    ) -> Result<T, Problem> {
-        match self {
-            Self::Parts(output, config) => {
-                derive(output.as_ref().map(|output| &output.form), config, &|marker| text.control_token(marker), work)
-            }
-            Self::Text(given) => work(GrammarSource::Text(given.grammar())),
-        }
-    }
-}
-
 /// The error for a grammar that `field` asks for.
 pub(super) fn refusal(field: &str, problem: &Problem) -> ApiError {
     let message = format!("cannot compile a grammar for `{field}`: {problem}");
@@ -126,7 +65,7 @@ pub fn compile_structured_output(
 ) -> Result<Option<Constraint>, ApiError> {
     let compile = |output: StructuredOutput| {
         let field = output.field.clone();
-        Recipe::Parts(Some(output), ParserConfig::default())
+        Recipe::Parts(Some(output.form), ParserConfig::default())
             .compile(text, Salt::NONE)
             .map_err(|it| refusal(&field, &it))
     };

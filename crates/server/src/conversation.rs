@@ -12,24 +12,24 @@ use std::sync::Arc;
 
 use distkv_kv::name::Salt;
 use distkv_model::vision::{ImageFile, PromptImage};
+use distkv_node::TextModel;
+use distkv_node::budget::Reservation;
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use distkv_node::policy::Policy;
 use distkv_text::chat::{Chat, Ending, Prompt};
-use distkv_text::tokenizer::Purpose;
-use serde_json::{Map, Value};
-
-use super::budget::Reservation;
-use super::error::ApiError;
-use super::fields::Fields;
-use super::keys::Caller;
-use super::model::Model;
-use super::policy::Policy;
-use super::request::Options;
-use super::state::ServerState;
-use super::text::TextModel;
-use super::text::prompt_error;
-use super::tools::{ToolExtensions, Tools};
 use distkv_text::parser::{ParserConfig, ToolCallFormat, has_channels};
+use distkv_text::tokenizer::Purpose;
 use images::Attachments;
 use probe::Probe;
+use serde_json::{Map, Value};
+
+use super::error::ApiError;
+use super::fields::Fields;
+use super::request::Options;
+use super::state::ServerState;
+use super::tools::{ToolExtensions, Tools};
+use crate::error::prompt_error;
 
 /// Messages and tools, normalized for the chat template.
 pub(super) struct Conversation {

@@ -9,6 +9,9 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use distkv_compute::e4m3;
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use distkv_node::node::unix_time;
 use half::{bf16, f16};
 use serde::Serialize;
 use serde_json::json;
@@ -16,13 +19,12 @@ use serde_json::json;
 use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::keys::Caller;
-use super::model::Model;
 use super::pooling::{self, Pooled, Summary, Vectors};
 use super::reply::{Array, Sink};
 use super::request::common_work;
-use super::state::{ServerState, unix_time};
 use super::upload::Upload;
+use crate::model::ModelKind;
+use crate::state::ServerState;
 
 #[derive(Serialize)]
 struct List<'a, D> {
@@ -96,7 +98,7 @@ pub(super) async fn embeddings(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::with_tokens(body, TokenField::Input).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &crate::model::of(&state, &fields).await?;
     let format = Format::read(&fields, model)?;
     let _admitted = state.admit()?;
     let work = common_work(&fields, caller, model)?;

@@ -1,10 +1,10 @@
 //! The fields around `choices` that completions and chat completions have in common.
 
+use distkv_node::model::Model;
 use serde::Serialize;
 
 use super::arrival::Origin;
 use super::formatter::{Events, Usage};
-use super::model::Model;
 use super::request::Options;
 
 /// Which chunks of a stream have a `usage`.

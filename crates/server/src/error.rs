@@ -5,6 +5,9 @@ use axum::response::{IntoResponse, Response};
 use distkv_cluster::dispatch::Loss;
 use distkv_cluster::dispatch::message::Refusal;
 use distkv_engine::engine::{Rejected, RequestError};
+use distkv_error::model::ModelError;
+use distkv_node::NodeError;
+use distkv_node::peer::CallError;
 use serde_json::{Value, json};
 
 use super::length::prompt_too_long;
@@ -221,6 +224,54 @@ impl ApiError {
     }
 }
 
+impl From<NodeError> for ApiError {
+    fn from(error: NodeError) -> Self {
+        match error {
+            NodeError::Unauthorized => Self::unauthorized(),
+            NodeError::Overloaded(message) => Self::overloaded(message),
+            NodeError::NotReady(cause) => Self::not_ready(&cause),
+            NodeError::CutOff => Self::cut_off(),
+            NodeError::Abandoned => Self::invalid("the client has gone"),
+            NodeError::NoModels(message) => Self::not_found(message),
+            NodeError::UnknownModel(message) => Self::unknown_model(message),
+            NodeError::AmbiguousModel(message) => Self { code: "model_ambiguous", ..Self::field("model", message) },
+            NodeError::ModelUnavailable(message) => Self::model_unavailable(message),
+            NodeError::ModelLost(loss) => Self::model_lost(&loss),
+            NodeError::BrokenAdapter { name, problem } => Self::broken_adapter(&name, &problem),
+            NodeError::Refused(refusal) => refusal.into(),
+            NodeError::Failed(error) => error.into(),
+            NodeError::Call(error) => error.into(),
+            NodeError::Internal(message) => Self::internal(message),
+        }
+    }
+}
+
+impl From<ApiError> for CallError {
+    fn from(ApiError { status, message, param, code, .. }: ApiError) -> Self {
+        match status.as_u16() {
+            401 => Self::Unauthorized,
+            429 => Self::Overloaded(message),
+            400..500 => Self::Invalid { field: param, message, is_too_long: code == ApiError::too_long("", "").code },
+            503 => Self::NotReady(message),
+            _ => Self::Internal(message),
+        }
+    }
+}
+
+impl From<CallError> for ApiError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Unauthorized => Self::unauthorized(),
+            CallError::Invalid { field, message, is_too_long } => {
+                Self { param: field, ..if is_too_long { Self::too_long(message, "") } else { Self::invalid(message) } }
+            }
+            CallError::Overloaded(message) => Self::overloaded(message),
+            CallError::NotReady(message) => Self::not_ready(&message),
+            CallError::Internal(message) => Self::internal(message),
+        }
+    }
+}
+
 impl From<Rejected> for ApiError {
     fn from(rejected: Rejected) -> Self {
         let message = rejected.to_string();
@@ -280,6 +331,27 @@ impl From<RequestError> for ApiError {
             RequestError::NodeEnds(message) => Self { code: "node_ends", ..Self::internal(message) },
             RequestError::Internal(message) => Self::internal(message),
         }
+    }
+}
+
+/// The response to a failure to tokenize `field`.
+pub(crate) fn tokenize_error(field: &str, error: &anyhow::Error) -> ApiError {
+    match error.downcast_ref() {
+        Some(&ModelError::TooManyTokens { estimate, context }) => {
+            let mut error = prompt_too_long(field, estimate, context);
+            error.message += " (its length is estimated from its beginning)";
+            error
+        }
+        _ => ApiError::field(field, format!("cannot tokenize `{field}`: {error:#}")),
+    }
+}
+
+/// The response to a failure of [`TextModel::prompt`](distkv_node::TextModel::prompt).
+pub(crate) fn prompt_error(error: &anyhow::Error) -> ApiError {
+    match error.downcast_ref() {
+        Some(ModelError::TooManyTokens { .. } | ModelError::UnbrokenText { .. }) => tokenize_error("messages", error),
+        Some(error @ ModelError::Image(_)) => ApiError::field("messages", error.to_string()),
+        _ => ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}")),
     }
 }
 

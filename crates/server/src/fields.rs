@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use distkv_node::budget::Reservation;
 use serde_json::{Map, Value};
 
 use super::body::{Counted, MAX_VALUES, TokenField};
-use super::budget::Reservation;
 use super::error::ApiError;
-use super::offload::{MAX_INLINE_BYTES, aside, for_client};
 use super::upload::Upload;
+use crate::offload::{MAX_INLINE_BYTES, aside, for_client};
 
 /// Parsing, translating and rendering take this many times the size of a body.
 const COPIES: usize = 8;
@@ -66,7 +66,7 @@ impl Fields {
     /// Counts `bytes` and JSON `values` that the request refers to as part of its body.
     pub(super) async fn include(&mut self, bytes: usize, values: usize) -> Result<(), ApiError> {
         (self.bytes, self.values) = (self.bytes + bytes, self.check_values(values)?);
-        self.reservation.grow((COPIES * self.bytes).min(MAX_RESERVED_BYTES) + VALUE_BYTES * self.values).await
+        Ok(self.reservation.grow((COPIES * self.bytes).min(MAX_RESERVED_BYTES) + VALUE_BYTES * self.values).await?)
     }
 
     /// Counts the `values` of JSON texts within the body's strings.
@@ -235,6 +235,6 @@ fn unknown_token(field: &str, id: usize, vocab: usize) -> ApiError {
 
 impl From<Map<String, Value>> for Fields {
     fn from(map: Map<String, Value>) -> Self {
-        Self::new(map, super::budget::Budget::new(super::budget::MIN_BYTES).open())
+        Self::new(map, distkv_node::budget::Budget::new(distkv_node::budget::MIN_BYTES).open())
     }
 }

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use axum::extract::{Extension, State};
 use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::TextModel;
+use distkv_node::keys::Caller;
+use distkv_text::parser::ParserConfig;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -17,18 +20,14 @@ use super::fields::Fields;
 use super::formatter::{Collected, Events, ResponseFormatter, Usage};
 use super::generation::{Finish, OutputToken};
 use super::job::Job;
-use super::keys::Caller;
 use super::length::MaxTokens;
-use super::model::Model;
 use super::reply::{Array, Sink};
 use super::request::{Options, logprob_count, logprob_json, top_logprobs};
 use super::state::ServerState;
-use super::text::TextModel;
 use super::token_details::{Both, Generated, Nulls, TokenDetails};
 use super::token_names::TokenNames;
 use super::unsupported;
 use super::upload::Upload;
-use distkv_text::parser::ParserConfig;
 
 const OBJECT: &str = "generate";
 /// The fields outside `sampling_params` that are read as those of a completion are.
@@ -54,7 +53,7 @@ pub(super) async fn generate(
     let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::with_tokens(body, TokenField::TokenIds).await?;
-    let model = &Model::generating(&state, &fields).await?;
+    let model = &crate::model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
     unsupported::reject(&fields, unsupported::GENERATION)?;
     if fields.string("output_mode")?.is_some_and(|mode| mode != "tokens") {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use distkv_engine::engine::{FinishReason, Output};
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::dispatch::Choice;
+use distkv_node::dispatch::work::Work;
+use distkv_node::text::{TextModel, TextStream};
+use distkv_node::timings::{Timings, reason_name};
+use distkv_text::parser::{End, ParserConfig, ReasoningSplitter};
 use serde_json::Value;
 
-use super::dispatch::Choice;
-use super::dispatch::work::Work;
 use super::error::ApiError;
 use super::stop::{StopMatcher, StopResult};
-use super::text::{TextModel, TextStream};
-use super::timings::{Timings, reason_name};
-use distkv_text::parser::{End, ParserConfig, ReasoningSplitter};
 
 /// One choice (an entry of the response's `choices`) before it is submitted.
 pub(super) struct ChoiceSpec {
@@ -191,7 +191,7 @@ impl<'a> Generation<'a> {
             }
             match self.source.next().await {
                 Ok(output) => self.handle_output(output),
-                Err(error) => self.fail(error),
+                Err(error) => self.fail(error.into()),
             }
         }
     }

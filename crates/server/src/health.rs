@@ -3,35 +3,32 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use distkv_cluster::dispatch::message::Refusal;
 use distkv_engine::engine::EngineStats;
 use distkv_engine::watchdog;
+use distkv_node::catalog;
+use distkv_node::dispatch::RequestStats;
+use distkv_node::instance::{LoadedModel, Monitor};
+use distkv_node::keys::Caller;
+use distkv_node::model::{Model, unknown_model};
 use prometheus_client::encoding;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::body::TokenField;
-use super::cache;
-use super::catalog;
 use super::conversation::Conversation;
-use super::dispatch::RequestStats;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::instance::{Instance, Monitor};
-use super::keys::Caller;
-use super::model::{Model, unknown_model};
-use super::offload::{Checkpoint, aside, for_client};
-use super::prometheus;
 use super::reply::{self, Array};
 use super::state::ServerState;
-use super::text::tokenize_error;
-use super::unsupported;
 use super::upload::Upload;
-use axum::Extension;
+use super::{cache, prometheus, unsupported};
+use crate::error::tokenize_error;
+use crate::offload::{Checkpoint, aside, for_client};
 
 type Shared = State<Arc<ServerState>>;
 
@@ -90,7 +87,7 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
 /// On a node that can hold several models at once, the series of each instance have its model's name.
 fn encode_metrics(state: &ServerState) -> Result<String, std::fmt::Error> {
     let residents = if state.residence.can_hold_several() { state.host.residents() } else { Vec::new() };
-    let of_resident = |it: &Arc<Instance>| Ok((Some(state.residence.name(it.model)), it.monitor.metrics.encode()?));
+    let of_resident = |it: &Arc<LoadedModel>| Ok((Some(state.residence.name(it.model)), it.monitor.metrics.encode()?));
     let mut parts = residents.iter().map(of_resident).collect::<Result<Vec<_>, std::fmt::Error>>()?;
     if parts.is_empty() {
         parts.push((None, state.monitor().metrics.encode()?));
@@ -102,7 +99,7 @@ fn encode_metrics(state: &ServerState) -> Result<String, std::fmt::Error> {
 }
 
 /// The `resident` models of `/cluster`.
-fn resident_json(state: &ServerState, instance: &Instance) -> Value {
+fn resident_json(state: &ServerState, instance: &LoadedModel) -> Value {
     let EngineStats { blocks, running, waiting, .. } = (instance.monitor.stats)();
     let bytes = |blocks| instance.bytes_of(blocks);
     json!({
@@ -131,7 +128,7 @@ pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
         if state.residence.can_hold_several() {
             map.insert("resident".into(), residents.iter().map(|it| resident_json(&state, it)).collect());
         }
-        let is_further = |it: &&Arc<Instance>| !Arc::ptr_eq(&it.monitor.metrics, &metrics);
+        let is_further = |it: &&Arc<LoadedModel>| !Arc::ptr_eq(&it.monitor.metrics, &metrics);
         for further in residents.iter().filter(is_further).map(|it| (it.monitor.cluster)()) {
             ["waits", "loans", "paths"].into_iter().for_each(|list| append(map, list, &further));
         }
@@ -157,7 +154,7 @@ pub(super) async fn models(State(state): Shared) -> Json<Value> {
 
 pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
     let found = catalog::entries(&state).await.into_iter().find(|entry| entry["id"] == id.as_str());
-    found.map(Json).ok_or_else(|| unknown_model(&state.catalog.table(), &id))
+    found.map(Json).ok_or_else(|| unknown_model(&state.catalog.table(), &id).into())
 }
 
 /// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
@@ -167,7 +164,7 @@ pub(super) async fn tokenize(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &crate::model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let salt = cache::salts(&fields, caller)?.of(model.separation);
     let (served, max_model_len) = (model.clone(), model.max_len);
@@ -243,7 +240,7 @@ pub(super) async fn detokenize(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::with_tokens(body, TokenField::Tokens).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &crate::model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let (text, model, reservation) = (model.text.clone(), model.clone(), fields.reservation());
     let skips = fields.bool("skip_special_tokens")?.unwrap_or(false);

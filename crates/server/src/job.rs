@@ -6,24 +6,25 @@ use std::time::Instant;
 use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
 use distkv_model::vision::ImageFile;
+use distkv_node::budget::{Budget, Reservation};
+use distkv_node::dispatch::{Choice, MIN_BUFFER_BYTES, Submission};
+use distkv_node::model::Model;
+use distkv_node::node::InflightGuard;
+use distkv_node::timings::Timings;
 use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
 use super::arrival::Arrival;
-use super::budget::{Budget, Reservation};
 use super::choices::Choices;
-use super::dispatch::{Choice, MIN_BUFFER_BYTES, Submission};
 use super::error::ApiError;
 use super::formatter::{ChoiceOutput, Collected, ResponseFormatter};
 use super::generation::{ChoiceSpec, Event, Generation, OutputParams, OutputToken};
 use super::length::MaxTokens;
-use super::model::Model;
-use super::offload::aside;
 use super::reply;
 use super::request::Options;
-use super::state::{InflightGuard, ServerState};
 use super::streaming::Writer;
-use super::timings::Timings;
+use crate::offload::aside;
+use crate::state::ServerState;
 
 /// What a choice takes in the server, the dispatcher and the engine, whatever its request.
 const CHOICE_BYTES: usize = 8 << 10;
@@ -157,7 +158,7 @@ impl Job {
             let per_token = sizes.logprobs_json() + 2 * sizes.routing + options.details.id_bytes();
             let bytes = 512 * output.choices.len() + text + sizes.repeated + output.usage.completion_tokens * per_token;
             let write = move |sink: &mut _| formatter.write(&output, sink).inspect(|()| drop(unread));
-            return Ok(model.provenances.label(reply::respond(bytes, reservation, write)?));
+            return Ok(reply::label(&model.provenances, reply::respond(bytes, reservation, write)?));
         }
         let accepted = timeout(state.keep_alive, &mut submitted).await.ok().transpose()?;
         let (mut writer, response) = Writer::open(formatter, state.keep_alive, sizes.repeated / n);
@@ -175,7 +176,7 @@ impl Job {
                 biased;
                 // The client has disconnected, and dropping the choices cancels them.
                 () = closed => return,
-                sent = state.unless_cut_off(send) => sent.flatten(),
+                sent = state.unless_cut_off(send) => sent.unwrap_or_else(|cut_off| Err(cut_off.into())),
             };
             drop(model);
             if let Err(error) = sent {

@@ -1,10 +1,10 @@
-//! The HTTP server: the OpenAI and Anthropic APIs on top of an
-//! [`EngineHandle`](distkv_engine::engine::EngineHandle), plus the health, metrics and cluster endpoints.
+//! The HTTP server: the OpenAI and Anthropic APIs on top of a [`Node`](distkv_node::Node), plus
+//! the health, metrics and cluster endpoints.
 //!
 //! Life of a request: the body is parsed by hand so that every error names its field (`fields`, `request`). Its name is
-//! resolved (`model`, `catalog`), and the prompt is tokenized with the model's `description` (`completions`, `chat`).
-//! Each choice is then submitted (`job`) to the node's dispatcher (`dispatch`), which has it computed here or by a
-//! `peer`. Output tokens are detokenized and checked for stop strings (`generation`, `stop`), and the endpoint's
+//! resolved (`model`), and the prompt is tokenized with the model's description (`completions`, `chat`).
+//! Each choice is then submitted (`job`) to the node's dispatcher, which has it computed here or by a
+//! peer. Output tokens are detokenized and checked for stop strings (`generation`, `stop`), and the endpoint's
 //! `formatter` writes the JSON (`reply`, `streaming`). A client disconnect drops the choices, which cancels them.
 
 mod accept;
@@ -14,9 +14,7 @@ mod account;
 mod arrival;
 mod blocks;
 mod body;
-mod budget;
 mod cache;
-mod catalog;
 mod chat;
 mod choices;
 mod completions;
@@ -24,8 +22,6 @@ mod connections;
 mod constraint;
 mod conversation;
 mod cors;
-mod description;
-pub mod dispatch;
 mod embeddings;
 mod envelope;
 mod error;
@@ -34,35 +30,29 @@ mod formatter;
 mod generate;
 mod generation;
 mod health;
-mod host;
-mod instance;
 mod job;
-mod key_file;
-mod keys;
 mod length;
-mod lifecycle;
+mod listen;
 mod loading;
+mod media;
 mod messages;
-mod metrics;
 mod model;
 mod offload;
 mod page;
-pub mod peer;
-mod policy;
+mod peer;
+mod phases;
 mod pooling;
 mod prometheus;
-mod provenance;
 mod reply;
 mod request;
-mod residence;
 mod responses;
 mod routed_experts;
 mod scores;
+mod serving;
+mod sleep;
 mod state;
 mod stop;
 mod streaming;
-mod text;
-mod timings;
 mod tls;
 mod token_details;
 mod token_names;
@@ -72,39 +62,27 @@ mod truncation;
 mod unsupported;
 mod updates;
 mod upload;
-mod vllm_metrics;
 
 use std::sync::Arc;
 
+pub use accept::Listener;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{any, get, post};
-use tower_http::decompression::RequestDecompressionLayer;
-
-use keys::Caller;
-
-pub use accept::Listener;
-pub use catalog::Listing;
 pub use constraint::compile_structured_output;
 pub use conversation::images::{FetchImage, ImageReader};
-pub use description::{Description, DescriptionError, DescriptionParts, Outline, Packed, Settings};
+use distkv_node::keys::Caller;
 pub use error::ApiError;
-pub use host::OwnModel;
-pub use instance::{Activity, Instance, Monitor, Stats};
-pub use keys::{CacheSeparation, Presented, Salts};
-pub use lifecycle::{Server, serve};
-pub use loading::LoadProgress;
-pub use metrics::{Latency, Metrics};
-pub use policy::{DEFAULT_MAX_LOGPROBS, MIN_CHOICES, Policy};
-pub use residence::{KnownModel, Opening, Order, Residence, ResidenceConfig, Seat};
+pub use peer::ApiCall;
+pub use phases::{Server, serve};
 pub use responses::StoreReply;
+pub use serving::{Serving, run};
 pub use state::ServerState;
-pub use text::{ModelText, TextModel, TextStream};
 pub use tls::acceptor as tls_acceptor;
-pub use updates::{LocateAdapter, UpdateApi, UpdateRoutes};
+use tower_http::decompression::RequestDecompressionLayer;
 
 /// The routes that need the API key.
 fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
@@ -135,7 +113,7 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
         .route("/tokenize", post(health::tokenize))
         .route("/detokenize", post(health::detokenize))
         .merge(updates::routes(state))
-        .merge(residence::routes(&state.residence))
+        .merge(sleep::routes(&state.residence))
 }
 
 fn router(state: Arc<ServerState>) -> Router {
@@ -173,7 +151,11 @@ pub fn local_router(state: Arc<ServerState>) -> Router {
 
 /// The route for other nodes.
 fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
-    if state.member.takes_links { Router::new().route(peer::channel::PATH, any(peer::upgrade)) } else { Router::new() }
+    if state.member.takes_links {
+        Router::new().route(distkv_node::peer::channel::PATH, any(peer::upgrade))
+    } else {
+        Router::new()
+    }
 }
 
 /// Only the peer routes, which encrypt their own payloads. Other requests get a 400 with the message `refusal`.
@@ -188,7 +170,7 @@ type HandlerResult = Result<Response, ApiError>;
 
 /// Covers a request until its response begins. A stream reports the cut-off itself, as an event.
 async fn unless_cut_off(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> HandlerResult {
-    state.unless_cut_off(next.run(request)).await
+    Ok(state.unless_cut_off(next.run(request)).await?)
 }
 
 async fn unknown_path(uri: Uri) -> ApiError {
@@ -196,7 +178,7 @@ async fn unknown_path(uri: Uri) -> ApiError {
 }
 
 fn missing_route(path: &str) -> ApiError {
-    let for_sleep = residence::SLEEP_PATHS.contains(&path).then_some("--enable-sleep-mode");
+    let for_sleep = sleep::SLEEP_PATHS.contains(&path).then_some("--enable-sleep-mode");
     let hint = updates::requirement(path)
         .or(for_sleep)
         .map(|option| format!("; on a node that has a model, it exists with {option}"));

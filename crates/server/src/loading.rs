@@ -1,13 +1,13 @@
 //! The response to all requests while the model loads.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, Router, middleware};
+use distkv_node::LoadProgress;
 use futures_util::StreamExt;
 use serde_json::json;
 
@@ -16,41 +16,6 @@ use super::{access_log, cors, messages};
 
 /// Most bytes of a request body that are read before responding.
 const MAX_DISCARDED_BYTES: usize = 32 << 20;
-
-/// Bytes of weights, updated by the thread that loads them.
-#[derive(Default)]
-pub struct LoadProgress {
-    loaded: AtomicU64,
-    /// 0 until the model's files are open.
-    total: AtomicU64,
-}
-
-impl LoadProgress {
-    pub fn set_total(&self, bytes: u64) {
-        self.total.store(bytes, Ordering::Relaxed);
-    }
-
-    pub fn set_loaded(&self, bytes: u64) {
-        self.loaded.store(bytes, Ordering::Relaxed);
-    }
-
-    pub(super) fn reset(&self) {
-        self.set_total(0);
-        self.set_loaded(0);
-    }
-
-    /// The loaded and the total bytes.
-    fn bytes(&self) -> (u64, u64) {
-        let total = self.total.load(Ordering::Relaxed);
-        // Tied weights may be loaded twice.
-        (self.loaded.load(Ordering::Relaxed).min(total), total)
-    }
-
-    pub(super) fn percent(&self) -> Option<u8> {
-        let (loaded, total) = self.bytes();
-        (loaded * 100).checked_div(total).map(|percent| percent as u8)
-    }
-}
 
 pub(super) fn router(progress: Arc<LoadProgress>, origins: Vec<String>) -> Router {
     Router::new()

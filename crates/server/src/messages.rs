@@ -10,21 +10,20 @@ use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderName, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use distkv_node::keys::Caller;
+use response::MessagesFormatter;
 use serde_json::{Value, json};
 
 use super::access_log::REQUEST_ID;
 use super::arrival::Arrival;
-use super::chat;
 use super::conversation::Conversation;
+use super::conversation::images::Attachments;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::keys::Caller;
-use super::model::Model;
-use super::offload::for_client;
 use super::state::ServerState;
-use super::unsupported;
 use super::upload::Upload;
-use response::MessagesFormatter;
+use super::{chat, unsupported};
+use crate::offload::for_client;
 
 /// Anthropic's name for [`REQUEST_ID`].
 pub(super) const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
@@ -41,8 +40,8 @@ pub(super) async fn messages(
     }
     unsupported::reject(&fields, unsupported::TRANSLATED)?;
     let max_tokens = fields.count("max_tokens").ok().flatten();
-    let model = Model::generating(&state, &fields).await?;
-    let request = fields.aside(|| request::translate(&fields, model.attachments()))?;
+    let model = crate::model::generating(&state, &fields).await?;
+    let request = fields.aside(|| request::translate(&fields, Attachments::new(model.text.images().is_some())))?;
     drop(fields);
     chat::run(state, caller, model, request, arrival, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))
@@ -57,10 +56,10 @@ pub(super) async fn count_tokens(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &crate::model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let salt = super::cache::salts(&fields, caller)?.of(model.separation);
-    let request = fields.aside(|| request::translate(&fields, model.attachments()))?;
+    let request = fields.aside(|| request::translate(&fields, Attachments::new(model.text.images().is_some())))?;
     drop(fields);
     let conversation = request.fields.aside(|| {
         Conversation::translated(&request.fields, &*model.text, model.policy, &request.tools, request.images)

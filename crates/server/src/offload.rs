@@ -1,93 +1,18 @@
-//! Keeps work that grows with a request's size off the threads that carry tokens.
+//! The node's [offloading](distkv_node::offload), for work that fails with an error of the API.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use distkv_node::offload;
+pub(crate) use distkv_node::offload::{Checkpoint, MAX_INLINE_BYTES, aside};
 
-use tokio::runtime::{Handle, RuntimeFlavor};
+use crate::error::ApiError;
 
-use super::error::ApiError;
-
-/// Work on fewer bytes than this takes less time than handing it over.
-pub(crate) const MAX_INLINE_BYTES: usize = 64 << 10;
-
-/// Runs `work` on the blocking pool. It runs to its end even if the future is dropped.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => Err(ApiError::internal(format!("request preprocessing failed: {error}"))),
-    }
+    offload::blocking(|| Ok(work())).await?
 }
 
-/// Tells work whether anybody still waits for its result.
-#[derive(Clone, Default)]
-pub(crate) struct Checkpoint {
-    pub has_gone: Arc<AtomicBool>,
-}
-
-impl Checkpoint {
-    pub fn pass(&self) -> Result<(), ApiError> {
-        if self.has_gone.load(Ordering::Relaxed) { Err(ApiError::invalid("the client has gone")) } else { Ok(()) }
-    }
-
-    /// The client counts as gone once the guard is dropped.
-    pub fn guard(&self) -> impl Drop + use<> {
-        struct Guard(Arc<AtomicBool>);
-        impl Drop for Guard {
-            fn drop(&mut self) {
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
-        Guard(self.has_gone.clone())
-    }
-}
-
-/// Like [`blocking`], for work that only serves the client. Once the future is dropped, the work does not begin, or ends
-/// at its next checkpoint.
 pub(crate) async fn for_client<T: Send + 'static>(
     work: impl FnOnce(&Checkpoint) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let checkpoint = Checkpoint::default();
-    let _waiting = checkpoint.guard();
-    blocking(move || checkpoint.pass().and_then(|()| work(&checkpoint))).await
-}
-
-/// Runs `work` on this thread. If it handles many `bytes`, another thread takes over this one's tasks meanwhile.
-pub(crate) fn aside<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
-    let has_workers = || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if bytes > MAX_INLINE_BYTES && has_workers() { tokio::task::block_in_place(work) } else { work() }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::mpsc::channel;
-
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn work_ends_at_a_checkpoint_once_its_client_has_gone() {
-        let ((report, reports), (resume, resumed)) = (channel(), channel::<()>());
-        let mut work = Box::pin(for_client(move |checkpoint| {
-            report.send(checkpoint.pass().is_ok()).unwrap();
-            _ = resumed.recv();
-            report.send(checkpoint.pass().is_ok()).unwrap();
-            Ok(())
-        }));
-        assert!((&mut work).now_or_never().is_none() && reports.recv().unwrap());
-        drop((work, resume));
-        assert!(!reports.recv().unwrap());
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_run_beside_large_work() {
-        let (sender, receiver) = channel();
-        let large = tokio::spawn(async move {
-            tokio::spawn(async move { sender.send(()) });
-            aside(MAX_INLINE_BYTES + 1, move || receiver.recv())
-        });
-        large.await.unwrap().unwrap();
-    }
+    offload::for_client(|checkpoint| Ok(work(checkpoint))).await?
 }

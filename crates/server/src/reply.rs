@@ -7,11 +7,12 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use distkv_node::budget::Reservation;
+use distkv_node::provenance::Provenances;
 use serde::{Serialize, Serializer};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::budget::Reservation;
 use super::error::ApiError;
 
 /// A reply that is expected to be larger than this is sent in pieces of this size.
@@ -70,6 +71,15 @@ impl Write for Sink {
     }
 }
 
+/// Adds a header for each of the `provenances`.
+pub(crate) fn label(provenances: &Provenances, mut response: Response) -> Response {
+    for provenance in provenances.all() {
+        let value = provenance.json().to_string().try_into().expect("the JSON is ASCII");
+        response.headers_mut().append(distkv_support::web::PROVENANCE_HEADER, value);
+    }
+    response
+}
+
 /// The response whose JSON `write` produces, which will have about `bytes`. `reservation` covers what `write` owns.
 pub(crate) fn respond(
     bytes: usize,
@@ -118,10 +128,10 @@ impl<F: Fn() -> I, I: IntoIterator<Item = (K, V)>, K: Serialize, V: Serialize> S
 
 #[cfg(test)]
 mod tests {
+    use distkv_node::budget::{self, Budget};
     use futures_util::StreamExt;
 
     use super::*;
-    use crate::budget::{self, Budget};
 
     #[tokio::test]
     async fn a_large_reply_is_written_as_it_is_read_and_ends_with_its_client() {

@@ -3,26 +3,27 @@
 use distkv_kv::name::Salt;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs, TokenRules};
 use distkv_model::vision::ImageFile;
+use distkv_node::TextModel;
+use distkv_node::dispatch::work::Work;
+use distkv_node::grammar::Recipe;
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use distkv_node::node::derive_seed;
+use distkv_node::policy::Policy;
+use distkv_text::parser::ParserConfig;
 use distkv_text::tokenizer::Purpose;
 use serde_json::{Map, Value};
 
-use super::cache;
-use super::constraint::{self, Recipe, StructuredOutput};
-use super::dispatch::work::Work;
+use super::constraint::{self, StructuredOutput};
 use super::envelope::StreamUsage;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{ChoiceSpec, StopOptions};
-use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
-use super::model::Model;
-use super::offload::Checkpoint;
-use super::policy::Policy;
-use super::text::TextModel;
 use super::token_details::DetailOptions;
 use super::truncation::{Side, Truncation};
-use super::{token_rules, unsupported};
-use distkv_text::parser::ParserConfig;
+use super::{cache, token_rules, unsupported};
+use crate::offload::Checkpoint;
 
 /// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;
@@ -239,7 +240,7 @@ impl Options {
     ) -> Result<(), ApiError> {
         let (field, output) = match self.structured_output.take() {
             _ if must_call => ("tool_choice".into(), None),
-            Some(output) => (output.field.clone(), Some(output)),
+            Some(output) => (output.field, Some(output.form)),
             None if parser_config.strict_auto => ("tools".into(), None),
             None => return Ok(()),
         };
@@ -311,7 +312,7 @@ pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Res
         sampling: SamplingParams::default(),
         stop_tokens: Vec::new(),
         prompt_logprobs: false,
-        flow: caller.flow(fields)?,
+        flow: caller.flow(fields.i64("priority")?.unwrap_or(0)),
     })
 }
 
@@ -322,18 +323,6 @@ fn request_id(fields: &Fields) -> Result<Option<&str>, ApiError> {
         }
         id => Ok(id),
     }
-}
-
-/// Derives the seed of choice `index`; choice 0 uses `seed` itself. The SplitMix64 finalizer keeps the choices' random
-/// streams independent.
-pub(super) fn derive_seed(seed: u64, index: u64) -> u64 {
-    if index == 0 {
-        return seed;
-    }
-    let mut x = seed.wrapping_add(index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
 }
 
 fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> {

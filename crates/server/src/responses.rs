@@ -14,25 +14,24 @@ use axum::Json;
 use axum::extract::{Extension, Path, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use distkv_node::keys::Caller;
 use futures_util::{StreamExt, stream};
-use serde_json::{Value, json};
-
-use super::arrival::Arrival;
-use super::body::count_values;
-use super::chat;
-use super::error::ApiError;
-use super::fields::{Fields, type_error};
-use super::keys::Caller;
-use super::model::Model;
-use super::offload::{aside, for_client};
-use super::state::ServerState;
-use super::unsupported;
-use super::upload::Upload;
 use locate::{PendingEntry, Stores, hint, too_long};
 use response::ResponsesFormatter;
+use serde_json::{Value, json};
 use store::Json as Stored;
 pub(super) use store::ResponseStore;
 pub use store::{StoreCall, StoreReply};
+
+use super::arrival::Arrival;
+use super::body::count_values;
+use super::conversation::images::Attachments;
+use super::error::ApiError;
+use super::fields::{Fields, type_error};
+use super::state::ServerState;
+use super::upload::Upload;
+use super::{chat, unsupported};
+use crate::offload::{aside, for_client};
 
 pub(super) async fn responses(
     State(state): State<Arc<ServerState>>,
@@ -43,7 +42,7 @@ pub(super) async fn responses(
     let mut fields = Fields::from_body(body).await?;
     unsupported::reject(&fields, unsupported::TRANSLATED)?;
     unsupported::reject(&fields, unsupported::RESPONSES)?;
-    let (model, stores) = (Model::generating(&state, &fields).await?, Stores { state: state.clone(), caller });
+    let (model, stores) = (crate::model::generating(&state, &fields).await?, Stores { state: state.clone(), caller });
     let previous = fields.string("previous_response_id")?.map(str::to_owned);
     let (history, holder) = match &previous {
         Some(id) => stores.history(id, state.max_upload_bytes()).await?,
@@ -59,7 +58,7 @@ pub(super) async fn responses(
     fields.include(stored_bytes, aside(stored_bytes, count)).await?;
     let nodes = if fields.bool("store")?.unwrap_or(true) { stores.choose(&model, holder) } else { Vec::new() };
     let origin = nodes.first().map_or(arrival.origin, |node| arrival.origin.with_hint(hint(*node)));
-    let images = model.attachments();
+    let images = Attachments::new(model.text.images().is_some());
     let (request, toolbox, echoed, entry) = for_client(move |_| {
         let history = history.iter().map(|item| parse_stored(item)).collect::<Result<Vec<_>, _>>()?;
         let input = input(&fields, &referenced)?;

@@ -6,6 +6,9 @@ use axum::extract::{Extension, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use distkv_model::load::Activation;
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use distkv_node::node::unix_time;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -13,15 +16,14 @@ use super::access_log::REQUEST_ID;
 use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
-use super::keys::Caller;
-use super::model::Model;
-use super::offload::aside;
 use super::pooling::tokens::{Source, Tokenizing};
 use super::pooling::{self, Pooled, Summary, Vectors};
 use super::reply::Array;
 use super::request::common_work;
-use super::state::{ServerState, unix_time};
 use super::upload::Upload;
+use crate::model::ModelKind;
+use crate::offload::aside;
+use crate::state::ServerState;
 
 /// The fields in which `/v1/score` takes its queries and its documents.
 const PAIR_FIELDS: [[&str; 2]; 4] =
@@ -89,7 +91,7 @@ pub(super) async fn score(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &crate::model::of(&state, &fields).await?;
     model.scorer()?;
     let given = |names: &[&str; 2]| names.iter().filter(|name| fields.get(name).is_some()).count();
     let names = PAIR_FIELDS.into_iter().rev().max_by_key(given).unwrap_or(PAIR_FIELDS[0]);
@@ -108,7 +110,7 @@ pub(super) async fn rerank(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &crate::model::of(&state, &fields).await?;
     model.scorer()?;
     // Unlike the queries of /v1/score, it cannot be an array.
     fields.string("query")?;
@@ -136,7 +138,7 @@ pub(super) async fn classify(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::with_tokens(body, TokenField::Input).await?;
-    let model = &Model::of(&state, &fields).await?;
+    let model = &crate::model::of(&state, &fields).await?;
     let (labels, head) = (model.classifier()?.labels.clone(), Head::read(&fields, model)?);
     let _admitted = state.admit()?;
     let (id, work) = (response_id("classify", &headers, &fields)?, common_work(&fields, caller, model)?);

@@ -17,7 +17,7 @@ use super::choices::Choices;
 use super::error::ApiError;
 use super::formatter::{Events, ResponseFormatter};
 use super::generation::Event;
-use super::offload::aside;
+use crate::offload::aside;
 
 /// The writes that wait for a slow client before the server stops reading its choices.
 const BACKLOG: usize = 2;

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use distkv_model::routing::RoutingShape;
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::TextModel;
+use distkv_node::policy::Policy;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::fields::Fields;
-use super::policy::Policy;
 use super::reply::{Array, Object};
 use super::request::logprob_json;
 use super::routed_experts;
-use super::text::TextModel;
 
 const ROUTING_START: &str = "routed_experts_prompt_start";
 

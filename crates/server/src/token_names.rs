@@ -1,8 +1,9 @@
 //! How tokens are displayed in logprobs.
 
+use distkv_node::TextModel;
+
 use super::error::ApiError;
 use super::fields::Fields;
-use super::text::TextModel;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TokenNames {

@@ -1,12 +1,13 @@
 //! The request fields that forbid or force tokens: `allowed_token_ids`, `bad_words` and the budget of the reasoning.
 
 use distkv_model::sampler::{MAX_RULE_TOKENS, ReasoningBudget, TokenRules};
+use distkv_node::TextModel;
+use distkv_node::model::Model;
 use distkv_text::parser::{ParserConfig, ReasoningMode, has_channels};
 
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
-use super::model::Model;
-use super::text::{TextModel, tokenize_error};
+use crate::error::tokenize_error;
 
 /// vLLM's name, and llama-server's.
 const BUDGET_FIELDS: [&str; 3] = ["thinking_token_budget", "thinking_budget_tokens", "reasoning_budget_tokens"];

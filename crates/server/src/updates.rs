@@ -1,7 +1,6 @@
 //! The routes that change the cluster: adapters, pauses and new weights. Their names and bodies follow vLLM and the
 //! trainers that extend it.
 
-pub(crate) mod keeping;
 mod subject;
 mod unloaded;
 
@@ -17,95 +16,17 @@ use axum::{Json, Router};
 use distkv_cluster::updates::state::{self, Key};
 use distkv_engine::node::Updates;
 use distkv_engine::updates::{PauseMode, UpdateError};
+use distkv_node::catalog::{self, Ask};
+use distkv_node::keys::Caller;
+use distkv_node::updates::{UpdateApi, UpdateRoutes};
 use serde_json::{Value, json};
-
-use super::cache;
-use super::catalog::{self, Ask};
-use super::error::ApiError;
-use super::fields::Fields;
-use super::instance::Instance;
-use super::keys::Caller;
-use super::state::ServerState;
-use super::upload::Upload;
 use subject::Subject;
 
-/// Finds the files of an adapter that is given by a name on a model hub. Returns `None` for a path.
-pub type LocateAdapter = Arc<dyn Fn(&Path) -> anyhow::Result<Option<PathBuf>> + Send + Sync>;
-
-/// What the options of a model allow. It is known before the model is loaded.
-#[derive(Clone, Default)]
-pub struct UpdateRoutes {
-    pub takes_adapters: bool,
-    /// Without it, there are no routes that load or unload adapters.
-    pub locate_adapter: Option<LocateAdapter>,
-    pub is_for_training: bool,
-    /// The routes read files only below this directory.
-    pub root: Option<PathBuf>,
-}
-
-impl UpdateRoutes {
-    pub fn takes_updates(&self) -> bool {
-        self.takes_adapters || self.is_for_training
-    }
-
-    fn has(&self, path: &str) -> bool {
-        if ADAPTER_PATHS.contains(&path) { self.locate_adapter.is_some() } else { self.is_for_training }
-    }
-}
-
-/// What the routes need of an instance that takes updates.
-#[derive(Clone)]
-pub struct UpdateApi {
-    pub updates: Updates,
-    /// The number of this instance's processes.
-    pub ranks: u32,
-    /// PyTorch's name for the type that the model computes in.
-    pub dtype: &'static str,
-}
-
-impl UpdateApi {
-    /// For `/cluster`.
-    pub(super) fn status(&self) -> Value {
-        let snapshot = self.updates.snapshot();
-        json!({
-            "adapters": Vec::from_iter(snapshot.state.adapters().map(|(name, _)| name)),
-            "is_paused": snapshot.state.pause().is_some(),
-            "weight_version": snapshot.version,
-            "is_catching_up": !snapshot.pending.is_empty(),
-            "failure": snapshot.failure(),
-        })
-    }
-}
-
-/// What trainers ask about an instance. The node remembers it while it sleeps.
-#[derive(Clone, Copy)]
-pub(crate) struct Setup {
-    ranks: u32,
-    dtype: &'static str,
-    max_len: usize,
-    processes_logprobs: bool,
-    /// The highest rank of an adapter, and the most adapters in a batch.
-    adapters: Option<(usize, usize)>,
-}
-
-impl Setup {
-    /// `None` unless the instance takes updates.
-    pub(crate) fn of(instance: &Instance) -> Option<Self> {
-        let (UpdateApi { updates, ranks, dtype }, model) = (instance.updates.as_ref()?, &instance.description.settings);
-        Some(Self {
-            ranks: *ranks,
-            dtype,
-            max_len: model.max_len,
-            processes_logprobs: model.defaults.processed_logprobs,
-            adapters: updates
-                .config
-                .adapters
-                .as_ref()
-                .map(|reader| reader.targets().limits())
-                .map(|it| (it.rank, it.slots)),
-        })
-    }
-}
+use super::cache;
+use super::error::ApiError;
+use super::fields::Fields;
+use super::state::ServerState;
+use super::upload::Upload;
 
 type Parameters = Query<HashMap<String, String>>;
 type Reply = Result<Json<Value>, ApiError>;
@@ -125,6 +46,10 @@ const TRAINING_PATHS: [&str; 10] = [
     "/init_weight_transfer_engine",
 ];
 const NO_TRANSFER: &str = "weights are not received over NCCL; save a checkpoint and send its path as `weight_dir`";
+
+fn has_route(routes: &UpdateRoutes, path: &str) -> bool {
+    if ADAPTER_PATHS.contains(&path) { routes.locate_adapter.is_some() } else { routes.is_for_training }
+}
 
 /// The routes that any of the node's models has.
 pub(super) fn routes(state: &ServerState) -> Router<Arc<ServerState>> {
@@ -147,7 +72,8 @@ pub(super) fn routes(state: &ServerState) -> Router<Arc<ServerState>> {
     };
     // A model that takes adapters may join the list of a node that can swap.
     let may_join = |path: &str| !state.residence.is_fixed && ADAPTER_PATHS.contains(&path);
-    let exists = |path: &str| may_join(path) || state.host.list().iter().any(|it| state.host.own(*it).routes.has(path));
+    let exists =
+        |path: &str| may_join(path) || state.host.list().iter().any(|it| has_route(&state.host.own(*it).routes, path));
     routes.filter(|(path, _)| exists(path)).fold(Router::new(), guarded)
 }
 

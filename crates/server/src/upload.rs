@@ -1,14 +1,14 @@
-//! Reads the body of a request: within its limit, the [budget](super::budget) and a deadline.
+//! Reads the body of a request: within its limit, the [budget](distkv_node::budget) and a deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
+use distkv_node::budget::Reservation;
 use futures_util::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
-use super::budget::Reservation;
 use super::error::ApiError;
 use super::state::ServerState;
 

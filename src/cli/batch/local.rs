@@ -9,8 +9,8 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::{self, StatusCode};
 use distkv_engine::node::{ClusterView, host};
-use distkv_lifecycle::{Interrupt, Purpose, Role, Serving};
-use distkv_server::local_router;
+use distkv_node::lifecycle::{Duty, Interrupt, Role};
+use distkv_server::{Serving, local_router};
 use distkv_support::error_line;
 use distkv_support::log::status_line;
 use distkv_tools::batch::driver::{self, Backend, Failure, Reply, Settings};
@@ -55,10 +55,10 @@ fn run(
     let (ranks, cores) = (role.nodes, host::cores(None, 1).max(2));
     // Without a limit, each request in flight could tokenize on a thread of its own.
     let runtime =
-        distkv_lifecycle::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
+        distkv_node::lifecycle::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
     let runtime = runtime.context("cannot start the server's threads")?;
-    let mut serving = Serving::start(std::slice::from_ref(&args.node), &runtime, role, Purpose::Batch)?;
-    let (state, view) = (serving.state.clone(), serving.node.view().clone());
+    let mut serving = Serving::start(std::slice::from_ref(&args.node), &runtime, role, Duty::Batch)?;
+    let (state, view) = (serving.state.clone(), serving.running.control.view().clone());
 
     let mut started = None;
     let work = async {
@@ -84,7 +84,7 @@ fn run(
         };
         driver::run(plan, Arc::new(node), settings).await
     };
-    let ending = runtime.block_on(serving.run(work)).and_then(|outcome| match outcome {
+    let ending = runtime.block_on(serving.running.run(work)).and_then(|outcome| match outcome {
         Ok(result) => result.map(|()| Ending::Finished),
         Err(Interrupt::Signal(signal)) => Ok(Ending::Signal(signal)),
         Err(Interrupt::DeviceLost) => Err(anyhow!("the device was lost")),

@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 
 use clap::Arg;
-use serde::{Deserialize, Serialize};
+use distkv_command::serve::{ModelWords, Source};
 
 use super::models::PER_MODEL;
-use super::words::{Given, Words};
+use super::words::Words;
 
 /// The only option of the whole node that a new list may change.
 const ALWAYS_RESIDENT: &str = "--always-resident";
@@ -16,50 +16,13 @@ pub struct Line {
     pub source: Source,
 }
 
-/// What may differ between the models of a node. It has no keys, so a leader can send it to its followers.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct ModelWords {
-    /// The model, and its options in the order of their names.
-    words: Vec<OsString>,
-    /// The options whose environment variables do not apply, because the model's entry overrides them.
-    overridden: Vec<String>,
-}
-
-impl ModelWords {
-    /// True if the model's entry decides this option, so that the value for all of the node's models does not apply.
-    pub fn overrides(&self, option: &str) -> bool {
-        self.overridden.iter().any(|name| name == option)
-    }
-}
-
-/// Where a model's arguments come from, as far as errors and a new reading of the list need it.
-#[derive(Clone, Default)]
-pub struct Source {
-    /// The model's entry in a `--config` file.
-    pub origin: Option<String>,
-    pub model: ModelWords,
-    /// The program and its subcommand.
-    head: Vec<OsString>,
-    /// The options that cannot change while the node runs.
-    node: Vec<Given>,
-}
-
-impl Source {
-    /// An option of the whole node that differs between the two.
-    pub fn changed_option<'a>(&'a self, other: &'a Self) -> Option<&'a str> {
-        let lacks = |source: &Self, option| !source.node.contains(option);
-        let changed = self.node.iter().chain(&other.node).find(|it| lacks(self, it) || lacks(other, it));
-        changed.map(|option| option.name.as_str())
-    }
-
-    /// The line for another `model` of the same node.
-    pub fn line_for(&self, model: ModelWords) -> Line {
-        let node = Words { options: self.node.clone(), ..Words::default() }.join();
-        Line { words: [&self.head[..], &model.words, &node].concat(), source: Self { model, ..self.clone() } }
-    }
-}
-
 impl Line {
+    /// The line for another `model` of the node that has this `source`.
+    pub fn for_model(source: &Source, model: ModelWords) -> Self {
+        let node = Words { options: source.node.clone(), ..Words::default() }.join();
+        Self { words: [&source.head[..], &model.words, &node].concat(), source: Source { model, ..source.clone() } }
+    }
+
     pub(super) fn new(head: Vec<OsString>, words: Words, mut overridden: Vec<String>, origin: Option<String>) -> Self {
         let options = words.options.iter().filter(|option| option.name != ALWAYS_RESIDENT).cloned();
         let (mut options, node): (Vec<_>, _) = options.partition(|option| PER_MODEL.contains(&option.name.as_str()));
@@ -69,7 +32,10 @@ impl Line {
             words: Words { models: words.models.clone(), options, verbatim: Vec::new() }.join(),
             overridden,
         };
-        Self { words: [head.clone(), words.join()].concat(), source: Source { origin, model, head, node } }
+        Self {
+            words: [head.clone(), words.join()].concat(),
+            source: Source { origin, model, head, node, reread: None },
+        }
     }
 
     pub fn parse<T: clap::Parser>(&self) -> Result<T, clap::Error> {

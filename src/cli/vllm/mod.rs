@@ -1,14 +1,13 @@
 //! Translates vLLM's options into the options of `serve` and `batch`, before clap parses them.
 //!
 //! `words` splits a line into options, and `config` reads more from a file. `table` then maps, accepts or refuses each
-//! of vLLM's. Those that need the model, or have no equivalent among ours, are parsed as `options`.
+//! of vLLM's. Those that need the model, or have no equivalent among ours, are in `VllmOptions`.
 
 mod config;
 mod groups;
 mod line;
 mod llama_cpp;
 mod models;
-mod options;
 mod table;
 mod values;
 mod words;
@@ -18,11 +17,8 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use clap::{ArgAction, Command};
-
 pub(super) use line::Line;
-pub use line::{ModelWords, Source};
 use models::Entry;
-pub use options::VllmOptions;
 use table::Rule;
 use words::{Given, Words};
 

@@ -4,6 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 use clap::{Arg, ArgAction, Command};
+pub(super) use distkv_command::serve::Given;
 use serde_json::{Map, Value};
 
 use super::table::{self, Rule};
@@ -11,32 +12,6 @@ use super::table::{self, Rule};
 /// vLLM's options that stand for a key of `--speculative-config`.
 const SPECULATIVE_KEYS: [(&str, &str); 3] =
     [("--spec-method", "method"), ("--spec-model", "model"), ("--spec-tokens", "num_speculative_tokens")];
-
-/// An option and its values.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Given {
-    /// The long form with its dashes, if the option is known.
-    pub name: String,
-    pub values: Vec<OsString>,
-}
-
-impl Given {
-    pub(super) fn new(name: &str, values: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
-        Self { name: name.into(), values: values.into_iter().map(Into::into).collect() }
-    }
-
-    pub(super) fn switch(name: &str) -> Self {
-        Self { name: name.into(), values: Vec::new() }
-    }
-
-    /// The only value.
-    pub(super) fn text(&self) -> Result<&str, String> {
-        match &self.values[..] {
-            [value] => value.to_str().ok_or_else(|| format!("{}: the value is not UTF-8", self.name)),
-            _ => Err(format!("{}: this option takes one value", self.name)),
-        }
-    }
-}
 
 /// The arguments of a subcommand.
 #[derive(Clone, Debug, Default)]

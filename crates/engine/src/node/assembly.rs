@@ -28,14 +28,14 @@ use super::running::ModelInfo;
 use super::sockets::Sockets;
 use super::start::NodeError;
 use super::transports::Transports;
-use super::{Instance, Node, Snapshot};
+use super::{Instance, NodeControl, Snapshot};
 use crate::attention::creditor::{Creditor, CreditorStats};
 use crate::attention::stats::ExchangeStats;
 use crate::engine::{EngineHandle, Running};
 
 /// An instance during startup.
 pub(super) struct Assembly {
-    node: Node,
+    node: NodeControl,
     /// The main pool's lane listeners.
     pub(super) creditors: Transports,
     /// How long their threads spin before they sleep.

@@ -13,7 +13,7 @@ use distkv_fabric::verbs::device::VerbsConfig;
 use super::device::DeviceName;
 use super::identity::derive;
 use super::transports::{FabricChoice, Ports, Transports, security};
-use super::{Node, Retained};
+use super::{NodeControl, Retained};
 use crate::transfer::disk::DiskConfig;
 use crate::updates::KeptAdapters;
 
@@ -164,7 +164,7 @@ pub struct NodeConfig {
     pub pin: bool,
     pub tuning: Tuning,
     /// The node at which an instance starts. Without one, the instance gets a node of its own.
-    pub node: Option<Node>,
+    pub node: Option<NodeControl>,
     /// What the node has kept of the model's previous instance.
     pub retained: Option<Retained>,
     /// The instance looks here for an adapter before it asks other instances.

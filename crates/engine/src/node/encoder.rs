@@ -17,7 +17,7 @@ use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice};
 use super::running::ModelInfo;
 use super::sockets::Sockets;
-use super::{Instance, ModelParts, Node, NodeConfig, NodeError, clear, identity};
+use super::{Instance, ModelParts, NodeConfig, NodeControl, NodeError, clear, identity};
 use crate::engine::encoder::{Encode, Encoded, EncoderConfig, EncoderEngine};
 use crate::qualify::Mode;
 
@@ -41,7 +41,7 @@ impl EncoderParts {
 impl Instance {
     /// Loads an encoder, and starts its thread. Of `model`, only the device, its settings and the limits are used.
     pub fn encoder(config: &NodeConfig, mut model: ModelParts, encoder: EncoderParts) -> Result<Self, NodeError> {
-        let node = config.node.clone().map_or_else(|| Node::bind(config), Ok)?;
+        let node = config.node.clone().map_or_else(|| NodeControl::bind(config), Ok)?;
         let (encode, describe, hash) = {
             let _watched = crate::watchdog::watching("loading the weights");
             let (encode, describe) = load(config, &mut model, &encoder)?;

@@ -27,7 +27,7 @@ use super::{ClusterView, NodeConfig, NodeError};
 
 /// Clones are handles to the same node.
 #[derive(Clone)]
-pub struct Node(Arc<Shared>);
+pub struct NodeControl(Arc<Shared>);
 
 struct Shared {
     config: NodeConfig,
@@ -55,13 +55,13 @@ enum Phase {
     Left,
 }
 
-impl fmt::Debug for Node {
+impl fmt::Debug for NodeControl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the node at {}", self.control_address())
     }
 }
 
-impl Node {
+impl NodeControl {
     /// Takes the node's port. It appears in the cluster with its first instance, or when it is [vacated](Self::vacate).
     pub fn bind(config: &NodeConfig) -> Result<Self, NodeError> {
         Self::bind_seat(config, None)

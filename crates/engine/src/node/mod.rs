@@ -1,4 +1,4 @@
-//! A [`Node`], which is a member of the cluster with a control plane, and the [`Instance`] on its device, which has an
+//! A [`NodeControl`], which is a member of the cluster with a control plane, and the [`Instance`] on its device, which has an
 //! engine, or only lends memory.
 //!
 //! Threads: *engine* (the step loop, plus the device's workers), *fabric* (the I/O loop around the sans-IO controller),
@@ -47,7 +47,7 @@ pub use cache_status::CacheMetrics;
 pub use clear::ClearReport;
 pub use config::{Access, HostTierConfig, Job, NodeConfig, Trust, Tuning};
 pub use encoder::EncoderParts;
-pub use member::Node;
+pub use member::NodeControl;
 pub use model_parts::{GpuSettings, MemorySettings, ModelParts};
 pub use running::{CheckpointId, Instance, ModelIdentity};
 pub use start::NodeError;

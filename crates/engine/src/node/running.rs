@@ -20,7 +20,7 @@ use super::assembly::Threads;
 use super::cache::Cache;
 use super::control_loop::{NodeCommand, NodeLink};
 use super::parallel::RankInfo;
-use super::{ClusterView, Node, Updates};
+use super::{ClusterView, NodeControl, Updates};
 use crate::attention::creditor::CreditorStats;
 use crate::attention::stats::ExchangeStats;
 use crate::engine::{BlockStats, Command, EngineHandle, EngineStats, Lost, Running};
@@ -29,7 +29,7 @@ use crate::qualify::FeatureStatus;
 /// What runs on a node's device: an engine with its pools, or only memory to lend.
 pub struct Instance {
     pub(super) id: InstanceId,
-    pub(super) node: Node,
+    pub(super) node: NodeControl,
     pub(super) engine: Option<Running>,
     pub(super) pool: Option<Arc<KvPool>>,
     pub(super) host_pool: Option<Arc<KvPool>>,
@@ -90,7 +90,7 @@ impl Instance {
         self.id
     }
 
-    pub fn node(&self) -> &Node {
+    pub fn node(&self) -> &NodeControl {
         &self.node
     }
 
@@ -220,7 +220,7 @@ impl Instance {
         }
     }
 
-    /// [Closes](Self::close) the instance, and [drains](Node::drain) its node.
+    /// [Closes](Self::close) the instance, and [drains](NodeControl::drain) its node.
     pub fn drain(&self) {
         self.close();
         self.node.drain();
@@ -249,7 +249,7 @@ impl Instance {
 
     /// Stops the engine, failing any running requests, and then leaves the cluster.
     pub fn stop(self) {
-        self.end(Node::leave);
+        self.end(NodeControl::leave);
     }
 
     /// Stops the instance and its node without notifying their peers, simulating a crash. Lent blocks are lost.
@@ -265,7 +265,7 @@ impl Instance {
     }
 
     /// Stops the instance's threads. `tell` is to tell the peers, before their lanes close.
-    pub(super) fn end<T>(mut self, tell: impl FnOnce(&Node) -> T) -> T {
+    pub(super) fn end<T>(mut self, tell: impl FnOnce(&NodeControl) -> T) -> T {
         if let Some(engine) = self.engine.take() {
             // Sending fails if the engine has already stopped.
             let _ = engine.commands.send(Command::Stop);

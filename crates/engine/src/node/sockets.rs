@@ -3,7 +3,7 @@
 use distkv_fabric::ofi::Adapters;
 use distkv_kv::rblock::InstanceId;
 
-use super::Node;
+use super::NodeControl;
 use super::config::NodeConfig;
 use super::start::NodeError;
 use super::transports::{FabricChoice, Transports, add_bulk_adapters};
@@ -12,7 +12,7 @@ use crate::attention::fallback::Fallback;
 /// An instance's listeners.
 pub(super) struct Sockets {
     /// It has the sockets of the control plane.
-    pub node: Node,
+    pub node: NodeControl,
     pub instance: InstanceId,
     /// Transports on which nodes that borrow this node's memory (debtors) connect.
     pub creditors: Transports,
@@ -24,7 +24,7 @@ pub(super) struct Sockets {
 
 impl Sockets {
     pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, NodeError> {
-        let node = config.node.clone().map_or_else(|| Node::bind(config), Ok)?;
+        let node = config.node.clone().map_or_else(|| NodeControl::bind(config), Ok)?;
         let options = config.fabric_options(config.security());
         let (creditors, skipped) =
             config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma)?;

@@ -19,7 +19,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::{Value, json};
 
 use super::parallel::RankInfo;
-use super::{ClusterView, Instance, Node};
+use super::{ClusterView, Instance, NodeControl};
 use crate::attention::paths::{LaneEntry, PathEntry, PathTable};
 use crate::attention::stats::{ExchangeStats, Stage};
 use crate::engine::EngineStats;
@@ -36,8 +36,8 @@ pub struct Observed {
     pub(super) disk: Option<Arc<DiskTier>>,
 }
 
-impl From<&Node> for Observed {
-    fn from(node: &Node) -> Self {
+impl From<&NodeControl> for Observed {
+    fn from(node: &NodeControl) -> Self {
         let (ranks, exchange, disk) = Default::default();
         Self {
             view: node.view().clone(),

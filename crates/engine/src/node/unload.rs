@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use distkv_cuda::driver;
 use distkv_kv::pool::KvPool;
 
-use super::{Instance, Node, NodeError};
+use super::{Instance, NodeControl, NodeError};
 
 /// How long a handle to an unloaded instance may outlive it.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,7 +31,7 @@ pub struct NotReleased;
 
 impl Retained {
     /// False if the cluster's cache has been cleared since.
-    pub fn is_valid_at(&self, node: &Node) -> bool {
+    pub fn is_valid_at(&self, node: &NodeControl) -> bool {
         self.cleared_at == node.view().cleared_at()
     }
 }
@@ -45,7 +45,7 @@ impl Instance {
         }
         self.hand_over(deadline);
         let on_gpu = self.pool.as_ref().filter(|pool| pool.on_accelerator().is_some()).map(Arc::downgrade);
-        self.end(Node::vacate)?;
+        self.end(NodeControl::vacate)?;
         // The next load needs the pool's memory, also where other models keep the GPU open.
         await_while(|| on_gpu.as_ref().is_some_and(|pool| pool.strong_count() > 0))?;
         // A loan that has outlasted the deadline would hold its blocks forever.
@@ -53,7 +53,7 @@ impl Instance {
         Ok(host_pool.map(|pool| Retained { pool, cleared_at }))
     }
 
-    /// Stops an instance that has not taken any request. The node stays, and has to be [vacated](Node::vacate) or to leave.
+    /// Stops an instance that has not taken any request. The node stays, and has to be [vacated](NodeControl::vacate) or to leave.
     pub fn abandon(self) {
         self.end(|_| {});
     }

@@ -9,17 +9,18 @@ mod rules;
 use std::cell::RefCell;
 
 use distkv_compute::device::{Logprobs, SampleRequest, SampledToken};
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{Rng, SeedableRng};
-use serde::{Deserialize, Serialize};
-
 use distkv_text::structured_output::Constraint;
 use penalties::Penalties;
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::{Rng, SeedableRng};
 use rules::Steering;
 pub use rules::{MAX_RULE_TOKENS, ReasoningBudget, TokenRules};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of top logprobs that a request may ask for.
 pub const MAX_LOGPROBS: u32 = 1024;
+/// OpenAI's limit on them, and vLLM's default.
+pub const DEFAULT_MAX_LOGPROBS: u32 = 20;
 /// The host computes more top logprobs than this.
 pub const MAX_DEVICE_LOGPROBS: u32 = 20;
 

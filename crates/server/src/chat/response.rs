@@ -4,6 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::TextModel;
+use distkv_node::model::Model;
+use distkv_text::parser::{OutputParser, ParsedOutput, ParserConfig, Part, ToolCallFormat};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -11,14 +14,10 @@ use crate::arrival::Origin;
 use crate::envelope::Envelope;
 use crate::formatter::{ChoiceOutput, Collected, Events, ResponseFormatter, Usage};
 use crate::generation::{Finish, OutputToken};
-use crate::model::Model;
 use crate::reply::{Array, Sink};
 use crate::request::{Options, logprob_json, top_logprobs};
-use crate::text::TextModel;
 use crate::token_details::{Both, Generated, Nulls, Optional, TokenDetails};
 use crate::token_names::TokenNames;
-use distkv_text::parser::ParsedOutput;
-use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
 /// The fields that vLLM's replies have even if they are null.

@@ -5,6 +5,8 @@ use std::io;
 use std::sync::Arc;
 
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::TextModel;
+use distkv_node::model::Model;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
@@ -13,10 +15,8 @@ use crate::arrival::Origin;
 use crate::envelope::Envelope;
 use crate::formatter::{Collected, Events, ResponseFormatter, Usage};
 use crate::generation::{Finish, OutputToken};
-use crate::model::Model;
 use crate::reply::{Array, Object, Sink};
 use crate::request::{Options, logprob_json, top_logprobs};
-use crate::text::TextModel;
 use crate::token_details::{Generated, Nulls, TokenDetails};
 use crate::token_names::TokenNames;
 

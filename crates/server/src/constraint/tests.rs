@@ -1,11 +1,11 @@
 use distkv_model::synth::write_tokenizer;
+use distkv_node::text::ModelText;
+use distkv_text::constraint::MAX_SOURCE;
 use distkv_text::structured_output::GrammarCompiler;
 use distkv_text::tokenizer::Tokenizer;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::text::ModelText;
-use distkv_text::constraint::MAX_SOURCE;
 
 const EOS: u32 = 257;
 
@@ -99,21 +99,4 @@ fn the_values_of_a_schema_in_a_string_count_toward_the_limit() {
     for body in [json!({"guided_json": schema}), json!({"structured_outputs": {"json": schema}})] {
         assert!(parse(body).unwrap_err().message.contains("the limit is 500000"));
     }
-}
-
-#[tokio::test]
-async fn only_a_grammar_that_is_not_cached_waits_for_a_turn() {
-    let text: Arc<dyn TextModel> = Arc::new(toy_text());
-    let get = |grammar| Recipe::Text(Constraint::from_text(grammar)).constraint(text.clone(), Salt::NONE);
-    get("start: /a/").await.unwrap().unwrap();
-    let turns = TURNS.acquire_many(TURNS.available_permits() as u32).await;
-    let mut new = Box::pin(get("start: /b/"));
-    tokio::select! {
-        biased;
-        _ = &mut new => panic!("compiled without a turn"),
-        cached = get("start: /a/") => assert!(cached.unwrap().is_ok()),
-    }
-    assert!(text.cached_grammar(GrammarSource::Text("start: /b/"), Salt::NONE).is_none());
-    drop(turns);
-    new.await.unwrap().unwrap();
 }

@@ -14,24 +14,23 @@ use distkv_engine::watchdog::watching;
 use distkv_error::model::{ModelError, Result as ModelResult};
 use distkv_kv::name::Salt;
 use distkv_model::vision::{ImageFile, ImageLayout, ImageOptions, MAX_FILE_BYTES, decoding_threads, image_mark};
+use distkv_node::budget::Reservation;
+use distkv_node::dispatch::work::MAX_IMAGES;
+use distkv_node::keys::Caller;
+use distkv_node::model::{Model, describe};
+use distkv_node::{catalog, peer};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::content::Media;
 use super::verified::VerifiedImages;
-use crate::budget::Reservation;
-use crate::catalog;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::keys::Caller;
-use crate::model::{Model, describe};
 use crate::offload::blocking;
-use crate::peer::{self, Call};
+use crate::peer::ApiCall;
 use crate::state::ServerState;
 
-/// The most images that a request may have, whether it comes from a client or from a peer.
-pub const MAX_IMAGES: usize = 1000;
 /// The most bytes that all image files of a request may have together.
 const MAX_IMAGE_BYTES: usize = 64 << 20;
 /// The limit on a request body if the model takes images, which are a third larger in base64.
@@ -157,7 +156,7 @@ impl Attachments {
         let urls = self.images.iter().filter(|image| matches!(image.source, ImageSource::Url(_))).count();
         reservation.grow(before + MAX_IMAGE_BYTES.min(urls * MAX_FILE_BYTES)).await?;
         let nodes = model.peers(state, |other| other.id == site.id && other.outline.takes_images);
-        let call = Call::Images { key: caller.key, model: site.id, salt, images: self };
+        let call = ApiCall::Images { key: caller.key, model: site.id, salt, images: self };
         let files: Vec<Option<ImageFile>> = peer::ask_any(state, nodes, &call).await?;
         let is_whole = files.len() == count;
         is_whole.then_some(files).ok_or_else(|| ApiError::internal("a node has returned the wrong number of images"))

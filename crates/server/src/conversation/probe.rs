@@ -5,12 +5,12 @@
 
 use std::cell::OnceCell;
 
+use distkv_node::TextModel;
 use distkv_text::chat::Chat;
 use serde_json::{Value, json};
 
 use super::calls::CallStyle;
 use super::message::REASONING_FIELDS;
-use crate::text::TextModel;
 
 /// Mistral's templates accept only tool call IDs of nine alphanumeric characters.
 pub(super) const SHORT_ID_LEN: usize = 9;

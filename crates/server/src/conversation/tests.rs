@@ -1,13 +1,13 @@
 use std::sync::Arc;
 
 use distkv_model::synth::write_tokenizer;
+use distkv_node::text::ModelText;
 use distkv_text::chat::ChatTemplate;
 use distkv_text::structured_output::GrammarCompiler;
 use distkv_text::tokenizer::Tokenizer;
 use serde_json::json;
 
 use super::*;
-use crate::text::ModelText;
 
 /// Shows everything.
 const PLAIN: &str = "{% for m in messages %}[{{ m.role }}]{{ m.reasoning_content }}{{ m.content }}\

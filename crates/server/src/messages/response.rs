@@ -3,6 +3,8 @@
 use std::io;
 
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::model::Model;
+use distkv_text::parser::{End, OutputParser, ParserConfig, Part};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -12,9 +14,7 @@ use crate::chat::call_id;
 use crate::error::ApiError;
 use crate::formatter::{Collected, Events, ResponseFormatter, Usage, item_id};
 use crate::generation::{Finish, OutputToken};
-use crate::model::Model;
 use crate::reply::Sink;
-use distkv_text::parser::{End, OutputParser, ParserConfig, Part};
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "content_block_delta")]

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use distkv_model::encoder::Input;
+use distkv_node::dispatch::work::Work;
+use distkv_node::model::Model;
 use serde_json::Value;
 
 use super::check_count;
@@ -10,10 +12,8 @@ use super::tokens::{Source, Tokenizing};
 use crate::completions::read_inputs;
 use crate::conversation::Conversation;
 use crate::conversation::images::Attachments;
-use crate::dispatch::work::Work;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::model::Model;
 use crate::offload::for_client;
 use crate::tools::ToolExtensions;
 

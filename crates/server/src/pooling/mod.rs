@@ -2,7 +2,6 @@
 //! computed for each input, and derives its response from the vectors.
 
 pub(crate) mod inputs;
-pub(crate) mod kind;
 pub(crate) mod tokens;
 
 use std::collections::VecDeque;
@@ -12,16 +11,16 @@ use std::sync::Arc;
 use axum::response::Response;
 use distkv_engine::engine::{InputSpan, Output};
 use distkv_model::encoder::Input;
+use distkv_node::budget::Reservation;
+use distkv_node::dispatch::work::{MAX_ELEMENTS, Work};
+use distkv_node::dispatch::{Choice, Submission};
+use distkv_node::model::Model;
+use distkv_node::provenance::Provenances;
 use serde::Serialize;
 
-use crate::budget::Reservation;
-use crate::dispatch::work::{MAX_ELEMENTS, Work};
-use crate::dispatch::{Choice, Submission};
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::model::Model;
 use crate::offload::aside;
-use crate::provenance::Provenances;
 use crate::reply::{self, Sink};
 use crate::state::ServerState;
 
@@ -90,7 +89,7 @@ impl Summary {
         write: impl FnOnce(&Self, &mut Sink) -> io::Result<()> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let (provenances, reservation) = (self.provenances.clone(), self.reservation.clone());
-        Ok(provenances.label(reply::respond(bytes, reservation, move |sink| write(&self, sink))?))
+        Ok(reply::label(&provenances, reply::respond(bytes, reservation, move |sink| write(&self, sink))?))
     }
 }
 

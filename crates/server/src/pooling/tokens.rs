@@ -7,22 +7,21 @@ use distkv_error::model::ModelError;
 use distkv_kv::name::Salt;
 use distkv_model::encoder::Input;
 use distkv_model::load::{EmbeddingConfig, PairFormat};
+use distkv_node::TextModel;
+use distkv_node::budget::Reservation;
+use distkv_node::dispatch::work::Work;
+use distkv_node::model::Model;
 use distkv_text::chat::{Chat, Ending};
 use distkv_text::tokenizer::{Joined, Purpose, Tokenizer};
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value, json};
 
-use crate::budget::Reservation;
-use crate::completions;
 use crate::conversation::{check_trust, variables};
-use crate::dispatch::work::Work;
-use crate::error::ApiError;
+use crate::error::{ApiError, tokenize_error};
 use crate::fields::Fields;
-use crate::model::Model;
 use crate::offload::{Checkpoint, for_client};
-use crate::text::{TextModel, tokenize_error};
 use crate::truncation::{Side, Truncation};
-use crate::unsupported;
+use crate::{completions, unsupported};
 
 /// Less text than this takes less time to tokenize than a handoff to the blocking pool.
 const MAX_INLINE_BYTES: usize = 256;

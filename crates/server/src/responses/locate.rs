@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use distkv_cluster::dispatch::Loss;
 use distkv_kv::rblock::NodeId;
+use distkv_node::catalog::{self, Ask};
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use distkv_node::peer;
 use futures_util::{StreamExt, stream};
 use serde_json::Value;
 
 use super::store::{Entry, Json, StoreCall, StoreReply};
-use crate::catalog::{self, Ask};
 use crate::error::ApiError;
-use crate::keys::Caller;
-use crate::model::Model;
-use crate::peer::{self, Call};
+use crate::peer::ApiCall;
 use crate::state::ServerState;
 
 /// The most nodes that are asked at once.
@@ -42,7 +43,7 @@ impl Stores {
         if node == self.state.member.id() {
             return Ok(self.state.responses.answer(call, self.caller.tenant));
         }
-        let reply = peer::ask(&self.state, node, &Call::Store(self.caller.key, call)).await;
+        let reply = peer::ask(&self.state, node, &ApiCall::Store(self.caller.key, call)).await;
         let reply = reply.inspect_err(|loss| tracing::info!(%node, %loss, "a node has not answered for its responses"));
         Ok(reply?.unwrap_or(StoreReply::Missing))
     }

@@ -3,6 +3,8 @@
 use std::io;
 
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::model::Model;
+use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -16,9 +18,7 @@ use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::formatter::{Collected, Events, ResponseFormatter, Usage};
 use crate::generation::{Finish, OutputToken};
-use crate::model::Model;
 use crate::reply::Sink;
-use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 
 /// The request fields that the response echoes.
 pub(super) struct Echo {

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
 use distkv_engine::updates::{UpdateError, read_confined};
+use distkv_node::catalog::{self, Ask, Site, Table};
+use distkv_node::host::OwnModel;
+use distkv_node::instance::{Active, LoadedModel};
+use distkv_node::model::unknown_model;
+use distkv_node::updates::keeping::Keeping;
+use distkv_node::updates::{Setup, UpdateApi, UpdateRoutes};
 
-use super::keeping::Keeping;
-use super::{Parameters, Setup, UpdateApi, UpdateRoutes};
-use crate::catalog::{self, Ask, Site, Table};
+use super::{Parameters, has_route};
 use crate::error::ApiError;
-use crate::host::OwnModel;
-use crate::instance::{Active, Instance};
 use crate::missing_route;
-use crate::model::unknown_model;
 use crate::offload::blocking;
 use crate::state::ServerState;
 
@@ -27,7 +28,7 @@ pub(super) struct Subject {
 
 /// Keeps the subject loaded.
 pub(super) struct Entered {
-    pub instance: Arc<Instance>,
+    pub instance: Arc<LoadedModel>,
     _active: Active,
 }
 
@@ -63,7 +64,7 @@ impl FromRequestParts<Arc<ServerState>> for Subject {
             }
         };
         let subject = Self::of(state, index);
-        if subject.routes().has(head.uri.path()) { Ok(subject) } else { Err(missing_route(head.uri.path())) }
+        if has_route(subject.routes(), head.uri.path()) { Ok(subject) } else { Err(missing_route(head.uri.path())) }
     }
 }
 

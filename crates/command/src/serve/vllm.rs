@@ -1,0 +1,226 @@
+//! vLLM-compatible options with no native equivalent. Each is either honored or rejected with advice. Most are hidden
+//! from `--help`, and described in `docs/vllm.md`.
+
+use anyhow::{bail, ensure};
+use clap::ValueEnum;
+use distkv_compute::device::tensor::DType;
+use distkv_cuda::driver;
+use distkv_engine::node::device::DeviceName;
+use distkv_model::hf::GenerationDefaults;
+use distkv_model::load::ModelFiles;
+use distkv_model::sampler::SamplingParams;
+use distkv_model::weights::{LayerParam, Param};
+use distkv_text::parser::{Parsers, ReasoningParser, ToolParser};
+use serde::Deserialize;
+
+use crate::args::model::default_sampling;
+use crate::args::options::{EngineOptions, KvDtypeArg};
+
+/// Data type of the weights.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum Dtype {
+    /// Use the type in the model's files.
+    #[default]
+    Auto,
+    #[value(alias = "bf16")]
+    Bfloat16,
+    #[value(aliases = ["half", "f16", "fp16"])]
+    Float16,
+    #[value(aliases = ["float", "f32", "fp32"])]
+    Float32,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct VllmOptions {
+    /// Fraction of GPU memory to use, from 0 to 1; the KV cache gets what the model leaves of it.
+    #[arg(long, env = "DISTKV_GPU_MEMORY_UTILIZATION", value_parser = fraction, display_order = 10)]
+    #[arg(conflicts_with_all = ["kv_memory", "kv_tokens"])]
+    pub gpu_memory_utilization: Option<f64>,
+    /// Expected data type of the weights. This option converts nothing: a mismatch is an error.
+    #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t, help_heading = "Computing")]
+    dtype: Dtype,
+    #[arg(long, hide = true, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub data_parallel_size: u16,
+    #[arg(long, hide = true, value_name = "NAME")]
+    pub tool_call_parser: Option<ToolParser>,
+    #[arg(long, hide = true, value_name = "NAME")]
+    pub reasoning_parser: Option<ReasoningParser>,
+    #[arg(long, hide = true, conflicts_with = "kv_disk")]
+    pub no_enable_prefix_caching: bool,
+    #[arg(long, hide = true)]
+    pub seed: Option<u64>,
+    /// `vllm` ignores the model's sampling defaults.
+    #[arg(long, hide = true, value_parser = ["auto", "vllm"], default_value = "auto")]
+    pub generation_config: String,
+    #[arg(long, hide = true, value_name = "JSON", value_parser = overrides)]
+    override_generation_config: Option<SamplingOverrides>,
+    /// Expected format of the weights. Like `--dtype`, it converts nothing.
+    #[arg(long, hide = true, value_parser = QUANTIZATIONS)]
+    pub quantization: Option<String>,
+}
+
+const QUANTIZATIONS: [&str; 8] =
+    ["fp8", "awq", "awq_marlin", "gptq", "gptq_marlin", "compressed-tensors", "mxfp4", "gguf"];
+
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SamplingOverrides {
+    temperature: Option<f32>,
+    top_p: Option<f32>,
+    /// -1 and 0 disable top-k.
+    top_k: Option<i32>,
+    min_p: Option<f32>,
+    repetition_penalty: Option<f32>,
+}
+
+fn overrides(text: &str) -> Result<SamplingOverrides, serde_json::Error> {
+    serde_json::from_str(text)
+}
+
+fn fraction(text: &str) -> Result<f64, String> {
+    let fraction = text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0);
+    fraction.ok_or_else(|| format!("`{text}` is not a fraction above 0 and up to 1, such as 0.9"))
+}
+
+impl VllmOptions {
+    /// Bytes of GPU memory that the KV pool must leave free.
+    pub fn spare(&self, device: DeviceName) -> anyhow::Result<usize> {
+        let Some(fraction) = self.gpu_memory_utilization else { return Ok(0) };
+        let DeviceName::Cuda(ordinal) = device else {
+            bail!("--gpu-memory-utilization requires a GPU (--device cuda:0); on the CPU, use --kv-memory");
+        };
+        Ok(spare(driver::describe(ordinal)?.memory, fraction))
+    }
+
+    pub fn parsers(&self) -> Parsers {
+        Parsers { tools: self.tool_call_parser, reasoning: self.reasoning_parser }
+    }
+
+    /// The sampling parameters of requests that set none, given the `model`'s.
+    pub fn default_sampling(&self, model: &GenerationDefaults) -> SamplingParams {
+        let base = if self.generation_config == "vllm" { SamplingParams::default() } else { default_sampling(model) };
+        let given = self.override_generation_config.unwrap_or_default();
+        SamplingParams {
+            temperature: given.temperature.unwrap_or(base.temperature),
+            top_p: given.top_p.unwrap_or(base.top_p),
+            top_k: given.top_k.map_or(base.top_k, |k| k.max(0) as u32),
+            min_p: given.min_p.unwrap_or(base.min_p),
+            repetition_penalty: given.repetition_penalty.unwrap_or(base.repetition_penalty),
+            ..base
+        }
+    }
+
+    /// Compares `--dtype` and `--quantization` with the type of the loaded weights. Returns a note for the log.
+    pub fn check(&self, files: &ModelFiles, engine: &EngineOptions) -> anyhow::Result<Option<String>> {
+        // An encoder's files have any of these types, and the options may be meant for the node's other models.
+        if files.encoder.is_some() {
+            return Ok(None);
+        }
+        if let Some(method) = &self.quantization {
+            // Checkpoints leave some layers, or all but the experts, unquantized.
+            let matrices = [LayerParam::Q, LayerParam::Down, LayerParam::ExpertDown(0)];
+            let params = (0..files.config.layers).flat_map(|layer| matrices.map(|it| Param::Layer(layer, it)));
+            let is_quantized = params.filter_map(|param| files.weights.get(param)).any(|tensor| match tensor.dtype {
+                DType::F32 | DType::F16 | DType::Bf16 => false,
+                dtype => method == "compressed-tensors" || (method == "fp8") == (dtype == DType::F8E4m3),
+            });
+            ensure!(
+                is_quantized,
+                "--quantization {method}: the model's weights have another format and are not converted; omit \
+                 --quantization, or load {method} files"
+            );
+        }
+        let layer = files.weights.get(Param::Layer(0, LayerParam::Q)).map(|tensor| tensor.dtype);
+        check(self.dtype, layer.unwrap_or(DType::Bf16), engine)
+    }
+}
+
+fn spare(memory: usize, fraction: f64) -> usize {
+    (memory as f64 * (1.0 - fraction)) as usize
+}
+
+fn check(requested: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<Option<String>> {
+    let requested = match requested {
+        Dtype::Auto => return Ok(None),
+        Dtype::Bfloat16 => DType::Bf16,
+        Dtype::Float16 => DType::F16,
+        Dtype::Float32 => DType::F32,
+    };
+    // On a GPU the compute type follows the KV cache type, not the type in the weight files.
+    let on_gpu = engine.device != DeviceName::Cpu;
+    let loaded = match engine.kv_dtype {
+        // The CPU dequantizes FP8 while loading.
+        _ if !on_gpu && files == DType::F8E4m3 => DType::Bf16,
+        _ if !on_gpu => files,
+        KvDtypeArg::F16 => DType::F16,
+        _ => DType::Bf16,
+    };
+    let remedy = if on_gpu && requested != DType::F32 {
+        format!("use --kv-dtype {requested}")
+    } else {
+        format!("load {requested} files")
+    };
+    match requested {
+        _ if requested == loaded => Ok(None),
+        DType::F32 => {
+            bail!("--dtype: the model's weights are {loaded} and are not converted; omit --dtype, or {remedy}")
+        }
+        // Scripts name a 16-bit type out of habit, or for GPUs that lack bf16.
+        _ => Ok(Some(format!(
+            "--dtype {requested} has no effect: the model runs in {loaded}; for {requested}, {remedy}"
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        engine: EngineOptions,
+        #[arg(long)]
+        kv_memory: Option<usize>,
+        #[arg(long)]
+        kv_tokens: Option<usize>,
+        #[arg(long)]
+        kv_disk: Option<String>,
+        #[command(flatten)]
+        vllm: VllmOptions,
+    }
+
+    fn parse(args: &[&str]) -> Result<Cli, String> {
+        Cli::try_parse_from([&["distkv"], args].concat()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn gpu_memory_utilization_requires_a_gpu() {
+        assert_eq!(spare(1000, 0.75), 250);
+        let cli = parse(&["--gpu-memory-utilization", "0.9"]).unwrap();
+        assert!(cli.vllm.spare(DeviceName::Cpu).unwrap_err().to_string().contains("--kv-memory"));
+        assert_eq!(parse(&[]).unwrap().vllm.spare(DeviceName::Cpu).unwrap(), 0);
+        assert!(parse(&["--gpu-memory-utilization", "90"]).is_err());
+        assert!(parse(&["--gpu-memory-utilization", "0.9", "--kv-memory", "1"]).is_err());
+    }
+
+    #[test]
+    fn weights_keep_their_type() {
+        let error_for = |args: &[&str], files| {
+            let cli = parse(args).unwrap();
+            check(cli.vllm.dtype, files, &cli.engine).unwrap_or_else(|error| Some(format!("refused: {error}")))
+        };
+        assert_eq!(error_for(&["--dtype", "auto"], DType::Q4_1), None);
+        assert_eq!(error_for(&["--dtype", "half"], DType::F16), None);
+        assert_eq!(error_for(&["--dtype", "bf16"], DType::F8E4m3), None);
+        assert!(error_for(&["--dtype", "bfloat16"], DType::Q4_1).unwrap().contains("runs in q4_1"));
+        assert!(error_for(&["--dtype", "half"], DType::Bf16).unwrap().starts_with("--dtype f16 has no effect"));
+        let gpu = |dtype| error_for(&["--device", "cuda:0", "--dtype", dtype], DType::F16);
+        assert_eq!(gpu("bfloat16"), None);
+        assert!(gpu("float16").unwrap().contains("--kv-dtype f16"));
+        assert!(gpu("float32").unwrap().starts_with("refused"));
+    }
+}

@@ -1,0 +1,267 @@
+//! A handler's end of the dispatcher: submits the choices of a request, and buffers their output.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use distkv_cluster::dispatch::message::{Output, Refusal, Source};
+use distkv_cluster::dispatch::{Cluster, Event, Failure, Job, RequestId};
+use distkv_engine::engine::{self, FinishReason, Rejected};
+use distkv_model::sampler::TokenLogprobs;
+use tokio::sync::mpsc;
+
+use super::task::{Blocks, Task};
+use super::work::{Detail, Work};
+use crate::budget::Reservation;
+use crate::error::NodeError;
+use crate::model::{Model, unknown_model};
+use crate::node::Node;
+use crate::offload::blocking;
+
+/// The output that a stream's client may leave unread before its request leaves its runner. That is about 25,000 tokens
+/// without logprobs. The choices of a request share it, but each has at least the minimum.
+const BUFFER_BYTES: usize = 2 << 20;
+/// A choice's request has reserved this much. The rest is reserved when it is needed, if there is room.
+pub const MIN_BUFFER_BYTES: usize = 64 << 10;
+/// The blocks of a longer prompt are named off the server's threads.
+const MAX_INLINE_TOKENS: usize = 32 << 10;
+
+/// The choices of one request, before they are submitted.
+pub struct Submission {
+    pub model: Arc<Model>,
+    /// Each with its `max_tokens`.
+    pub choices: Vec<(Work, usize)>,
+    /// This many consecutive choices have the same prompt.
+    pub n: usize,
+    pub is_stream: bool,
+    /// Set if earlier choices have been given a source.
+    pub pin: Option<Source>,
+}
+
+impl Submission {
+    /// Returns when engines have accepted all choices, which all get the source that is returned too.
+    pub async fn submit(self, state: &Arc<Node>) -> Result<(Vec<Choice>, Option<Source>), NodeError> {
+        let Self { model, choices, n, is_stream, pin } = self;
+        let (count, mut pin) = (choices.len(), pin.or(model.pin));
+        let limit = if is_stream { (BUFFER_BYTES / count.max(1)).max(MIN_BUFFER_BYTES) } else { usize::MAX };
+        let (mut submitted, mut blocks) = (Vec::<Choice>::with_capacity(count), Arc::<Blocks>::default());
+        for (index, (work, max_tokens)) in choices.into_iter().enumerate() {
+            blocks = if index.is_multiple_of(n) { Arc::default() } else { blocks };
+            let task = Task { work: work.into(), max_tokens, model: model.clone(), blocks: blocks.clone() };
+            if index.is_multiple_of(n) && task.work.prompt.len() > MAX_INLINE_TOKENS && state.holders(&task).len() > 1 {
+                let task = task.clone();
+                blocking(move || Ok(task.prompt().tokens)).await?;
+            }
+            let (tenant, bytes) = (task.work.flow.tenant, task.work.bytes());
+            // The embeddings of one request are submitted in several parts.
+            let pins_early = pin.is_none() && (count > 1 || max_tokens == 0);
+            // If a choice is refused, the earlier ones are dropped, which cancels them.
+            let mut choice =
+                Choice::new(state, Job { request: task, tenant, max_tokens, bytes, pin, pins_early }, limit);
+            if pins_early {
+                pin = Some(choice.accepted().await?);
+            }
+            submitted.push(choice);
+        }
+        for choice in &mut submitted {
+            choice.accepted().await?;
+        }
+        Ok((submitted, pin))
+    }
+}
+
+pub enum Delivery {
+    Accepted(Box<Source>),
+    Output(Output<Detail>),
+    Failed(Failure),
+}
+
+impl Delivery {
+    pub fn is_last(&self) -> bool {
+        matches!(self, Self::Output(Output::Finished(_)) | Self::Failed(_))
+    }
+
+    /// What it takes of the buffer. What a prompt yields does not count, because resuming would only repeat that.
+    fn bytes(&self) -> usize {
+        let logprobs = |it: &Detail| if let Detail::Logprobs(it) = it { size_of_val(&*it.top) } else { 0 };
+        match self {
+            Self::Output(Output::Token { detail, .. }) => size_of::<Self>() + detail.as_ref().map_or(0, logprobs),
+            _ => 0,
+        }
+    }
+}
+
+/// What has been delivered and not read.
+struct Buffer {
+    bytes: AtomicUsize,
+    limit: usize,
+    is_full: AtomicBool,
+    /// For what exceeds [`MIN_BUFFER_BYTES`]. `None` if the handler reads everything at once.
+    reservation: Option<Reservation>,
+}
+
+impl Buffer {
+    fn capacity(&self) -> usize {
+        self.reservation
+            .as_ref()
+            .map_or(self.limit, |reservation| self.limit.min(MIN_BUFFER_BYTES + reservation.bytes()))
+    }
+
+    fn has_room_for(&self, bytes: usize) -> bool {
+        let grows = |reservation: &Reservation| reservation.try_grow(2 * bytes - MIN_BUFFER_BYTES);
+        bytes <= self.capacity() || bytes <= self.limit && self.reservation.as_ref().is_some_and(grows)
+    }
+}
+
+/// The dispatcher's end of a [`Choice`].
+pub struct Client {
+    deliveries: mpsc::UnboundedSender<Delivery>,
+    buffer: Arc<Buffer>,
+}
+
+impl Client {
+    /// Delivers, and returns true if that has filled the buffer.
+    pub fn fills_with(&self, delivery: Delivery) -> bool {
+        let (buffer @ Buffer { bytes, is_full, .. }, more) = (&*self.buffer, delivery.bytes());
+        // The flag is set before the delivery, so the reader sees it when it has read everything.
+        let fills = !buffer.has_room_for(bytes.fetch_add(more, Ordering::SeqCst) + more)
+            && !is_full.swap(true, Ordering::SeqCst);
+        // A choice that has been dropped is about to be canceled.
+        _ = self.deliveries.send(delivery);
+        fills
+    }
+}
+
+/// The output of one choice, from whichever runners. Dropping it cancels the choice.
+pub struct Choice {
+    state: Arc<Node>,
+    id: RequestId,
+    model: Arc<Model>,
+    deliveries: mpsc::UnboundedReceiver<Delivery>,
+    buffer: Arc<Buffer>,
+    source: Option<Source>,
+    /// It was submitted with a source, so its model's name has been found before.
+    is_pinned: bool,
+    /// The prompt's logprobs until they are complete, and their number then.
+    prompt_logprobs: Option<(Vec<TokenLogprobs>, usize)>,
+    /// What a runner records if the choice is dropped before its end. `None` after the end.
+    ending: Option<FinishReason>,
+}
+
+impl Choice {
+    fn new(state: &Arc<Node>, job: Job<Task>, limit: usize) -> Self {
+        let (Task { work, model, .. }, (sender, deliveries)) = (&job.request, mpsc::unbounded_channel());
+        let (model, prompt_logprobs) =
+            (model.clone(), work.prompt_logprobs.then(|| (Vec::new(), work.prompt.len() - 1)));
+        let reservation = (limit < usize::MAX).then(|| state.budget.open_for_output());
+        let buffer =
+            Arc::new(Buffer { bytes: AtomicUsize::new(0), limit, is_full: AtomicBool::new(false), reservation });
+        let is_pinned = job.pin.is_some();
+        let id = super::submit(state, job, Client { deliveries: sender, buffer: buffer.clone() });
+        let ending = Some(FinishReason::Abort);
+        Self { state: state.clone(), id, model, deliveries, buffer, source: None, is_pinned, prompt_logprobs, ending }
+    }
+
+    /// For a choice that its handler ends, as at a stop string.
+    pub fn set_ending(&mut self, reason: FinishReason) {
+        self.ending = self.ending.and(Some(reason));
+    }
+
+    async fn receive(&mut self) -> Result<Option<Output<Detail>>, NodeError> {
+        let delivery =
+            self.deliveries.recv().await.ok_or_else(|| NodeError::Internal("the request has ended".into()))?;
+        let (buffer @ Buffer { bytes, is_full, .. }, less) = (&*self.buffer, delivery.bytes());
+        if bytes.fetch_sub(less, Ordering::SeqCst) - less <= buffer.capacity() / 2
+            && is_full.swap(false, Ordering::SeqCst)
+        {
+            super::feed(&self.state, Event::Drained(self.id));
+        }
+        self.ending.take_if(|_| delivery.is_last());
+        match delivery {
+            Delivery::Accepted(source) => self.source = Some(*source),
+            Delivery::Output(output) => return Ok(Some(output)),
+            Delivery::Failed(failure) => return Err(self.error(failure)),
+        }
+        Ok(None)
+    }
+
+    async fn accepted(&mut self) -> Result<Source, NodeError> {
+        loop {
+            match self.source {
+                Some(source) => return Ok(source),
+                // No output precedes the acceptance.
+                None => drop(self.receive().await?),
+            }
+        }
+    }
+
+    /// Cancel-safe. Must not be called after `Finished` or an error.
+    pub async fn next(&mut self) -> Result<engine::Output, NodeError> {
+        let incomplete = || NodeError::Internal("the logprobs of the prompt are incomplete".into());
+        loop {
+            let Some(output) = self.receive().await? else { continue };
+            return Ok(match output {
+                Output::Started { cached_tokens } => engine::Output::Started { cached_tokens },
+                Output::Token { .. } if self.prompt_logprobs.is_some() => return Err(incomplete()),
+                Output::Token { id, detail: Some(Detail::Logprobs(it)) } => {
+                    engine::Output::Token { id, logprobs: Some(it) }
+                }
+                Output::Token { id, .. } => engine::Output::Token { id, logprobs: None },
+                Output::Detail(Detail::PromptLogprobs { offset, logprobs }) => {
+                    let Some((gathered, total)) = &mut self.prompt_logprobs else { continue };
+                    if offset > gathered.len() {
+                        return Err(incomplete());
+                    }
+                    gathered.splice(offset.., logprobs);
+                    let is_complete = gathered.len() == *total;
+                    let Some((all, _)) = self.prompt_logprobs.take_if(|_| is_complete) else { continue };
+                    engine::Output::PromptLogprobs(all)
+                }
+                Output::Detail(Detail::Routing { offset, experts }) => engine::Output::Routing { offset, experts },
+                Output::Detail(Detail::Version(version)) => engine::Output::Version(version.into()),
+                Output::Detail(Detail::Embedding(embedding)) => engine::Output::Embedding(embedding),
+                Output::Detail(Detail::Provenance(provenance)) => {
+                    self.model.provenances.add(*provenance);
+                    continue;
+                }
+                Output::Detail(Detail::Logprobs(_)) => continue,
+                Output::Finished(reason) => engine::Output::Finished { reason },
+                Output::Failed(error) => return Err(error.into()),
+            });
+        }
+    }
+
+    fn error(&self, failure: Failure) -> NodeError {
+        let name = &self.model.name;
+        let refusal = match failure {
+            Failure::Refused(refusal) | Failure::Leaving(refusal) => refusal,
+            Failure::Failed(error) => return error.into(),
+            Failure::Exhausted => return engine::RequestError::TooLong(NO_MEMORY.into()).into(),
+            Failure::Lost(loss) => return NodeError::ModelLost(loss),
+            Failure::NoHolder if self.model.is_batch_invariant && self.source.is_none() => {
+                return NodeError::ModelUnavailable(NO_INVARIANT_RUNNER);
+            }
+            Failure::NoHolder => Refusal::OtherModel,
+        };
+        match refusal {
+            Refusal::NoAdapter if self.source.is_none() && !self.is_pinned => {
+                unknown_model(&self.state.catalog.table(), name)
+            }
+            Refusal::BrokenAdapter(problem) => NodeError::BrokenAdapter { name: name.into(), problem },
+            Refusal::Engine(Rejected::Draining) if !self.state.is_draining() => {
+                NodeError::ModelUnavailable("the nodes that have the model are shutting down")
+            }
+            refusal => refusal.into(),
+        }
+    }
+}
+
+const NO_MEMORY: &str = "prompt is too long for the cluster's KV memory";
+const NO_INVARIANT_RUNNER: &str = "this node has --batch-invariant, and no node with that option can run the request";
+
+impl Drop for Choice {
+    fn drop(&mut self) {
+        if let Some(reason) = self.ending {
+            super::feed(&self.state, Event::Cancel(self.id, reason));
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Metrics and log lines for the requests that travel between nodes.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use distkv_cluster::dispatch::{Failure, Move, Note};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use serde_json::{Value, json};
+
+use crate::node::Node;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Reason {
+    reason: &'static str,
+}
+
+#[derive(Default)]
+struct ByReason {
+    family: Family<Reason, Counter>,
+    total: Counter,
+}
+
+impl ByReason {
+    fn count(&self, reason: &'static str) {
+        self.family.get_or_create(&Reason { reason }).inc();
+        self.total.inc();
+    }
+}
+
+/// Counters since the node started.
+#[derive(Default)]
+pub struct RequestStats {
+    /// Offers of this node that another node's engine has accepted.
+    placed: Counter,
+    /// Offers of other nodes that this node's engine has accepted.
+    pub taken_in: Counter,
+    /// Offers that the other node has not accepted.
+    declined: Counter,
+    /// Requests that lost their runner and could not be resumed anywhere.
+    lost: Counter,
+    /// Channels that were refused or closed for a wrong key, a replay or a malformed message.
+    pub refused: Counter,
+    continued: ByReason,
+    moved: ByReason,
+}
+
+impl RequestStats {
+    pub fn note(&self, note: Note) {
+        match note {
+            Note::Forwarded(node) => {
+                self.placed.inc();
+                tracing::debug!(%node, "forwarded a request");
+            }
+            Note::Declined(node, failure) => {
+                self.declined.inc();
+                tracing::info!(%node, ?failure, "a node has not accepted a request");
+            }
+            Note::Withdrawn(node, cause) => {
+                self.moved.count(match cause {
+                    Move::Queue => "queue",
+                    Move::Load => "load",
+                    Move::SlowClient => "slow_client",
+                });
+                tracing::debug!(%node, ?cause, "withdrew a request");
+            }
+            Note::Interrupted(node, failure, sent) => {
+                self.continued.count(failure.name());
+                if failure == Failure::Exhausted {
+                    tracing::info!(%node, sent, "a forwarded request has exhausted the KV memory that its runner can reach");
+                } else if failure.is_memory_away() {
+                    tracing::info!(%node, sent, "a forwarded request needs KV memory that is away");
+                } else {
+                    tracing::warn!(%node, ?failure, sent, "lost the runner of a request; resuming from the tokens already sent");
+                }
+            }
+            Note::Abandoned => _ = self.lost.inc(),
+        }
+    }
+
+    /// The counters as shown in `/cluster`.
+    pub fn json(state: &Node) -> Value {
+        let Self { placed, taken_in, declined, lost, refused, continued, moved } = &state.requests;
+        json!({
+            "placed_elsewhere": placed.get(),
+            "taken_in": taken_in.get(),
+            "moved": moved.total.get(),
+            "held": state.ingress.held(),
+            "declined": declined.get(),
+            "continued": continued.total.get(),
+            "lost": lost.get(),
+            "refused": refused.get(),
+        })
+    }
+}
+
+/// Registers the metrics of the request path.
+pub fn register(state: &Arc<Node>, registry: &mut Registry) {
+    let RequestStats { placed, taken_in, declined, lost, refused, continued, moved } = &state.requests;
+    for (name, help, counter) in [
+        ("requests_placed_elsewhere", "Requests forwarded to another instance", placed),
+        ("requests_taken_in", "Requests run for clients of other nodes", taken_in),
+        ("requests_declined", "Forwarding attempts that were not accepted", declined),
+        ("requests_lost", "Requests that could not be resumed after losing their runner", lost),
+        ("peer_requests_refused", "Connections of nodes refused as unauthenticated, replayed or malformed", refused),
+    ] {
+        registry.register(name, help, counter.clone());
+    }
+    for (name, help, counters) in [
+        ("requests_continued", "Failovers of a request after losing its runner, by reason", continued),
+        ("requests_moved", "Requests withdrawn from an instance in order to run later or elsewhere, by reason", moved),
+    ] {
+        registry.register(name, help, counters.family.clone());
+    }
+    registry.register_collector(Box::new(Gauges(Arc::downgrade(state))));
+}
+
+#[derive(Debug)]
+struct Gauges(Weak<Node>);
+
+impl Collector for Gauges {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let Some(state) = self.0.upgrade() else { return Ok(()) };
+        let (descriptions, bytes) = state.library.usage();
+        for (name, help, value) in [
+            ("requests_held", "Requests that wait for their clients to read", state.ingress.held()),
+            ("descriptions", "Descriptions in memory, of models that are not loaded here", descriptions),
+            ("description_bytes", "Estimated memory of those descriptions", bytes),
+        ] {
+            ConstGauge::new(value as i64).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        }
+        Ok(())
+    }
+}

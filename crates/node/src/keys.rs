@@ -1,0 +1,156 @@
+//! API key authentication, and what a key entitles its caller to.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use distkv_engine::engine::Flow;
+use distkv_kv::name::Salt;
+use serde::{Deserialize, Serialize};
+
+use crate::key_file::KeyFile;
+
+/// The accepted API keys, as hashes, which compare in constant time. By default there are none, and only the node's own
+/// account is admitted.
+#[derive(Default)]
+pub struct ApiKeys {
+    pub operator: Option<blake3::Hash>,
+    pub file: Option<Arc<KeyFile>>,
+    /// A client's key that is not in the file.
+    pub default: Option<blake3::Hash>,
+    /// The node's own account needs that key too.
+    pub binds_owner: bool,
+    /// Anyone is an operator.
+    pub is_open: bool,
+    pub separation: CacheSeparation,
+}
+
+/// Which API keys have a prefix cache of their own. Of the nodes that handle a request, the strictest decides.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum CacheSeparation {
+    None,
+    /// All but the operator's.
+    #[default]
+    ClientKeys,
+    AllKeys,
+}
+
+/// An authenticated client.
+#[derive(Clone, Copy)]
+pub struct Caller {
+    pub key: Presented,
+    /// Those from which a request's `cache_salt` derives its own.
+    pub salts: Salts,
+    /// Identifies the key in the scheduler and in the response store.
+    pub tenant: u64,
+    /// False for the default key and those in the key file, whose holders must not affect each other.
+    pub is_operator: bool,
+}
+
+/// The salts of a request, of which its runner chooses one. They are equal if its ingress separates the keys' caches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Salts {
+    shared: Salt,
+    of_key: Salt,
+    is_client_key: bool,
+}
+
+impl Salts {
+    pub fn with(self, secret: &[u8]) -> Self {
+        Self { shared: self.shared.with(secret), of_key: self.of_key.with(secret), ..self }
+    }
+
+    pub fn of(self, separation: CacheSeparation) -> Salt {
+        match separation {
+            CacheSeparation::AllKeys => self.of_key,
+            CacheSeparation::ClientKeys if self.is_client_key => self.of_key,
+            _ => self.shared,
+        }
+    }
+}
+
+impl Caller {
+    pub const EXEMPT: Self = Self {
+        key: Presented::Exempt,
+        salts: Salts { shared: Salt::NONE, of_key: Salt::NONE, is_client_key: false },
+        tenant: 0,
+        is_operator: true,
+    };
+
+    /// The flow of a new request.
+    pub fn flow(self, priority: i64) -> Flow {
+        let arrived_us = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
+        Flow { tenant: self.tenant, priority, request: rand::random(), arrived_us }
+    }
+}
+
+impl ApiKeys {
+    /// Whether the node's own account needs no key.
+    pub fn admits_owner(&self) -> bool {
+        self.operator.is_none() && self.file.is_none() && !self.binds_owner
+    }
+
+    /// `None` if a request with this key is not authorized.
+    pub fn caller(&self, key: Presented) -> Option<Caller> {
+        let given = match key {
+            Presented::Key(hash) if !self.is_open => blake3::Hash::from(hash),
+            Presented::Nothing if !self.is_open => return None,
+            _ => return Some(Caller::EXEMPT),
+        };
+        let is_operator = self.operator == Some(given);
+        if !is_operator && self.default != Some(given) && !self.file.as_ref()?.contains(given) {
+            return None;
+        }
+        // Two derivations, so that no `cache_salt` sent to a node without separate caches yields a key's salt.
+        let salts = Salts {
+            shared: Salt::NONE,
+            of_key: Salt::NONE.with(b"API key").with(given.as_bytes()),
+            is_client_key: !is_operator,
+        };
+        let [tenant, ..]: [[u8; 8]; 4] = bytemuck::cast(blake3::derive_key("distkv tenant v1", given.as_bytes()));
+        let salts = Salts { shared: salts.of(self.separation), ..salts };
+        Some(Caller { key, salts, tenant: u64::from_le_bytes(tenant), is_operator })
+    }
+}
+
+/// What a request has shown to be authorized. The key itself never leaves the node that has received it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Presented {
+    Nothing,
+    /// The hash of a key.
+    Key([u8; 32]),
+    /// The request comes from a node's own process, or has needed no key there. Other nodes take its word, because
+    /// their channels show that they have the same authority.
+    Exempt,
+}
+
+impl Presented {
+    pub fn of(key: Option<&str>) -> Self {
+        key.map_or(Self::Nothing, |key| Self::Key(blake3::hash(key.trim().as_bytes()).into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_keys_of_clients_have_their_own_block_names_by_default() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "listed").unwrap();
+        let (hash, file) = (|key: &str| blake3::hash(key.as_bytes()), KeyFile::open(file.path().into()).unwrap());
+        let (operator, default, file) = (Some(hash("operator")), Some(hash("default")), Some(Arc::new(file)));
+        let mut keys = ApiKeys { operator, default, file, ..ApiKeys::default() };
+        let all = [CacheSeparation::None, CacheSeparation::ClientKeys, CacheSeparation::AllKeys];
+        for (ingress, runner) in all.into_iter().flat_map(|ingress| all.map(|runner| (ingress, runner))) {
+            keys.separation = ingress;
+            for (key, own_from) in [("operator", all[2]), ("default", all[1]), ("listed", all[1])] {
+                let caller = keys.caller(Presented::Key(hash(key).into())).unwrap();
+                // The names of stored blocks depend on this derivation.
+                let own = Salt::NONE.with(b"API key").with(hash(key).as_bytes());
+                let expected = if ingress.max(runner) >= own_from { own } else { Salt::NONE };
+                assert_eq!((caller.salts.of(runner), caller.is_operator), (expected, key == "operator"));
+            }
+        }
+        assert!(keys.caller(Presented::Nothing).is_none() && keys.caller(Presented::Key([0; 32])).is_none());
+    }
+}

@@ -1,0 +1,100 @@
+//! What a node opens before it loads a model, and how it joins its cluster.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use distkv_command::join::Bootstrap;
+use distkv_command::serve::ServeOptions;
+use distkv_engine::node::weights::Loaders;
+use distkv_engine::node::{NodeControl, host};
+use tokio::signal::unix::Signal;
+
+use super::formation::Formation;
+use super::regroup::Ranks;
+use super::{Role, list};
+use crate::LoadProgress;
+
+/// A node that joins nobody may be the restarted first node of a cluster. It waits this long for its former peers, which
+/// contact it every 2 s, before it serves the weights and adapters on its command line.
+const FORMER_PEERS_DELAY: Duration = Duration::from_secs(3);
+/// A node that takes updates waits until it has heard from all members, since any of them may have some. After this time
+/// it says so.
+const MEMBERS_PATIENCE: Duration = Duration::from_secs(3);
+
+/// What a node is started for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Duty {
+    Server,
+    /// Rank 0 of `distkv batch`. Unless it is given an HTTP address, it takes any port and serves only other nodes.
+    Batch,
+    /// The same for the other ranks. They take requests before they have joined, because rank 0 may see all of them before
+    /// they see each other, and would then skip one for a while.
+    BatchRunner,
+}
+
+/// What a node has before its server is bound.
+pub struct Entrance {
+    pub(super) duty: Duty,
+    pub(super) hangups: Option<Signal>,
+    pub bootstrap: Bootstrap,
+    pub(super) ranks: Option<Arc<Ranks>>,
+    /// For the first load, which the ranks of a job may share.
+    pub(super) loaders: Option<Loaders>,
+    pub progress: Arc<LoadProgress>,
+}
+
+impl Entrance {
+    /// Call it in a runtime. `role` must not be a follower's.
+    pub fn open(options: &ServeOptions, role: &mut Role, duty: Duty) -> Result<Self> {
+        host::raise_file_limit();
+        let hangups = list::watch(options)?;
+        let (bootstrap, ranks, loaders) = match role.formation.take() {
+            Some(Formation { bootstrap, group, loaders, config, rank, .. }) => {
+                (bootstrap, Some(Arc::new(Ranks::new(group, config, rank, options))), loaders)
+            }
+            None => (options.join.bootstrap(role.rank.as_ref(), &options.fabric.cluster)?, None, None),
+        };
+        Ok(Self { duty, hangups, bootstrap, ranks, loaders, progress: Arc::default() })
+    }
+}
+
+/// How a node finds its cluster.
+pub struct Joining {
+    bootstrap: Bootstrap,
+    /// The number of other nodes to wait for.
+    min_members: usize,
+    takes_updates: bool,
+}
+
+impl Joining {
+    /// For a `node` in a job of this many `nodes`.
+    pub fn new(
+        bootstrap: Bootstrap,
+        options: &ServeOptions,
+        node: &NodeControl,
+        nodes: usize,
+        takes_updates: bool,
+    ) -> Self {
+        let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
+        Self { bootstrap, min_members: options.min_members.unwrap_or(joins.into()).max(nodes - 1), takes_updates }
+    }
+
+    pub async fn join(mut self, node: &NodeControl) -> Result<()> {
+        // Nobody knows a port that the system has just chosen.
+        let (may_be_known, started) = (self.takes_updates && self.bootstrap.listen.port() != 0, Instant::now());
+        self.bootstrap.wait_for_members(node, self.min_members).await?;
+        while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        let mut warning = Some(Instant::now() + MEMBERS_PATIENCE);
+        while self.takes_updates && node.view().members() > 0 && !node.view().knows_all_members() {
+            if warning.take_if(|due| *due < Instant::now()).is_some() {
+                tracing::warn!("waiting to hear from all members, which may have newer adapters and weights");
+            }
+            node.ask_for_members();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! Opens the files of models side by side, whatever the device is doing. All downloads happen here, so that none of them
+//! holds the device.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use distkv_command::serve::ServeOptions;
+use distkv_hub as hub;
+use distkv_model::load::ModelFiles;
+use tokio::sync::mpsc;
+
+use super::ModelEntry;
+use super::list::List;
+use super::load::failure;
+use super::threads::{on_thread, outcome};
+use crate::setup::{self};
+use crate::{Opening, Order, Residence};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A model's files, with the entry that they were opened for.
+pub struct Opened {
+    pub entry: ModelEntry,
+    pub files: ModelFiles,
+    /// The entry's description is from these files.
+    pub is_described: bool,
+}
+
+pub struct Opener {
+    list: Arc<List>,
+    residence: Arc<Residence>,
+    /// The files that the first model was described from.
+    first: Mutex<Option<ModelFiles>>,
+    opened: Mutex<BTreeMap<usize, Opened>>,
+}
+
+impl Opener {
+    pub fn new(list: Arc<List>, residence: Arc<Residence>, first: Option<ModelFiles>) -> Arc<Self> {
+        Arc::new(Self { list, residence, first: first.into(), opened: Mutex::default() })
+    }
+
+    /// Carries out the orders for files in a task, and returns the others.
+    pub fn intercept(self: &Arc<Self>, mut orders: mpsc::UnboundedReceiver<Order>) -> mpsc::UnboundedReceiver<Order> {
+        let (opener, (sender, others)) = (self.clone(), mpsc::unbounded_channel());
+        tokio::spawn(async move {
+            while let Some(order) = orders.recv().await {
+                match order {
+                    Order::Open(opening) => drop(tokio::spawn(opener.clone().open(opening))),
+                    Order::Discard(model) => drop(opener.take(model)),
+                    // This fails only if the node is ending.
+                    order => _ = sender.send(order),
+                }
+            }
+        });
+        others
+    }
+
+    pub fn take(&self, model: usize) -> Option<Opened> {
+        self.opened().remove(&model)
+    }
+
+    async fn open(self: Arc<Self>, opening: Opening) {
+        let (opener, name) = (self.clone(), self.residence.name(opening.model));
+        let entry = self.list.entries().iter().find(|entry| entry.known.name == name).cloned();
+        let work = move || {
+            let entry = entry.context("it is no longer listed")?;
+            let first = opener.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let (is_described, report) = (first.is_some(), |bytes| opener.residence.downloaded(opening, bytes));
+            let files = first.map_or_else(|| open(&entry.options, report), Ok)?;
+            Ok(Opened { entry, files, is_described })
+        };
+        let files = outcome(on_thread("open", work)).await.map_err(|error| failure(&name, &error));
+        let result = files.map(|files| || drop(self.opened().insert(opening.model, files)));
+        self.residence.opened(opening, result);
+    }
+
+    fn opened(&self) -> MutexGuard<'_, BTreeMap<usize, Opened>> {
+        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// `report` gets the number of bytes that have been downloaded so far.
+fn open(options: &ServeOptions, report: impl Fn(u64) + Sync) -> Result<ModelFiles> {
+    let remote = setup::downloads(options)?;
+    let cached_bytes = || remote.iter().map(hub::cached_bytes).sum::<u64>();
+    let (before, (opening, ended)) = (cached_bytes(), channel::<()>());
+    std::thread::scope(|scope| {
+        let (_opening, report) = (opening, &report);
+        let watch = move || {
+            while ended.recv_timeout(REPORT_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                report(cached_bytes().saturating_sub(before));
+            }
+        };
+        std::thread::Builder::new().name("download".into()).spawn_scoped(scope, watch)?;
+        setup::download_companions(options)?;
+        setup::open(options)
+    })
+}

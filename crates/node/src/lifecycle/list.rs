@@ -1,0 +1,122 @@
+//! The models that a node may load. SIGHUP makes it read their list again.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::{Context, Result};
+use distkv_cluster::residency::Kind;
+use distkv_command::serve::ServeOptions;
+use distkv_model::load::ModelFiles;
+use distkv_support::error_line;
+use distkv_support::log::status_line;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::threads::{on_thread, outcome};
+use crate::setup::memory::Sizes;
+use crate::setup::{self, entries};
+use crate::{KnownModel, Node, OwnModel, Packed};
+
+/// A model that the node may load.
+#[derive(Clone)]
+pub struct ModelEntry {
+    /// Its index among the models that the node has started with, if it is one of them.
+    pub index: Option<usize>,
+    pub options: ServeOptions,
+    pub own: OwnModel,
+    pub packed: Packed,
+    pub known: KnownModel,
+    pub sizes: Sizes,
+}
+
+impl ModelEntry {
+    /// True if an instance of one is an instance of the other.
+    fn is_like(&self, other: &Self) -> bool {
+        self.options.source.model == other.options.source.model
+    }
+}
+
+/// Describes the `models` that a node starts with. A fixed model is loaded in any case, so its files are opened only once,
+/// and returned.
+pub fn describe(models: &[ServeOptions]) -> Result<(Vec<ModelEntry>, Option<ModelFiles>)> {
+    let options = &models[0];
+    if options.no_model {
+        return Ok((Vec::new(), None));
+    }
+    if options.can_unload() {
+        return Ok((entries::check(models, &[])?, None));
+    }
+    let describe = |files| Ok((vec![entries::entry(options, &files, setup::images(&files))?], Some(files)));
+    setup::open(options).and_then(describe).map_err(|error| options.blame(error))
+}
+
+/// Call it in a runtime. From then on SIGHUP does not end a process that has a list of models.
+pub fn watch(options: &ServeOptions) -> Result<Option<Signal>> {
+    options.source.origin.is_some().then(|| signal(SignalKind::hangup())).transpose().context("cannot handle SIGHUP")
+}
+
+pub struct List(Mutex<Arc<[ModelEntry]>>);
+
+impl List {
+    pub fn new(entries: Vec<ModelEntry>) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(entries.into())))
+    }
+
+    pub fn entries(&self) -> Arc<[ModelEntry]> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub async fn follow(self: Arc<Self>, mut hangups: Signal, state: Arc<Node>, is_fixed: bool) {
+        while hangups.recv().await.is_some() {
+            match self.read_again(&state, is_fixed).await {
+                Ok(summary) => status_line(format_args!("read the list of models again: {summary}")),
+                Err(error) => status_line(format_args!("the list of models is unchanged: {}", error_line(&error))),
+            }
+        }
+    }
+
+    /// Returns what has changed.
+    async fn read_again(&self, state: &Arc<Node>, is_fixed: bool) -> Result<String> {
+        anyhow::ensure!(
+            !is_fixed,
+            "this node has started with one model and cannot swap; restart it, with --enable-sleep-mode if its list is \
+             to change while it runs"
+        );
+        let before = self.entries();
+        let earlier = before.clone();
+        let entries =
+            outcome(on_thread("list", move || entries::check(&earlier[0].options.read_list_again()?, &earlier)))
+                .await?;
+        let is_same = |entry: &ModelEntry| before.iter().any(|other| other.is_like(entry));
+        let models = entries.iter().map(|it| (it.own.clone(), it.packed.clone(), it.known.clone(), !is_same(it)));
+        let (models, summary) = (models.collect(), summary(&before, &entries));
+        // The server may order a new model to be opened at once.
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = entries.into();
+        state.relist(models);
+        Ok(summary)
+    }
+}
+
+fn summary(before: &[ModelEntry], after: &[ModelEntry]) -> String {
+    let has_name =
+        |entries: &[ModelEntry], entry: &ModelEntry| entries.iter().any(|it| it.known.name == entry.known.name);
+    let is_same =
+        |a: &ModelEntry, b: &ModelEntry| a.is_like(b) && a.known.is_always_resident == b.known.is_always_resident;
+    let new = after.iter().filter(|entry| !before.iter().any(|other| is_same(other, entry)));
+    let new = new.map(|entry| (if has_name(before, entry) { "changed" } else { "added" }, entry));
+    let removed = before.iter().filter(|entry| !has_name(after, entry)).map(|entry| ("removed", entry));
+    let changes = Vec::from_iter(new.chain(removed).map(|(verb, entry)| format!("{verb} `{}`", entry.known.name)));
+    if changes.is_empty() { "it has the same models".into() } else { changes.join(", ") }
+}
+
+/// Warns if always-resident models would take all the seats of a job's `nodes`, so that some other model cannot be loaded.
+pub fn check_room(known: &[KnownModel], nodes: usize, max_resident: usize) {
+    let (seats, with_kv) = (nodes * max_resident, known.iter().filter(|model| model.footprint.kind != Kind::Encoder));
+    let (resident, others): (Vec<_>, Vec<_>) = with_kv.partition(|model| model.is_always_resident);
+    let homeless = resident.iter().skip(seats).chain(others.iter().filter(|_| resident.len() >= seats));
+    let names = Vec::from_iter(homeless.map(|model| model.name.as_str())).join("`, `");
+    if !names.is_empty() {
+        status_line(format_args!(
+            "--always-resident leaves no node for `{names}`: the cluster has {nodes}, and needs {} for all its models",
+            (resident.len() + usize::from(!others.is_empty())).div_ceil(max_resident)
+        ));
+    }
+}

@@ -1,0 +1,28 @@
+//! Runs a node from its start to its exit, whether it has no model, one or many.
+//!
+//! A process first learns its [`Role`] in its job. One that is a node then opens its [`Entrance`] and becomes a [`RunningNode`]: it
+//! describes the models of its `list`, and lets the `driver` carry out what the node's
+//! [state machine](distkv_cluster::residency) decides. The other ranks of an instance are `follower`s.
+
+mod driver;
+mod entrance;
+mod exit;
+mod files;
+mod follower;
+mod formation;
+mod list;
+mod load;
+mod loaders;
+mod regroup;
+mod report;
+mod role;
+mod running;
+mod seats;
+mod threads;
+
+pub use entrance::{Duty, Entrance};
+pub(crate) use list::ModelEntry;
+pub use role::Role;
+pub use running::{Interrupt, RunningNode};
+pub use threads::runtime;
+pub(crate) use threads::within;

@@ -1,0 +1,57 @@
+//! What a process is in its job: a node of the cluster, or a follower in a node's instance.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use distkv_command::serve::ServeOptions;
+use distkv_engine::node::rank::Rank;
+use distkv_engine::parallel::Ending;
+
+use super::follower;
+use super::formation::{self, Children, Formation};
+use crate::setup::{self};
+
+/// Must outlive the node, because the ranks that this process has started end with it.
+pub struct Role {
+    pub rank: Option<Rank>,
+    /// The number of nodes in the job.
+    pub nodes: usize,
+    /// Set if the instance has several ranks, until the node starts.
+    pub(crate) formation: Option<Formation>,
+    is_follower: bool,
+    _children: Children,
+}
+
+impl Role {
+    /// With tensor or pipeline parallelism, returns when the instance has formed.
+    pub fn form(options: &ServeOptions) -> anyhow::Result<Self> {
+        let (rank, options) = (distkv_command::rank()?, options);
+        setup::check(options)?;
+        let nodes = rank.as_ref().map_or(1, |rank| rank.size as usize);
+        if nodes > 1 || !options.join.join.is_empty() || options.min_members.is_some_and(|count| count > 0) {
+            options.fabric.key()?.shared()?;
+        }
+        let alone = Self { rank, nodes, formation: None, is_follower: false, _children: Children::default() };
+        if options.parallel.layout().ranks() == 1 {
+            return Ok(alone);
+        }
+        let (formation, _children) = match Formation::form(options, alone.rank.clone()) {
+            // The leader prints the reason.
+            Err(error) if error.is::<Ending>() && formation::coordinator().is_some() => {
+                return Ok(Self { is_follower: true, ..alone });
+            }
+            formed => formed?,
+        };
+        let (rank, nodes, is_follower) = (Some(formation.rank.clone()), formation.count, !formation.group.is_leader());
+        Ok(Self { rank, nodes, formation: Some(formation), is_follower, _children })
+    }
+
+    pub fn is_follower(&self) -> bool {
+        self.is_follower
+    }
+
+    /// Runs a follower until its instance has ended.
+    pub fn follow(self, models: Arc<[ServeOptions]>) -> anyhow::Result<ExitCode> {
+        self.formation.map_or(Ok(ExitCode::FAILURE), |formation| follower::run(models, formation))
+    }
+}

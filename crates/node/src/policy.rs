@@ -1,0 +1,26 @@
+//! What the operator lets requests ask for.
+
+use distkv_model::routing::RoutingShape;
+use distkv_model::sampler::DEFAULT_MAX_LOGPROBS;
+use serde::{Deserialize, Serialize};
+
+/// A request may have this many choices even if the queue is shorter.
+pub const MIN_CHOICES: usize = 256;
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Policy {
+    /// The most alternatives at a position.
+    pub max_logprobs: u32,
+    /// The most choices of a request: its prompts times `n`.
+    pub max_choices: usize,
+    /// The clients are trainers, which expect vLLM's behavior where it differs from OpenAI's.
+    pub is_for_training: bool,
+    /// Set if replies have `routed_experts`.
+    pub routing: Option<RoutingShape>,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self { max_logprobs: DEFAULT_MAX_LOGPROBS, max_choices: MIN_CHOICES, is_for_training: false, routing: None }
+    }
+}

@@ -1,0 +1,99 @@
+//! The phases of the HTTP server: loading, serving and draining.
+
+use std::future::Future;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distkv_node::LoadProgress;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::accept::{Listener, Routes};
+use super::state::ServerState;
+use super::{loading, peer_router, router};
+
+/// How long a client has to read the error of a request that was cut off.
+const CUT_OFF_GRACE: Duration = Duration::from_secs(2);
+
+/// An HTTP server that accepts connections in a task of the current runtime, until it is drained or dropped.
+pub struct Server {
+    routes: watch::Sender<Routes>,
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+    runtime: Handle,
+}
+
+impl Server {
+    /// Starts a server that responds to every request with 503 and `progress`, until it is opened. `origins` are the
+    /// additional CORS origins.
+    pub fn loading(listener: Listener, progress: Arc<LoadProgress>, origins: Vec<String>) -> Self {
+        let app = loading::router(progress, origins);
+        Self::start(listener, Routes { plaintext: app.clone(), app })
+    }
+
+    fn start(listener: Listener, routes: Routes) -> Self {
+        let (routes, current) = watch::channel(routes);
+        let (stop, stopped) = oneshot::channel();
+        let task = tokio::spawn(listener.serve(current, async { drop(stopped.await) }));
+        Self { routes, stop, task, runtime: Handle::current() }
+    }
+
+    /// Serves the API from now on.
+    pub fn open(&self, state: &Arc<ServerState>) {
+        let _entered = self.runtime.enter();
+        state.start();
+        self.routes.send_replace(api(state));
+    }
+
+    /// Serves only the requests that other nodes forward from now on.
+    pub fn open_to_peers(&self, state: &Arc<ServerState>) {
+        let _entered = self.runtime.enter();
+        state.start();
+        let app = peer_router(state.clone(), "this port accepts only requests from other nodes");
+        self.routes.send_replace(Routes { plaintext: app.clone(), app });
+    }
+
+    /// New generation requests get 503 while running ones finish, then the listener closes. Requests that outlast the
+    /// drain limit fail with an error that tells their clients to retry.
+    pub async fn drain(self, state: &Arc<ServerState>) -> io::Result<()> {
+        let Self { stop, task, .. } = self;
+        let listener = task.abort_handle();
+        state.drain();
+        let mut closed = pin!(async {
+            state.activity.idle().await;
+            state.hand_over_updates().await;
+            drop(stop);
+            task.await.map_err(io::Error::other)
+        });
+        if let Ok(result) = timeout(state.drain_limit, &mut closed).await {
+            return result;
+        }
+        tracing::warn!(running = state.running(), "drain timed out; cutting off the running requests");
+        state.activity.stop();
+        timeout(CUT_OFF_GRACE, closed).await.unwrap_or_else(|_| {
+            listener.abort();
+            Ok(())
+        })
+    }
+}
+
+fn api(state: &Arc<ServerState>) -> Routes {
+    let plaintext = peer_router(state.clone(), "this server requires TLS; use https://");
+    Routes { app: router(state.clone()), plaintext }
+}
+
+/// Serves the API of a node that is already loaded until `shutdown` resolves, then [drains](Server::drain).
+pub async fn serve(
+    listener: impl Into<Listener>,
+    state: Arc<ServerState>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    state.start();
+    let server = Server::start(listener.into(), api(&state));
+    shutdown.await;
+    server.drain(&state).await
+}
