@@ -131,6 +131,8 @@ pub enum Purpose {
     Verbs = 4,
     /// The control channel of the ofi transport.
     Ofi = 5,
+    /// A channel between the HTTP servers of two nodes.
+    Http = 6,
 }
 
 /// The reason that a peer was rejected. Transports count rejections by reason.

@@ -53,12 +53,12 @@ fn a_link_needs_the_key_the_right_node_and_valid_messages() {
     let pair = Pair::new(false);
     let (runner, runtime) = (&pair.servers[1], runtime());
     let connect = |key, to| {
-        let hello = Hello { from: NodeId(1), to: NodeId(to), purpose: Purpose::Link, nonce: [1; 16] };
+        let hello = Hello { from: NodeId(1), to: NodeId(to), purpose: Purpose::Link };
         runtime.block_on(channel::connect(&runner.address.to_string(), &key, hello))
     };
     let is_refused =
         |key, to, status: &str| matches!(connect(key, to), Err(Loss::Unreachable(it)) if it.contains(status));
-    assert!(is_refused([9; 32], 2, "403") && is_refused(KEY, 3, "421"));
+    assert!(is_refused([9; 32], 2, "403") && is_refused(KEY, 3, "meant for another node"));
     assert_eq!((runner.post(PATH, &body()).status, count(runner, "refused")), (403, 2));
     let (mut sender, mut receiver) = connect(KEY, 2).unwrap();
     runtime.block_on(async {

@@ -18,7 +18,7 @@ use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use distkv_model::sampler::TokenLogprobs;
 use distkv_node::dispatch::work::{Detail, Work, decode_message};
 use distkv_node::peer::Membership;
-use distkv_node::peer::channel::{self, HELLO_HEADER, Hello, NONCE_HEADER, Receiver, Sender};
+use distkv_node::peer::channel::{ChannelKeys, HANDSHAKE_HEADER, Receiver, Sender};
 use distkv_server::ServerState;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -246,15 +246,16 @@ pub struct Incoming {
 impl Incoming {
     fn accept(mut socket: TcpStream) -> Self {
         let lines = BufReader::new(&socket).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
-        let header = lines.filter_map(|line| Some(line.strip_prefix(HELLO_HEADER)?[2..].to_owned())).last().unwrap();
-        let (hello, nonce, runtime) = (Hello::from_header(header.as_bytes(), &KEY).unwrap(), [9; 16], runtime());
-        write!(socket, "HTTP/1.1 101 OK\r\n{NONCE_HEADER}: {}\r\n\r\n", channel::nonce_to_header(nonce)).unwrap();
+        let header =
+            lines.filter_map(|line| Some(line.strip_prefix(HANDSHAKE_HEADER)?[2..].to_owned())).last().unwrap();
+        let ((keys, header), runtime) = (ChannelKeys::answer(header.as_bytes(), &KEY).unwrap(), runtime());
+        write!(socket, "HTTP/1.1 101 OK\r\n{HANDSHAKE_HEADER}: {header}\r\n\r\n").unwrap();
         socket.set_nonblocking(true).unwrap();
         let (channel, first) = runtime.block_on(async {
             let socket = tokio::net::TcpStream::from_std(socket.try_clone().unwrap()).unwrap();
-            let mut channel = channel::accept(socket, &KEY, &hello, nonce);
-            let first = channel.1.receive(1 << 20, TIMEOUT).await.unwrap();
-            (channel, first)
+            let (_, sender, mut receiver) = keys.accept(socket, |_| Ok(())).await.unwrap();
+            let first = receiver.receive(1 << 20, TIMEOUT).await.unwrap();
+            ((sender, receiver), first)
         });
         let Ok(Message::Offer(offer)) = decode_message(&first) else { panic!("the link has begun without an offer") };
         Self { offer: *offer, socket, channel, runtime }

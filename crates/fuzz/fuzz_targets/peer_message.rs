@@ -6,7 +6,7 @@ use distkv_codec::{decode, to_vec};
 use distkv_model::vision::ImageFile;
 use distkv_node::Listing;
 use distkv_node::dispatch::work::{decode_frame, decode_message};
-use distkv_node::peer::channel::Hello;
+use distkv_node::peer::channel::ChannelKeys;
 use distkv_node::peer::{Call, CallError};
 use distkv_server::{ApiCall, StoreReply};
 use libfuzzer_sys::fuzz_target;
@@ -22,5 +22,5 @@ fuzz_target!(|bytes: &[u8]| {
         decode::<Result<Vec<Option<ImageFile>>, CallError>>(bytes).map(|it| to_vec(&it)),
     ];
     assert!(again.iter().flatten().all(|again| again == bytes));
-    assert!(Hello::from_header(bytes, &[0; 32]).is_err(), "a header without the key was accepted");
+    assert!(ChannelKeys::answer(bytes, &[0; 32]).is_none(), "a header without the key was accepted");
 });

@@ -8,9 +8,10 @@ use axum::response::{IntoResponse, Response};
 use distkv_cluster::control::residency_row::ModelId;
 use distkv_cluster::dispatch::Loss;
 use distkv_kv::name::Salt;
-use distkv_node::peer::channel::{self, HELLO_HEADER, Hello, HelloError, NONCE_HEADER, Purpose};
+use distkv_node::peer::channel::{self, ChannelKeys, HANDSHAKE_HEADER, Purpose};
 use distkv_node::peer::{self, CallError, Question};
 use distkv_node::{Presented, dispatch};
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 
@@ -38,37 +39,30 @@ impl Question for ApiCall {
 
 /// The route at which other nodes open channels. It needs no API key, because the channel's key covers that.
 pub(crate) async fn upgrade(State(state): State<Arc<ServerState>>, mut request: Request) -> Result<Response, ApiError> {
-    let header = request.headers().get(HELLO_HEADER).map_or(&[][..], |value| value.as_bytes());
-    let hello = Hello::from_header(header, &state.member.key).map_err(|error| {
+    let header = request.headers().get(HANDSHAKE_HEADER).map_or(&[][..], |value| value.as_bytes());
+    let Some((keys, handshake)) = ChannelKeys::answer(header, &state.member.key) else {
         state.requests.refused.inc();
-        if let HelloError::Malformed(error) = error {
-            tracing::warn!(%error, "refused a connection from another node");
-        }
-        ApiError::forbidden(&error.to_string())
-    })?;
-    if hello.to != state.member.id() {
-        let error = ApiError::invalid("the connection is meant for another node");
-        return Err(ApiError { status: StatusCode::MISDIRECTED_REQUEST, ..error });
-    }
-    if hello.purpose == Purpose::Link && state.member.places_locally {
-        return Err(ApiError::forbidden("this node runs only its own requests"));
-    }
-    let (upgraded, nonce) = (hyper::upgrade::on(&mut request), rand::random());
+        return Err(ApiError::forbidden("this route requires the cluster key; clients should use /v1"));
+    };
+    let upgraded = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let Ok(socket) = upgraded.await else { return };
-        let (sender, receiver) = channel::accept(TokioIo::new(socket), &state.member.key, &hello, nonce);
-        let ended = match hello.purpose {
-            Purpose::Link => dispatch::serve_link(&state, hello.from, sender, receiver).await,
-            Purpose::Call => peer::serve_call(&state, sender, receiver).await,
-            Purpose::ApiCall => peer::serve(sender, receiver, |call, size| answer(&state, call, size)).await,
-        };
-        if let Err(Loss::Garbage(problem)) = ended {
+        if let Err(Loss::Garbage(problem)) = serve(&state, keys, TokioIo::new(socket)).await {
             state.requests.refused.inc();
-            tracing::debug!(from = %hello.from, problem, "closed the connection of another node");
+            tracing::debug!(problem, "closed the connection of another node");
         }
     });
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, channel::UPGRADE)];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers, [(NONCE_HEADER, channel::nonce_to_header(nonce))]).into_response())
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers, [(HANDSHAKE_HEADER, handshake)]).into_response())
+}
+
+async fn serve(state: &Arc<ServerState>, keys: ChannelKeys, socket: TokioIo<Upgraded>) -> Result<(), Loss> {
+    let (hello, sender, receiver) = keys.accept(socket, |hello| state.member.admits(hello)).await?;
+    match hello.purpose {
+        Purpose::Link => dispatch::serve_link(state, hello.from, sender, receiver).await,
+        Purpose::Call => peer::serve_call(state, sender, receiver).await,
+        Purpose::ApiCall => peer::serve(sender, receiver, |call, size| answer(state, call, size)).await,
+    }
 }
 
 /// The call has had `size` bytes.

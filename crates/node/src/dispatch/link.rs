@@ -78,14 +78,14 @@ pub async fn serve_link(state: &Arc<Node>, from: NodeId, sender: Sender, receive
         };
         Some((message.map(|message| message.map(Arc::new)), receiver))
     });
-    serve(state, messages, Ingress::At(from, sender)).await
+    serve(state, messages, Ingress::At(from, sender.into())).await
 }
 
 /// Where a runner's frames go.
 enum Ingress {
     /// With the ID of the link.
     Here(NodeId, u64),
-    At(NodeId, Sender),
+    At(NodeId, Box<Sender>),
 }
 
 impl Ingress {

@@ -57,9 +57,18 @@ impl Membership {
         std::array::from_fn(|at| hash[at])
     }
 
+    /// Whether it takes a channel that another node has opened.
+    pub fn admits(&self, hello: &Hello) -> Result<(), &'static str> {
+        match hello.purpose {
+            _ if hello.to != self.id() => Err("the connection is meant for another node"),
+            Purpose::Link if self.places_locally => Err("this node runs only its own requests"),
+            _ => Ok(()),
+        }
+    }
+
     pub async fn connect(&self, to: NodeId, purpose: Purpose) -> Result<(Sender, Receiver), Loss> {
         let address = self.directory.read().ledger.node(to).and_then(|row| row.profile.peers.clone());
-        let hello = Hello { from: self.id(), to, purpose, nonce: rand::random() };
+        let hello = Hello { from: self.id(), to, purpose };
         channel::connect(&address.ok_or(Loss::Down)?, &self.key, hello).await
     }
 }
