@@ -3,14 +3,11 @@
 use std::io::{BufRead, BufReader, Read};
 
 use anyhow::{Context, anyhow, bail};
-use distkv_engine::engine::{EngineHandle, FinishReason, Output, Request};
-use distkv_model::sampler::SamplingParams;
+use distkv_server::LocalApi;
 use distkv_support::web::api_base;
 use distkv_support::web::{Trust, hint};
-use distkv_text::chat::{Chat, ChatTemplate};
-use distkv_text::tokenizer::{Purpose, Tokenizer};
 use serde_json::{Value, json};
-use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 /// A part of a streamed response.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,7 +18,7 @@ pub enum Piece {
 }
 
 /// A streamed response; dropping it cancels the request.
-pub type ResponseStream = Receiver<anyhow::Result<Piece>>;
+pub type ResponseStream = UnboundedReceiver<anyhow::Result<Piece>>;
 
 /// Generates chat responses. Must be used inside a tokio runtime.
 pub trait ChatBackend {
@@ -31,67 +28,26 @@ pub trait ChatBackend {
 
 /// A model in this process.
 pub struct LocalModel {
-    pub engine: EngineHandle,
-    pub tokenizer: Tokenizer,
-    pub chat: ChatTemplate,
-    /// Maximum context length, in tokens.
-    pub max_len: usize,
-    /// Maximum output tokens; `None` allows the rest of the context.
-    pub max_tokens: Option<u32>,
-    pub sampling: SamplingParams,
-    pub eos: Vec<u32>,
+    pub api: LocalApi,
+    /// Fields of every request other than `messages`.
+    pub request: Value,
 }
 
 impl ChatBackend for LocalModel {
     fn respond(&self, messages: &[Value]) -> anyhow::Result<ResponseStream> {
-        let chat = Chat { messages: messages.to_vec(), ..Chat::default() };
-        let prompt = self.chat.prompt(&self.tokenizer, &chat, false, Purpose::Local)?.tokens;
-        let remaining = self.max_len.saturating_sub(prompt.len()).max(1);
-        let request = Request {
-            adapter: None,
-            inputs: Vec::new(),
-            images: Vec::new(),
-            prompt: prompt.into(),
-            sampling: self.sampling.clone(),
-            max_tokens: self.max_tokens.map_or(remaining, |tokens| tokens as usize),
-            stop_tokens: self.eos.clone(),
-            prompt_logprobs: false,
-            resume: Vec::new(),
-            salt: Default::default(),
-            flow: Default::default(),
-        };
-        let mut tokens =
-            self.engine.submit(request).map_err(|error| anyhow!("{error}; use /clear to start a new chat"))?;
-        let mut decoder = self.tokenizer.stream();
-        let (pieces, stream) = channel(16);
+        let (api, mut request, (pieces, stream)) = (self.api.clone(), self.request.clone(), unbounded_channel());
+        request["messages"] = json!(messages);
         tokio::spawn(async move {
-            loop {
-                let output = tokio::select! {
-                    output = tokens.next() => output,
-                    () = pieces.closed() => return,
-                };
-                let piece = match output {
-                    Some(Output::Token { id, .. }) => match decoder.push(id) {
-                        Ok(Some(text)) => Ok(Piece::Text(text)),
-                        Ok(None) => continue,
-                        Err(error) => Err(error.into()),
-                    },
-                    Some(Output::Finished { reason }) => {
-                        let _ = pieces.send(Ok(Piece::Text(decoder.finish()))).await;
-                        if reason == FinishReason::Length {
-                            let _ = pieces.send(Ok(Piece::Truncated)).await;
-                        }
-                        return;
-                    }
-                    Some(Output::Failed(error)) => Err(anyhow!(error)),
-                    Some(_) => continue,
-                    None => Err(anyhow!("the engine stopped")),
-                };
-                let failed = piece.is_err();
-                if pieces.send(piece).await.is_err() || failed {
-                    return;
-                }
-            }
+            let print = |text| pieces.send(Ok(Piece::Text(text))).or(Err(anyhow!("the response was stopped")));
+            let reply = tokio::select! {
+                reply = api.complete(request, print) => reply,
+                () = pieces.closed() => return,
+            };
+            _ = pieces.send(match reply {
+                Ok(reply) if reply.finish_reason == "length" => Ok(Piece::Truncated),
+                Ok(_) => return,
+                Err(error) => Err(anyhow!("{error:#}; use /clear to start a new chat")),
+            });
         });
         Ok(stream)
     }
@@ -166,11 +122,11 @@ impl ChatBackend for Server {
         request["messages"] = json!(messages);
         let server =
             Self { agent: self.agent.clone(), base: self.base.clone(), api_key: self.api_key.clone(), request };
-        let (pieces, stream) = channel(16);
+        let (pieces, stream) = unbounded_channel();
         std::thread::Builder::new().name("answer".into()).spawn(move || {
             let sent = server.send("chat/completions", Some(&server.request));
             if let Err(error) = sent.and_then(|body| forward_events(BufReader::new(body), &pieces)) {
-                let _ = pieces.blocking_send(Err(error));
+                let _ = pieces.send(Err(error));
             }
         })?;
         Ok(stream)
@@ -184,7 +140,7 @@ fn error_of(body: &Value) -> Option<String> {
 }
 
 /// Forwards server-sent events until `[DONE]`, or until the receiver is dropped.
-fn forward_events(events: impl BufRead, pieces: &Sender<anyhow::Result<Piece>>) -> anyhow::Result<()> {
+fn forward_events(events: impl BufRead, pieces: &UnboundedSender<anyhow::Result<Piece>>) -> anyhow::Result<()> {
     let mut finished = false;
     for line in events.lines() {
         let line = line.context("the response stream ended early")?;
@@ -203,7 +159,7 @@ fn forward_events(events: impl BufRead, pieces: &Sender<anyhow::Result<Piece>>) 
         for piece in
             text.map(|text| Piece::Text(text.to_owned())).into_iter().chain(truncated.then_some(Piece::Truncated))
         {
-            if pieces.blocking_send(Ok(piece)).is_err() {
+            if pieces.send(Ok(piece)).is_err() {
                 return Ok(());
             }
         }
@@ -226,7 +182,7 @@ mod tests {
     #[test]
     fn events_are_read_to_their_end() {
         let read = |events: &str| {
-            let (pieces, mut stream) = channel(16);
+            let (pieces, mut stream) = unbounded_channel();
             let end = forward_events(events.as_bytes(), &pieces).map_err(|error| error.to_string());
             let mut read = Vec::new();
             while let Ok(piece) = stream.try_recv() {

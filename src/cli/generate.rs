@@ -5,24 +5,26 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use clap::ArgGroup;
 use distkv_command::args::model::ModelArg;
 use distkv_command::args::options::{EngineOptions, FabricOptions};
 use distkv_command::args::tower::TowerOptions;
+use distkv_command::serve::ServeOptions;
 use distkv_engine::attention::stats::Stage;
-use distkv_engine::engine::{FinishReason, Output, Request};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::{Instance, NodeConfig};
 use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
-use distkv_model::vision::{ImageFile, PromptImage, image_mark};
+use distkv_model::vision::ImageFile;
+use distkv_node::Node;
+use distkv_server::{LocalApi, LocalReply};
 use distkv_support::text_file;
-use distkv_text::chat::Chat;
-use distkv_text::tokenizer::{Purpose, Tokenizer};
 use distkv_tools::bench::report::Report;
 use hdrhistogram::Histogram;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::output::outln;
 
@@ -97,48 +99,29 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let files = if args.image.is_empty() { args.model.open() } else { args.tower.open(&args.model) }?;
     files.check_generates()?;
     distkv_command::args::speculation::warn_of_missing_head(&files);
-    let tokenizer = files.tokenizer.as_ref().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
-    let (prompt, images) = prompt(&args, &files, tokenizer)?;
-    let sampling = SamplingParams {
-        temperature: args.temperature,
-        top_p: args.top_p,
-        seed: args.seed,
-        logit_bias: args.logit_bias.clone(),
-        ..SamplingParams::default()
-    };
-    sampling.validate()?;
-
+    let body = request(&args, &files)?;
     let cluster = Cluster::start(&args, &files)?;
-    let load_time = cluster.load_time;
-    let prompt_len = prompt.len();
-    let request = Request {
-        adapter: None,
-        inputs: Vec::new(),
-        prompt: prompt.into(),
-        images,
-        sampling,
-        max_tokens: args.max_tokens as usize,
-        stop_tokens: if args.ignore_eos { Vec::new() } else { files.config.eos.clone() },
-        prompt_logprobs: false,
-        resume: Vec::new(),
-        salt: Default::default(),
-        flow: Default::default(),
+    let (load_time, mut text) = (cluster.load_time, String::new());
+    let mut options = ServeOptions::of_command(args.model.clone(), args.engine.clone());
+    // The model's own sampling defaults do not apply.
+    options.vllm.generation_config = "vllm".into();
+    let node = Node::alone(&options, &files, &cluster.node)?;
+    let print = |piece: String| {
+        text += &piece;
+        Ok(if args.json { Ok(()) } else { distkv_support::write_stdout(&piece) }?)
     };
-    let completion = complete(&args, &cluster.node, tokenizer, request)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let LocalReply { prompt_tokens: prompt_len, tokens, finish_reason, ttft, total } =
+        runtime.block_on(async { LocalApi::start(node).complete(body, print).await })?;
+    drop(runtime);
     let (engine, exchange) = (cluster.node.handle().cloned(), cluster.node.exchange().histograms());
     cluster.stop();
     // The engine publishes the last step's counters after its tokens.
     let stats = engine.map(|engine| engine.stats()).unwrap_or_default();
 
-    let Completion { ttft, total, .. } = completion;
     let prefill = prompt_len as f64 / ttft.as_secs_f64();
-    let decode = completion.ids.len().saturating_sub(1) as f64 / (total - ttft).as_secs_f64().max(1e-9);
+    let decode = tokens.len().saturating_sub(1) as f64 / (total - ttft).as_secs_f64().max(1e-9);
     if args.json {
-        let finish = match completion.finish {
-            FinishReason::Stop => "stop",
-            FinishReason::Length => "length",
-            FinishReason::Abort => "abort",
-        };
         let timings = json!({
             "load_s": load_time.as_secs_f64(),
             "prefill_s": ttft.as_secs_f64(),
@@ -148,9 +131,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         });
         let object = json!({
             "prompt_tokens": prompt_len,
-            "tokens": completion.ids,
-            "text": completion.text,
-            "finish_reason": finish,
+            "tokens": tokens,
+            "text": text,
+            "finish_reason": finish_reason,
             "timings": timings,
             "exchange": stages_json(&exchange),
             "speculation": {
@@ -165,7 +148,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     eprintln!(
         "{prompt_len} prompt tokens in {:.2} s ({prefill:.0}/s), {} generated ({decode:.1}/s), {} local rBlocks of {} tokens, {} node(s)",
         ttft.as_secs_f64(),
-        completion.ids.len(),
+        tokens.len(),
         stats.blocks.total,
         args.engine.block_tokens,
         args.nodes,
@@ -178,30 +161,34 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads and tokenizes the prompt.
-fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Result<(Vec<u32>, Vec<PromptImage>)> {
-    let text = prompt_text(args)?;
-    if !args.image.is_empty() {
-        let vision =
-            files.vision.as_ref().context("--image: the model has no vision tower; for GGUF, pass --mmproj")?;
-        let read = |path: &PathBuf| anyhow::Ok(Some(ImageFile::new(&std::fs::read(path)?)?));
-        let images = args.image.iter().map(|path| read(path).with_context(|| format!("--image {}", path.display())));
-        let content: String = (0..args.image.len()).map(image_mark).chain([text]).collect();
-        let chat = Chat { messages: vec![json!({"role": "user", "content": content})], ..Chat::default() };
-        let images = images.collect::<anyhow::Result<Vec<_>>>()?;
-        let (prompt, images) = vision.prompt((files.chat()?, tokenizer), &chat, &images, false, Purpose::Local)?;
-        return Ok((prompt.tokens, images));
+/// The body of the completion or the chat. It finds the mistakes that need no loaded model.
+fn request(args: &Args, files: &ModelFiles) -> anyhow::Result<Value> {
+    let Args { temperature, top_p, seed, ref logit_bias, max_tokens, ignore_eos, .. } = *args;
+    files.tokenizer.as_ref().context("the model has no tokenizer")?;
+    SamplingParams { temperature, top_p, logit_bias: logit_bias.clone(), ..Default::default() }.validate()?;
+    let (text, bias) =
+        (prompt_text(args)?, Value::from_iter(logit_bias.iter().map(|(id, bias)| (id.to_string(), *bias))));
+    let mut body = json!({
+        "temperature": temperature, "top_p": top_p, "seed": seed, "logit_bias": bias, "max_tokens": max_tokens,
+        "ignore_eos": ignore_eos,
+    });
+    if !args.chat && args.image.is_empty() {
+        body["prompt"] = text.into();
+        return Ok(body);
     }
-    let prompt = if args.chat {
-        let messages = vec![json!({"role": "user", "content": text})];
-        files.chat()?.prompt(tokenizer, &Chat { messages, ..Chat::default() }, false, Purpose::Local)?.tokens
-    } else {
-        tokenizer.encode(&text, true)?
+    files.chat()?;
+    ensure!(
+        args.image.is_empty() || files.vision.is_some(),
+        "--image: the model has no vision tower; for GGUF, pass --mmproj"
+    );
+    let read = |path: &PathBuf| {
+        let file = ImageFile::new(&std::fs::read(path)?)?;
+        anyhow::Ok(json!({"type": "image", "base64": STANDARD.encode(file.bytes())}))
     };
-    if prompt.is_empty() {
-        bail!("the prompt is empty: pass --prompt, --prompt-file or text on stdin");
-    }
-    Ok((prompt, Vec::new()))
+    let images = args.image.iter().map(|path| read(path).with_context(|| format!("--image {}", path.display())));
+    let content = images.chain([Ok(json!({"type": "text", "text": text}))]).collect::<anyhow::Result<Value>>()?;
+    body["messages"] = json!([{"role": "user", "content": content}]);
+    Ok(body)
 }
 
 /// An in-process cluster.
@@ -249,46 +236,6 @@ impl Cluster {
     }
 }
 
-/// The generated output and its timing.
-struct Completion {
-    ids: Vec<u32>,
-    text: String,
-    finish: FinishReason,
-    /// Time to first token.
-    ttft: Duration,
-    total: Duration,
-}
-
-/// Runs the request and prints the text as it streams.
-fn complete(args: &Args, node: &Instance, tokenizer: &Tokenizer, request: Request) -> anyhow::Result<Completion> {
-    let handle = node.handle().ok_or_else(|| anyhow!("the node runs no model"))?;
-    let started = Instant::now();
-    let mut stream = handle.submit(request).map_err(|e| anyhow!(e))?;
-    let mut decoder = tokenizer.stream();
-    let (mut ids, mut text, mut ttft) = (Vec::new(), String::new(), None);
-    let finish = loop {
-        match stream.blocking_next() {
-            Some(Output::Token { id, .. }) => {
-                ttft.get_or_insert_with(|| started.elapsed());
-                ids.push(id);
-                if let Some(piece) = decoder.push(id)? {
-                    emit(args, &piece)?;
-                    text.push_str(&piece);
-                }
-            }
-            Some(Output::Finished { reason }) => break reason,
-            Some(Output::Failed(error)) => bail!("generation failed: {error}"),
-            Some(_) => {}
-            None => bail!("generation failed: the engine stopped"),
-        }
-    };
-    let total = started.elapsed();
-    let rest = decoder.finish();
-    emit(args, &rest)?;
-    text.push_str(&rest);
-    Ok(Completion { ids, text, finish, ttft: ttft.unwrap_or(total), total })
-}
-
 /// Configuration for an in-process cluster, which no other node can join.
 pub fn private_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
     let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -330,13 +277,6 @@ fn prompt_text(args: &Args) -> anyhow::Result<String> {
     let mut text = Vec::new();
     std::io::stdin().read_to_end(&mut text).context("cannot read the prompt from stdin")?;
     text_file::decode(&text).context("cannot read the prompt from stdin")
-}
-
-fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {
-    if !args.json {
-        distkv_support::write_stdout(piece)?;
-    }
-    Ok(())
 }
 
 /// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.

@@ -4,13 +4,17 @@ use std::io::IsTerminal;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use clap::ArgGroup;
-use distkv_command::args::model::{ModelArg, default_sampling};
+use distkv_command::args::model::ModelArg;
 use distkv_command::args::options::{EngineOptions, FabricOptions};
+use distkv_command::serve::ServeOptions;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::{Instance, host};
+use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
+use distkv_node::Node;
+use distkv_server::LocalApi;
 use distkv_support::log::status_line;
 use distkv_support::text_file;
 use distkv_support::web::Trust;
@@ -67,42 +71,39 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
+    let mut request = json!({});
+    for (name, value) in [
+        ("max_tokens", args.max_tokens.map(Value::from)),
+        ("temperature", args.temperature.map(Value::from)),
+        ("top_p", args.top_p.map(Value::from)),
+        ("seed", args.seed.map(Value::from)),
+    ] {
+        value.into_iter().for_each(|value| request[name] = value);
+    }
     if let Some(url) = &args.url {
-        let mut request = json!({});
-        for (name, value) in [
-            ("max_tokens", args.max_tokens.map(Value::from)),
-            ("temperature", args.temperature.map(Value::from)),
-            ("top_p", args.top_p.map(Value::from)),
-            ("seed", args.seed.map(Value::from)),
-        ] {
-            value.into_iter().for_each(|value| request[name] = value);
-        }
         let model = args.model.explicit_path().map(|name| name.to_string_lossy());
         let server = Server::at(url, (args.api_key.clone(), &args.trust), model.as_deref(), request)?;
         return chat(&runtime, &server, args.system.as_deref());
     }
-    let (node, model) = load(&args)?;
-    let result = chat(&runtime, &model, args.system.as_deref());
-    node.stop();
+    let files = args.model.open()?;
+    let (instance, node) = load(&args, &files)?;
+    // Default to greedy: at the API's default temperature of 1, small models become incoherent.
+    if args.temperature.or(files.generation.temperature).is_none() {
+        request["temperature"] = 0.into();
+    }
+    drop(files);
+    let api = runtime.block_on(async { LocalApi::start(node) });
+    let result = chat(&runtime, &LocalModel { api, request }, args.system.as_deref());
+    drop(runtime);
+    instance.stop();
     result
 }
 
-fn load(args: &Args) -> anyhow::Result<(Instance, LocalModel)> {
-    let files = args.model.open()?;
+fn load(args: &Args, files: &ModelFiles) -> anyhow::Result<(Instance, Node)> {
     files.check_generates()?;
-    let chat = files.chat()?.clone();
-    let tokenizer = files.tokenizer.clone().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
-    let model_defaults = default_sampling(&files.generation);
-    let sampling = SamplingParams {
-        // Default to greedy: at the API's default temperature of 1, small models become incoherent.
-        temperature: args
-            .temperature
-            .unwrap_or(files.generation.temperature.map_or(0.0, |_| model_defaults.temperature)),
-        top_p: args.top_p.unwrap_or(model_defaults.top_p),
-        seed: args.seed,
-        ..model_defaults
-    };
-    sampling.validate()?;
+    files.chat()?;
+    let (temperature, top_p) = (args.temperature.unwrap_or(0.0), args.top_p.unwrap_or(1.0));
+    SamplingParams { temperature, top_p, ..Default::default() }.validate()?;
     let max_len = args.engine.max_model_len(&files.config);
     // On a GPU the KV cache takes all free memory. On the CPU it holds one full context, up to 1/4 of free memory.
     let kv_bytes = (args.engine.device == DeviceName::Cpu).then(|| {
@@ -110,12 +111,11 @@ fn load(args: &Args) -> anyhow::Result<(Instance, LocalModel)> {
         context.min(host::free_memory().map_or(usize::MAX, |free| free / 4))
     });
     let config = private_cluster(&FabricOptions::default())?;
-    let mut parts = args.engine.model_parts(&files, kv_bytes, args.engine.threads())?;
+    let mut parts = args.engine.model_parts(files, kv_bytes, args.engine.threads())?;
     parts.gpu.request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
-    let node = Instance::engine(&config, parts)?;
-    let engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
-    let eos = files.config.eos.clone();
-    Ok((node, LocalModel { engine, tokenizer, chat, max_len, max_tokens: args.max_tokens, sampling, eos }))
+    let instance = Instance::engine(&config, parts)?;
+    let node = Node::alone(&ServeOptions::of_command(args.model.clone(), args.engine.clone()), files, &instance)?;
+    Ok((instance, node))
 }
 
 /// The chat loop. If stdin is not a terminal, the first error ends it.

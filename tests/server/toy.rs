@@ -2,11 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::bail;
 use distkv_cluster::control::cost::Sizes;
-use distkv_cluster::control::residency_row::Room;
 use distkv_engine::engine::{
     BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
 };
@@ -17,8 +16,8 @@ use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_node::peer::Membership;
 use distkv_node::{
-    Description, KnownModel, LoadedModel, ModelSettings, Monitor, Node, Order, Outline, OwnModel, Packed, Residence,
-    ResidenceConfig, Seat, Stats, TextModel, TextStream,
+    Description, LoadedModel, ModelSettings, Monitor, Node, Outline, OwnModel, Packed, Residence, Stats, TextModel,
+    TextStream,
 };
 use distkv_text::chat::{Chat, Ending, Prompt};
 use distkv_text::structured_output::{Constraint, GrammarSource};
@@ -260,7 +259,7 @@ pub fn state_in(member: Membership, model: Option<Model>, stats: Option<Stats>, 
     let monitor = Monitor::new(stats, cluster, model.as_ref().map_or("", |model| &model.name));
     let Some(Model { engine, text, name, root, aliases, max_len, vocab, hidden, eos, defaults, embedding }) = model
     else {
-        let residence = residence(&member, None);
+        let residence = Residence::of_loaded(&member, None);
         return Node::new(member, residence, Vec::new(), monitor, ready);
     };
     let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
@@ -311,38 +310,6 @@ pub fn state_in(member: Membership, model: Option<Model>, stats: Option<Stats>, 
         discovers_until: Instant::now(),
         activity,
     };
-    let residence = residence(&member, Some(&own));
+    let residence = Residence::of_loaded(&member, Some(&own.names[0]));
     Node::new(member, residence, vec![(own, packed)], monitor, ready).with_instance(instance)
-}
-
-/// That of a node whose fixed `model` has been loaded.
-fn residence(member: &Membership, model: Option<&OwnModel>) -> Arc<Residence> {
-    let known = |own: &OwnModel| KnownModel {
-        name: own.names[0].clone(),
-        load: Duration::ZERO,
-        is_always_resident: false,
-        footprint: Default::default(),
-        weight_bytes: 0,
-    };
-    let (residence, mut orders) = Residence::new(
-        ResidenceConfig {
-            models: model.map(known).into_iter().collect(),
-            key: member.key,
-            max_waiting: usize::MAX,
-            is_fixed: true,
-            can_sleep: false,
-            has_ranks: false,
-            progress: Arc::default(),
-            room: Room::FOR_ONE,
-            seat: Seat { directory: member.directory.clone(), publish: Box::new(drop) },
-            publish: Box::new(drop),
-        },
-        0,
-        1,
-    );
-    if let Ok(Order::Open(opening)) = orders.try_recv() {
-        residence.opened(opening, Ok(|| {}));
-        residence.loaded(0, Duration::ZERO, Ok(()));
-    }
-    residence
 }

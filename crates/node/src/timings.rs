@@ -45,6 +45,11 @@ impl Timings {
         self
     }
 
+    /// When the first token came.
+    pub fn first(&self) -> Option<Instant> {
+        self.first
+    }
+
     pub fn tokens(&self) -> usize {
         self.tokens
     }

@@ -74,27 +74,34 @@ pub(super) async fn run(
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let names = std::mem::take(&mut request.names);
-    generate(&state, caller, &model, request, arrival, formatter).await.map_err(|error| error.rename_fields(&names))
+    let generate = async {
+        let admitted = state.admit()?;
+        let (mut job, parser_config) = prepare(&state, caller, &model, request).await?;
+        let mut formatter = formatter(&model, &job.options, &parser_config);
+        if formatter.details().is_none() {
+            job.options.details.reject()?;
+            job.options.details.routing = None;
+        }
+        job.run(&state, &model, (arrival, admitted), formatter).await
+    };
+    generate.await.map_err(|error| error.rename_fields(&names))
 }
 
-/// Its errors name chat fields.
-async fn generate(
+/// Renders and tokenizes the prompt. The errors name chat fields.
+pub(super) async fn prepare(
     state: &Arc<ServerState>,
     caller: Caller,
     model: &Arc<Model>,
     request: ChatRequest,
-    arrival: Arrival,
-    formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
-) -> Result<Response, ApiError> {
+) -> Result<(Job, ParserConfig), ApiError> {
     let fields = &request.fields;
-    let admitted = state.admit()?;
     let mut options = fields.aside(|| Options::read(fields, caller, model))?;
     if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));
     }
-    if let (MaxTokens::Tokens(tokens), true) = (options.max_tokens, request.clamps_max_tokens) {
-        options.max_tokens = MaxTokens::AtMost(tokens);
+    if request.clamps_max_tokens {
+        options.max_tokens = options.max_tokens.clamped();
     }
     if fields.bool("echo")?.unwrap_or(false) {
         return Err(ApiError::unsupported("echo", "it is only implemented for /v1/completions"));
@@ -113,14 +120,7 @@ async fn generate(
     .await?;
     options.compile(&parser_config, must_call, model).await?;
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
-    let mut formatter = formatter(model, &options, &parser_config);
-    if formatter.details().is_none() {
-        options.details.reject()?;
-        options.details.routing = None;
-    }
-    let prompts = vec![(prompt, max_tokens)];
-    let job = Job { options, prompts, images, scores_echo: false, arrival, formatter, reservation };
-    job.run(state, model, admitted).await
+    Ok((Job { options, prompts: vec![(prompt, max_tokens)], images, scores_echo: false, reservation }, parser_config))
 }
 
 fn logprobs(fields: &Fields) -> Result<Option<u32>, ApiError> {

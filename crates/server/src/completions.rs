@@ -31,7 +31,7 @@ use crate::offload::for_client;
 const DEFAULT_MAX_TOKENS: usize = 16;
 
 /// A tokenized prompt, with its text for `echo`.
-struct Prompt {
+pub(super) struct Prompt {
     tokens: Vec<u32>,
     text: String,
     /// Character offset of each token in `text`; only set for `echo`.
@@ -72,7 +72,18 @@ pub(super) async fn completions(
     let fields = Fields::with_tokens(body, TokenField::Prompt).await?;
     let model = &crate::model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
-    let mut options = fields.aside(|| Options::read(&fields, caller, model))?;
+    let (options, names) = (fields.aside(|| Options::read(&fields, caller, model))?, TokenNames::read(&fields)?);
+    let (job, echoed) = prepare(fields, options, model).await?;
+    let formatter = Box::new(CompletionFormatter::new(origin, model, &job.options, echoed, names));
+    job.run(&state, model, (arrival, admitted), formatter).await
+}
+
+/// Tokenizes the prompts. With `echo`, it also returns them.
+pub(super) async fn prepare(
+    fields: Fields,
+    mut options: Options,
+    model: &Arc<Model>,
+) -> Result<(Job, Vec<Prompt>), ApiError> {
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
         return Err(ApiError::unsupported("suffix", "fill-in-the-middle is not implemented"));
     }
@@ -91,7 +102,7 @@ pub(super) async fn completions(
         ));
     }
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
-    let (names, served, reservation) = (TokenNames::read(&fields)?, model.clone(), fields.reservation());
+    let (served, reservation) = (model.clone(), fields.reservation());
     let (mut options, prompts, echoed) = for_client(move |checkpoint| {
         let sources = read_inputs(&fields, "prompt", &served)?;
         options.check_choices(sources.len())?;
@@ -110,10 +121,8 @@ pub(super) async fn completions(
     })
     .await?;
     options.compile(&ParserConfig::default(), false, model).await?;
-    let formatter = Box::new(CompletionFormatter::new(origin, model, &options, echoed, names));
     let scores_echo = echo && options.sampling.logprobs.is_some();
-    let job = Job { options, prompts, images: Vec::new(), scores_echo, arrival, formatter, reservation };
-    job.run(&state, model, admitted).await
+    Ok((Job { options, prompts, images: Vec::new(), scores_echo, reservation }, echoed))
 }
 
 /// A prompt or embedding input as the client sent it.

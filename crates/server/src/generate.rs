@@ -86,8 +86,8 @@ pub(super) async fn generate(
         details: TokenDetails::new(options.details, options.n),
     });
     let prompts = vec![(prompt, max_tokens)];
-    let job = Job { options, prompts, images: Vec::new(), scores_echo: false, arrival, formatter, reservation };
-    job.run(&state, model, admitted).await
+    let job = Job { options, prompts, images: Vec::new(), scores_echo: false, reservation };
+    job.run(&state, model, (arrival, admitted), formatter).await
 }
 
 struct Formatter {

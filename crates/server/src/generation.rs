@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use distkv_engine::engine::{FinishReason, Output};
+use distkv_cluster::dispatch::message::Output;
+use distkv_engine::engine::FinishReason;
 use distkv_model::sampler::TokenLogprobs;
 use distkv_node::dispatch::Choice;
-use distkv_node::dispatch::work::Work;
+use distkv_node::dispatch::work::Detail;
 use distkv_node::text::{TextModel, TextStream};
 use distkv_node::timings::{Timings, reason_name};
 use distkv_text::parser::{End, ParserConfig, ReasoningSplitter};
@@ -14,15 +15,6 @@ use serde_json::Value;
 
 use super::error::ApiError;
 use super::stop::{StopMatcher, StopResult};
-
-/// One choice (an entry of the response's `choices`) before it is submitted.
-pub(super) struct ChoiceSpec {
-    pub work: Work,
-    pub max_tokens: usize,
-    pub stop: StopOptions,
-    /// Only prompt logprobs were requested. The engine always generates one token, which is discarded.
-    pub prompt_only: bool,
-}
 
 /// Stop strings and the options that control which output text is returned.
 #[derive(Clone, Debug, Default)]
@@ -128,7 +120,7 @@ pub(super) struct Generation<'a> {
     emitted: usize,
     /// Events to return before polling the engine again.
     queued: VecDeque<Event>,
-    timings: Timings,
+    pub timings: Timings,
     /// The experts of the tokens so far, if they were requested.
     pub routing: Vec<u16>,
     routing_width: usize,
@@ -196,8 +188,8 @@ impl<'a> Generation<'a> {
         }
     }
 
-    fn handle_output(&mut self, output: Output) {
-        let is_computed = matches!(output, Output::Token { .. } | Output::PromptLogprobs(_));
+    fn handle_output(&mut self, output: Output<Detail>) {
+        let is_computed = matches!(output, Output::Token { .. } | Output::Detail(Detail::PromptLogprobs { .. }));
         self.versions.extend(self.next_version.take_if(|_| is_computed).map(|version| (version, self.generated)));
         match output {
             Output::Started { cached_tokens } => {
@@ -207,13 +199,13 @@ impl<'a> Generation<'a> {
                     self.queued.push_back(Event::Started { prompt_logprobs: None });
                 }
             }
-            Output::PromptLogprobs(logprobs) => {
+            Output::Detail(Detail::PromptLogprobs { logprobs, .. }) => {
                 if self.wants_prompt_logprobs {
                     self.queued.push_back(Event::Started { prompt_logprobs: Some(logprobs) });
                 }
             }
-            Output::Version(version) => self.next_version = Some(version),
-            Output::Routing { offset, experts } => {
+            Output::Detail(Detail::Version(version)) => self.next_version = Some(version.into()),
+            Output::Detail(Detail::Routing { offset, experts }) => {
                 let most = (self.prompt_tokens + self.generated) * self.routing_width;
                 if offset > self.routing.len() || offset + experts.len() > most {
                     return self.fail(ApiError::internal("the routed experts do not match the tokens"));
@@ -221,11 +213,11 @@ impl<'a> Generation<'a> {
                 self.routing.truncate(offset);
                 self.routing.extend(experts);
             }
-            // Only sent for embedding requests.
-            Output::Embedding(_) => {}
+            Output::Detail(Detail::Embedding(_) | Detail::Logprobs(_) | Detail::Provenance(_)) => {}
             Output::Token { .. } if self.prompt_only => self.finish(FinishReason::Length),
-            Output::Token { id, logprobs } => self.handle_token(id, logprobs),
-            Output::Finished { reason } => {
+            Output::Token { id, detail: Some(Detail::Logprobs(logprobs)) } => self.handle_token(id, Some(logprobs)),
+            Output::Token { id, .. } => self.handle_token(id, None),
+            Output::Finished(reason) => {
                 let rest = self.text.finish();
                 let (preamble, answer) = self.split(&rest);
                 self.emit(preamble, false);
@@ -329,12 +321,13 @@ impl<'a> Generation<'a> {
     }
 }
 
-/// The parts of a [`ChoiceSpec`] that the server keeps after submitting the request.
+/// What the server keeps of a choice (an entry of the response's `choices`) after submitting it.
 pub(super) struct OutputParams {
     pub stop: StopOptions,
     pub min_tokens: usize,
     pub prompt_tokens: usize,
     pub prompt_logprobs: bool,
+    /// Only prompt logprobs were requested. The engine always generates one token, which is discarded.
     pub prompt_only: bool,
     /// The stop tokens, if the engine emits them. They have logprobs and count as output, but have no text.
     pub kept_stop_tokens: Option<Vec<u32>>,

@@ -7,7 +7,8 @@ use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
 use distkv_model::vision::ImageFile;
 use distkv_node::budget::{Budget, Reservation};
-use distkv_node::dispatch::{Choice, MIN_BUFFER_BYTES, Submission};
+use distkv_node::dispatch::work::Work;
+use distkv_node::dispatch::{Choice, MIN_BUFFER_BYTES};
 use distkv_node::model::Model;
 use distkv_node::node::InflightGuard;
 use distkv_node::timings::Timings;
@@ -18,7 +19,7 @@ use super::arrival::Arrival;
 use super::choices::Choices;
 use super::error::ApiError;
 use super::formatter::{ChoiceOutput, Collected, ResponseFormatter};
-use super::generation::{ChoiceSpec, Event, Generation, OutputParams, OutputToken};
+use super::generation::{Event, Generation, OutputParams, OutputToken};
 use super::length::MaxTokens;
 use super::reply;
 use super::request::Options;
@@ -49,8 +50,6 @@ pub(super) struct Job {
     pub images: Vec<ImageFile>,
     /// The response repeats the prompts, with their logprobs.
     pub scores_echo: bool,
-    pub arrival: Arrival,
-    pub formatter: Box<dyn ResponseFormatter>,
     /// It has covered the body so far, and covers the choices from now on.
     pub reservation: Arc<Reservation>,
 }
@@ -84,11 +83,12 @@ impl Sizes {
 }
 
 impl Job {
-    fn sizes(&self) -> Sizes {
+    /// The formatter repeats this many bytes of the prompts.
+    fn sizes(&self, formatted: usize) -> Sizes {
         let Self { options: Options { n, sampling, details, stream, rules, .. }, prompts, .. } = self;
         let logprobs = sampling.logprobs.map(|top| top as usize).max(details.prompt_logprobs);
         let routing = details.routing.map_or(0, |(_, shape)| size_of::<u16>() * shape.width());
-        let mut sizes = Sizes { choices: 0, output: 0, repeated: self.formatter.repeated_bytes(), logprobs, routing };
+        let mut sizes = Sizes { choices: 0, output: 0, repeated: formatted, logprobs, routing };
         let scored = logprobs.filter(|_| self.scores_echo || details.prompt_logprobs.is_some());
         let scores = scored.map_or(0, |top| size_of::<TokenLogprobs>() + size_of::<(u32, f32)>() * top);
         let json = scored.map_or(0, |_| sizes.logprobs_json()) + 2 * routing + details.id_bytes();
@@ -102,7 +102,7 @@ impl Job {
             sizes.repeated += n * prompt.len() * json;
         }
         // A stream's events are written whole, and the others' JSON only as it is read.
-        let kept = if *stream { COPIES * sizes.repeated / n } else { COPIES * self.formatter.repeated_bytes() / n };
+        let kept = if *stream { COPIES * sizes.repeated / n } else { COPIES * formatted / n };
         sizes.choices += kept + sampling.constraint.as_ref().map_or(0, |it| it.bytes(n * prompts.len()));
         sizes
     }
@@ -117,17 +117,31 @@ impl Job {
         }
     }
 
+    /// Submits a request with one choice, whose caller reads the events itself.
+    pub(super) async fn start<'a>(
+        self,
+        state: &Arc<ServerState>,
+        model: &'a Arc<Model>,
+    ) -> Result<Generation<'a>, ApiError> {
+        let (prompt, max_tokens) = &self.prompts[0];
+        let specs = self.options.specs(model, prompt, &self.images, *max_tokens, self.scores_echo)?;
+        let (choice, params, timings) =
+            submit(state.clone(), model.clone(), specs, 1, true, Instant::now()).await?.remove(0);
+        Ok(Generation::new(choice, &*model.text, params, timings))
+    }
+
     /// Submits the choices and returns the response. Nothing is sent until engines have accepted all of them, so that a
     /// refusal is an HTTP error. Only a stream that has to wait for a long time begins sooner.
     pub(super) async fn run(
         self,
         state: &Arc<ServerState>,
         model: &Arc<Model>,
-        admitted: InflightGuard,
+        (arrival, admitted): (Arrival, InflightGuard),
+        mut formatter: Box<dyn ResponseFormatter>,
     ) -> Result<Response, ApiError> {
-        let sizes = self.sizes();
+        let sizes = self.sizes(formatter.repeated_bytes());
         let certain_output = self.certain_tokens().saturating_mul(sizes.token());
-        let Self { options, prompts, images, scores_echo, arrival, mut formatter, reservation } = self;
+        let Self { options, prompts, images, scores_echo, reservation } = self;
         if !options.stream && certain_output > state.budget.per_request() {
             return Err(too_much("output needs", certain_output, &state.budget, LESS_OUTPUT));
         }
@@ -201,29 +215,19 @@ type Accepted = (Choice, OutputParams, Timings);
 async fn submit(
     state: Arc<ServerState>,
     model: Arc<Model>,
-    specs: Vec<ChoiceSpec>,
+    specs: Vec<(Work, usize, OutputParams)>,
     n: usize,
     is_stream: bool,
     arrived: Instant,
 ) -> Result<Vec<Accepted>, ApiError> {
-    let routing_width = model.policy.routing.map_or(0, |shape| shape.width());
-    let prepare = |ChoiceSpec { mut work, max_tokens, stop, prompt_only }| {
+    let prepare = |(mut work, max_tokens, params): (Work, usize, OutputParams)| {
         work.sampling.seed.get_or_insert_with(|| state.next_seed());
-        let params = OutputParams {
-            stop,
-            min_tokens: work.sampling.min_tokens,
-            prompt_tokens: work.prompt.len(),
-            prompt_logprobs: work.prompt_logprobs,
-            prompt_only,
-            kept_stop_tokens: work.sampling.keeps_stop_token.then(|| work.stop_tokens.clone()),
-            routing_width,
-        };
         let metrics = if work.is_timed_by_runner { Weak::new() } else { model.metrics.clone() };
         let timings = Timings::new(metrics, arrived, params.prompt_tokens);
         ((work, max_tokens), (params, timings))
     };
     let (choices, mut outputs): (_, Vec<_>) = specs.into_iter().map(prepare).unzip();
-    let submitted = Submission { model, choices, n, is_stream, pin: None }.submit(&state).await;
+    let submitted = Choice::submit_all(&state, &model, (choices, n), is_stream, None).await;
     let (choices, _) = submitted.inspect_err(|_| outputs.iter_mut().for_each(|(_, timings)| timings.discard()))?;
     Ok(choices.into_iter().zip(outputs).map(|(choice, (params, timings))| (choice, params, timings)).collect())
 }

@@ -18,6 +18,11 @@ pub(super) enum MaxTokens {
 }
 
 impl MaxTokens {
+    /// The same limit, but without an error if the context window ends first.
+    pub(super) fn clamped(self) -> Self {
+        if let Self::Tokens(tokens) = self { Self::AtMost(tokens) } else { self }
+    }
+
     /// Reads the limit and the field that set it. The precedence is llama-server's and vLLM's.
     pub(super) fn read(fields: &Fields) -> Result<(&'static str, Self), ApiError> {
         for field in ["n_predict", "max_completion_tokens", "max_tokens"] {

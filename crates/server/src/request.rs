@@ -18,7 +18,7 @@ use super::constraint::{self, StructuredOutput};
 use super::envelope::StreamUsage;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
-use super::generation::{ChoiceSpec, StopOptions};
+use super::generation::{OutputParams, StopOptions};
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::token_details::DetailOptions;
 use super::truncation::{Side, Truncation};
@@ -253,7 +253,7 @@ impl Options {
         Ok(())
     }
 
-    /// Builds the work and the output options of each of the `n` choices for one prompt.
+    /// Builds the work, the `max_tokens` and the output options of each of the `n` choices for one prompt.
     pub(super) fn specs(
         &self,
         model: &Model,
@@ -261,7 +261,7 @@ impl Options {
         images: &[ImageFile],
         max_tokens: usize,
         scores_echo: bool,
-    ) -> Result<Vec<ChoiceSpec>, ApiError> {
+    ) -> Result<Vec<(Work, usize, OutputParams)>, ApiError> {
         let of_prompt = self.details.prompt_logprobs.map(|count| count as u32);
         let prompt_logprobs = scores_echo || of_prompt.is_some();
         let scored = prompt.iter().skip(1).take_while(|_| prompt_logprobs);
@@ -271,29 +271,34 @@ impl Options {
         }
         let rules = self.rules_after(prompt, &*model.text).map_err(|error| ApiError::internal(format!("{error:#}")))?;
         let prompt = distkv_engine::engine::PromptTokens::from(prompt.to_vec());
-        Ok((0..self.n)
-            .map(|index| ChoiceSpec {
-                work: Work {
-                    prompt: prompt.clone(),
-                    images: images.to_vec(),
-                    sampling: SamplingParams {
-                        seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
-                        logprobs: self.sampling.logprobs.max(of_prompt),
-                        // `stop_reason` names the token, if it is one of the request's own.
-                        keeps_stop_token: self.sampling.keeps_stop_token || !self.stop.own_tokens.is_empty(),
-                        routing_from: self.details.routing.map(|(from, _)| from as u32),
-                        rules: rules.clone(),
-                        ..self.sampling.clone()
-                    },
-                    stop_tokens: self.stop_tokens.clone(),
-                    prompt_logprobs,
-                    ..self.work.clone()
-                },
-                max_tokens: max_tokens.max(1),
+        // `stop_reason` names the token, if it is one of the request's own.
+        let keeps_stop_token = self.sampling.keeps_stop_token || !self.stop.own_tokens.is_empty();
+        let choice = |index: usize| {
+            let sampling = SamplingParams {
+                seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
+                logprobs: self.sampling.logprobs.max(of_prompt),
+                keeps_stop_token,
+                routing_from: self.details.routing.map(|(from, _)| from as u32),
+                rules: rules.clone(),
+                ..self.sampling.clone()
+            };
+            let params = OutputParams {
                 stop: StopOptions { hides_stop_token: !self.sampling.keeps_stop_token, ..self.stop.clone() },
+                min_tokens: sampling.min_tokens,
+                prompt_tokens: prompt.len(),
+                prompt_logprobs,
                 prompt_only: max_tokens == 0,
-            })
-            .collect())
+                kept_stop_tokens: keeps_stop_token.then(|| self.stop_tokens.clone()),
+                routing_width: model.policy.routing.map_or(0, |shape| shape.width()),
+            };
+            let (prompt, images, stop_tokens) = (prompt.clone(), images.to_vec(), self.stop_tokens.clone());
+            (
+                Work { prompt, images, sampling, stop_tokens, prompt_logprobs, ..self.work.clone() },
+                max_tokens.max(1),
+                params,
+            )
+        };
+        Ok((0..self.n).map(choice).collect())
     }
 }
 

@@ -15,7 +15,7 @@ mod vllm;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::ArgGroup;
+use clap::{ArgGroup, Args, Command, FromArgMatches};
 use distkv_support::Bytes;
 
 pub use self::access::AccessOptions;
@@ -133,6 +133,13 @@ impl ServeOptions {
     /// True if the node's model may be unloaded before the node ends.
     pub fn can_unload(&self) -> bool {
         self.is_one_of_several || self.residency.enable_sleep_mode || !self.residency.always_resident.is_empty()
+    }
+
+    /// For a command that has only these options. The others have their defaults, whatever the environment says.
+    pub fn of_command(model: ModelArg, engine: EngineOptions) -> Self {
+        let command = Self::augment_args(Command::new("serve")).mut_args(|arg| arg.env(None));
+        let defaults = command.try_get_matches_from(["serve", "--no-model"]).and_then(|it| Self::from_arg_matches(&it));
+        Self { model, engine, no_model: false, ..defaults.expect("the defaults are valid") }
     }
 
     /// Marks the options of a node's `models` if there are several.

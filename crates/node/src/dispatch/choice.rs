@@ -25,22 +25,16 @@ pub const MIN_BUFFER_BYTES: usize = 64 << 10;
 /// The blocks of a longer prompt are named off the server's threads.
 const MAX_INLINE_TOKENS: usize = 32 << 10;
 
-/// The choices of one request, before they are submitted.
-pub struct Submission {
-    pub model: Arc<Model>,
-    /// Each with its `max_tokens`.
-    pub choices: Vec<(Work, usize)>,
-    /// This many consecutive choices have the same prompt.
-    pub n: usize,
-    pub is_stream: bool,
-    /// Set if earlier choices have been given a source.
-    pub pin: Option<Source>,
-}
-
-impl Submission {
-    /// Returns when engines have accepted all choices, which all get the source that is returned too.
-    pub async fn submit(self, state: &Arc<Node>) -> Result<(Vec<Choice>, Option<Source>), NodeError> {
-        let Self { model, choices, n, is_stream, pin } = self;
+impl Choice {
+    /// Submits the `choices` of one request, each with its `max_tokens`. `n` consecutive ones have the same prompt, and `pin` is
+    /// set if earlier ones have been given a source. Returns when engines have accepted all, with the source that they share.
+    pub async fn submit_all(
+        state: &Arc<Node>,
+        model: &Arc<Model>,
+        (choices, n): (Vec<(Work, usize)>, usize),
+        is_stream: bool,
+        pin: Option<Source>,
+    ) -> Result<(Vec<Self>, Option<Source>), NodeError> {
         let (count, mut pin) = (choices.len(), pin.or(model.pin));
         let limit = if is_stream { (BUFFER_BYTES / count.max(1)).max(MIN_BUFFER_BYTES) } else { usize::MAX };
         let (mut submitted, mut blocks) = (Vec::<Choice>::with_capacity(count), Arc::<Blocks>::default());
@@ -194,39 +188,30 @@ impl Choice {
         }
     }
 
-    /// Cancel-safe. Must not be called after `Finished` or an error.
-    pub async fn next(&mut self) -> Result<engine::Output, NodeError> {
+    /// The prompt's logprobs come as one part, and a failure as an error. Cancel-safe. Must not be called after `Finished`
+    /// or an error.
+    pub async fn next(&mut self) -> Result<Output<Detail>, NodeError> {
         let incomplete = || NodeError::Internal("the logprobs of the prompt are incomplete".into());
         loop {
-            let Some(output) = self.receive().await? else { continue };
-            return Ok(match output {
-                Output::Started { cached_tokens } => engine::Output::Started { cached_tokens },
-                Output::Token { .. } if self.prompt_logprobs.is_some() => return Err(incomplete()),
-                Output::Token { id, detail: Some(Detail::Logprobs(it)) } => {
-                    engine::Output::Token { id, logprobs: Some(it) }
-                }
-                Output::Token { id, .. } => engine::Output::Token { id, logprobs: None },
-                Output::Detail(Detail::PromptLogprobs { offset, logprobs }) => {
+            match self.receive().await? {
+                None => {}
+                Some(Output::Token { .. }) if self.prompt_logprobs.is_some() => return Err(incomplete()),
+                Some(Output::Detail(Detail::PromptLogprobs { offset, logprobs })) => {
                     let Some((gathered, total)) = &mut self.prompt_logprobs else { continue };
                     if offset > gathered.len() {
                         return Err(incomplete());
                     }
                     gathered.splice(offset.., logprobs);
-                    let is_complete = gathered.len() == *total;
-                    let Some((all, _)) = self.prompt_logprobs.take_if(|_| is_complete) else { continue };
-                    engine::Output::PromptLogprobs(all)
+                    if let Some((logprobs, _)) =
+                        (gathered.len() == *total).then(|| self.prompt_logprobs.take()).flatten()
+                    {
+                        return Ok(Output::Detail(Detail::PromptLogprobs { offset: 0, logprobs }));
+                    }
                 }
-                Output::Detail(Detail::Routing { offset, experts }) => engine::Output::Routing { offset, experts },
-                Output::Detail(Detail::Version(version)) => engine::Output::Version(version.into()),
-                Output::Detail(Detail::Embedding(embedding)) => engine::Output::Embedding(embedding),
-                Output::Detail(Detail::Provenance(provenance)) => {
-                    self.model.provenances.add(*provenance);
-                    continue;
-                }
-                Output::Detail(Detail::Logprobs(_)) => continue,
-                Output::Finished(reason) => engine::Output::Finished { reason },
-                Output::Failed(error) => return Err(error.into()),
-            });
+                Some(Output::Detail(Detail::Provenance(provenance))) => self.model.provenances.add(*provenance),
+                Some(Output::Failed(error)) => return Err(error.into()),
+                Some(output) => return Ok(output),
+            }
         }
     }
 

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-pub use choice::{Choice, MIN_BUFFER_BYTES, Submission};
+pub use choice::{Choice, MIN_BUFFER_BYTES};
 use choice::{Client, Delivery};
 use distkv_cluster::dispatch::message::Message;
 use distkv_cluster::dispatch::{Action, Dispatcher, Event, Job, RequestId};

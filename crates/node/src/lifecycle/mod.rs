@@ -4,6 +4,7 @@
 //! describes the models of its `list`, and lets the `driver` carry out what the node's
 //! [state machine](distkv_cluster::residency) decides. The other ranks of an instance are `follower`s.
 
+mod alone;
 mod driver;
 mod entrance;
 mod exit;

@@ -21,6 +21,7 @@ use report::Counters;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::LoadProgress;
+use crate::peer::Membership;
 
 const DRAINING: Refusal = Refusal::Engine(Rejected::Draining);
 const TICK: Duration = Duration::from_millis(100);
@@ -155,6 +156,38 @@ impl Residence {
         });
         residence.feed(Input::Start { node, nodes });
         (residence, receiver)
+    }
+
+    /// For a node whose fixed `model` has been loaded already.
+    pub fn of_loaded(member: &Membership, model: Option<&str>) -> Arc<Self> {
+        let known = |name: &str| KnownModel {
+            name: name.into(),
+            load: Duration::ZERO,
+            is_always_resident: false,
+            footprint: Default::default(),
+            weight_bytes: 0,
+        };
+        let (residence, mut orders) = Self::new(
+            ResidenceConfig {
+                models: model.map(known).into_iter().collect(),
+                key: member.key,
+                max_waiting: usize::MAX,
+                is_fixed: true,
+                can_sleep: false,
+                has_ranks: false,
+                progress: Arc::default(),
+                room: Room::FOR_ONE,
+                seat: Seat { directory: member.directory.clone(), publish: Box::new(drop) },
+                publish: Box::new(drop),
+            },
+            0,
+            1,
+        );
+        if let Ok(Order::Open(opening)) = orders.try_recv() {
+            residence.opened(opening, Ok(|| {}));
+            residence.loaded(0, Duration::ZERO, Ok(()));
+        }
+        residence
     }
 
     /// Seats are numbered in the order of these calls, after the node itself.

@@ -9,11 +9,12 @@ use std::io;
 use std::sync::Arc;
 
 use axum::response::Response;
-use distkv_engine::engine::{InputSpan, Output};
+use distkv_cluster::dispatch::message::Output;
+use distkv_engine::engine::InputSpan;
 use distkv_model::encoder::Input;
 use distkv_node::budget::Reservation;
-use distkv_node::dispatch::work::{MAX_ELEMENTS, Work};
-use distkv_node::dispatch::{Choice, Submission};
+use distkv_node::dispatch::Choice;
+use distkv_node::dispatch::work::{Detail, MAX_ELEMENTS, Work};
 use distkv_node::model::Model;
 use distkv_node::provenance::Provenances;
 use serde::Serialize;
@@ -129,8 +130,7 @@ pub(crate) async fn compute(
         if running.len() <= window / 2 && packs.len() > 0 {
             let choices = Vec::from_iter(packs.by_ref().take(window - running.len()).map(|work| (work, 0)));
             let lengths = Vec::from_iter(choices.iter().map(|(work, _)| work.inputs.len().max(1) * width));
-            let submission = Submission { model: model.clone(), choices, n: 1, is_stream: false, pin };
-            let (choices, source) = submission.submit(state).await?;
+            let (choices, source) = Choice::submit_all(state, model, (choices, 1), false, pin).await?;
             running.extend(choices.into_iter().zip(lengths));
             pin = source;
         }
@@ -173,9 +173,9 @@ async fn result(mut choice: Choice, version: &mut Option<String>) -> Result<Vec<
     let mut vectors = None;
     loop {
         match choice.next().await? {
-            Output::Embedding(values) => vectors = Some(values),
-            Output::Version(name) => *version = Some(name.to_string()),
-            Output::Finished { .. } => {
+            Output::Detail(Detail::Embedding(values)) => vectors = Some(values),
+            Output::Detail(Detail::Version(name)) => *version = Some(name),
+            Output::Finished(_) => {
                 return vectors.ok_or_else(|| ApiError::not_ready("a pause has aborted the request"));
             }
             _ => {}

@@ -1,0 +1,80 @@
+//! The request path for a command that runs a model in its own process. It takes the body of a completion or a chat, and
+//! yields the text as the model writes it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::anyhow;
+use distkv_node::Node;
+use distkv_node::keys::Caller;
+use serde_json::Value;
+
+use crate::chat::{self, ChatRequest};
+use crate::conversation::images::Attachments;
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::generation::Event;
+use crate::request::Options;
+use crate::{ServerState, completions, model};
+
+/// Clones are handles to the same node.
+#[derive(Clone)]
+pub struct LocalApi(Arc<ServerState>);
+
+pub struct LocalReply {
+    pub prompt_tokens: usize,
+    pub tokens: Vec<u32>,
+    /// As in OpenAI's API.
+    pub finish_reason: &'static str,
+    /// From the submission to the first token, and to the end.
+    pub ttft: Duration,
+    pub total: Duration,
+}
+
+impl LocalApi {
+    /// Starts the node's tasks on the current runtime.
+    pub fn start(node: Node) -> Self {
+        let state = Arc::new(ServerState::new(node));
+        state.start();
+        Self(state)
+    }
+
+    /// Gives `print` each piece of the text. A `max_tokens` beyond the context is lowered. Dropping the future cancels it.
+    pub async fn complete(
+        &self,
+        body: Value,
+        mut print: impl FnMut(String) -> anyhow::Result<()>,
+    ) -> anyhow::Result<LocalReply> {
+        let (state, failed) = (&self.0, |error: ApiError| anyhow!(error.message));
+        let fields = Fields::from(serde_json::from_value::<serde_json::Map<_, _>>(body)?);
+        let model = model::generating(state, &fields).await.map_err(failed)?;
+        let prepare = async {
+            if fields.has("messages") {
+                let (images, (names, tools)) = (Attachments::new(model.text.images().is_some()), Default::default());
+                let request = ChatRequest { fields, names, tools, images, clamps_max_tokens: true };
+                return Ok(chat::prepare(state, Caller::EXEMPT, &model, request).await?.0);
+            }
+            let mut options = Options::read(&fields, Caller::EXEMPT, &model)?;
+            options.max_tokens = options.max_tokens.clamped();
+            Ok(completions::prepare(fields, options, &model).await?.0)
+        };
+        let mut job = prepare.await.map_err(failed)?;
+        // No parser takes them out again.
+        job.options.stop.marker_tokens.clear();
+        let started = Instant::now();
+        let mut generation = job.start(state, &model).await.map_err(failed)?;
+        loop {
+            match generation.next().await {
+                Event::Started { .. } => {}
+                Event::Text { text, .. } => print(text)?,
+                Event::Failed(error) => return Err(failed(error).context("generation failed")),
+                Event::Finished(finish) => {
+                    let (total, tokens) = (started.elapsed(), generation.new_tokens);
+                    let ttft = generation.timings.first().map_or(total, |first| first - started);
+                    let prompt_tokens = generation.prompt_tokens;
+                    return Ok(LocalReply { prompt_tokens, tokens, finish_reason: finish.reason, ttft, total });
+                }
+            }
+        }
+    }
+}
