@@ -6,6 +6,7 @@ mod divided;
 mod hosts;
 mod other_models;
 mod pool;
+mod signals;
 
 use std::path::Path;
 use std::process::Command;

@@ -53,6 +53,21 @@ fn a_choice_that_moves_before_its_start_outlives_its_adapter() {
 }
 
 #[test]
+fn a_model_whose_nodes_are_dead_is_unavailable_until_one_returns() {
+    let case = Case::new();
+    let only = case.node("a", None, &[]);
+    let front = case.front(&only, "a*");
+    only.signal(Signal::KILL);
+    until("the model to be missed", || listed(&front).is_empty());
+    for body in [request("a", 1), json!({"prompt": "Hello"})] {
+        assert_error(front.post(&body), 503, "the model's nodes have gone");
+    }
+    assert_error(front.post(&request("b", 1)), 404, "serves no model");
+    let _next = case.node("a", Some(&front), &[]);
+    until("the model to return", || front.post(&request("a", 1)).0 == 200);
+}
+
+#[test]
 fn a_node_that_has_just_joined_denies_no_model_of_the_cluster() {
     let case = Case::new();
     let first = case.node("a", None, &[]);

@@ -156,6 +156,7 @@ async fn resolve(state: &Arc<Node>, name: Option<&str>) -> Result<(Arc<Table>, T
     }
     match table.resolve(name) {
         Some(target) => Ok((table, target)),
+        None if state.catalog.has_lost(name) => Err(NodeError::ModelUnavailable("the model's nodes have gone")),
         // A node that is not ready may not know the cluster's models and adapters yet.
         None => Err(state.check_joined().err().unwrap_or_else(|| unknown_model(&table, name.unwrap_or_default()))),
     }

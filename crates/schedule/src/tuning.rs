@@ -270,4 +270,7 @@ pub mod swaps {
     /// What it costs to load a resident again, as a fraction of displacing it. A request that arrives during a load
     /// waits for half of it on average, and one that has to start the load waits for all of it.
     pub const RELOAD: f64 = 0.5;
+    /// What a swap must save if another node has begun one for the same model, as a fraction of a load. Until that node has
+    /// unloaded, both would take as long.
+    pub const SECOND_SWAP: f64 = 0.1;
 }

@@ -138,6 +138,8 @@ pub struct Report {
     pub held: u64,
     /// Requests that lost their runner.
     pub resumed: u64,
+    /// Those of them that a node has handed back because it was leaving.
+    pub handed_back: u64,
     /// Loads that have replaced a model, or have ended a sleep.
     pub swaps: u64,
     /// A trainer's calls that have succeeded, and those that have failed.

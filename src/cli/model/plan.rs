@@ -158,7 +158,7 @@ impl<'a> Planner<'a> {
                 schedule: &SchedulerConfig::GPU,
                 kv_bytes: None,
                 spare_bytes: 0,
-                host_tier: if stage == 0 { self.host.default_tier(ranks.min(gpus), gpus) } else { 0 },
+                host_tier: if stage == 0 { self.host.default_tier((ranks, ranks.min(gpus)), gpus) } else { 0 },
                 is_default_tier: true,
                 ranks,
                 peers: Peers { local: (gpus / ranks).saturating_sub(1), remote: 0 },

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, NodeId};
-use distkv_schedule::tuning::swaps::{DRAIN, MEMORY, RELOAD, STAY, STEEPNESS};
+use distkv_schedule::tuning::swaps::{DRAIN, MEMORY, RELOAD, SECOND_SWAP, STAY, STEEPNESS};
 
 use super::group::{Change, Group, Member};
 use super::{LOAN_PATIENCE, Listed, Outlook, Residency, SeatOutlook};
@@ -173,6 +173,12 @@ impl Site {
 }
 
 impl ResidencyRow {
+    /// The model for which the node has given up its earlier one.
+    fn swaps_for(&self) -> Option<ModelId> {
+        let is_swapping = self.residents.is_empty() || self.residents.iter().any(|it| it.stage != Stage::Serving);
+        self.turns.first().filter(|_| is_swapping).map(|turn| self.model(turn.model).id)
+    }
+
     /// True if a request for `model` would start no further load.
     pub fn expects(&self, model: ModelId) -> bool {
         self.serves(model) || self.turns.iter().any(|turn| self.model(turn.model).id == model)
@@ -188,6 +194,8 @@ struct Share {
     occupancy: f64,
     /// The devices that it has, once the nodes have taken their turns. One that it shares counts in part.
     replicas: f64,
+    /// A node has begun a swap for it.
+    is_coming: bool,
 }
 
 impl Share {
@@ -216,6 +224,7 @@ impl SwapPrices {
                 shares.entry(row.model(turn.model).id).or_default().rate +=
                     f64::from(turn.waiting) / MEMORY.as_secs_f64();
             }
+            row.swaps_for().into_iter().for_each(|model| shares.entry(model).or_default().is_coming = true);
             let last = site.last();
             for Member { model, .. } in &last.members {
                 shares.entry(row.models[*model].id).or_default().replicas += site.part_for(&last, *model);
@@ -228,9 +237,7 @@ impl SwapPrices {
     pub fn price(&self, site: &Site, model: ModelId) -> Option<LoadPrice> {
         let (row, wait) = (&site.row, site.wait(model)?);
         if row.expects(model) {
-            let is_first = row.turns.first().is_some_and(|turn| row.model(turn.model).id == model);
-            let is_swapping = row.residents.is_empty() || row.residents.iter().any(|it| it.stage != Stage::Serving);
-            return Some(LoadPrice { wait, others: 0.0, has_begun: is_first && is_swapping });
+            return Some(LoadPrice { wait, others: 0.0, has_begun: row.swaps_for() == Some(model) });
         }
         let (index, before) = (usize::from(row.index_of(model)?), site.last());
         let (change, mut after) = (before.change_for(index).ok()?, before.clone());
@@ -243,7 +250,8 @@ impl SwapPrices {
         let per_second = gain(index, site.part_for(&after, index)).unwrap_or(0.0)
             + change.evicted.iter().filter_map(loss).sum::<f64>()
             + RELOAD * change.shrunk.iter().filter_map(loss).sum::<f64>();
-        Some(LoadPrice { wait, others: per_second * site.load(index), has_begun: false })
+        let margin = if self.0.get(&model).is_some_and(|share| share.is_coming) { SECOND_SWAP } else { 0.0 };
+        Some(LoadPrice { wait, others: (per_second + margin) * site.load(index), has_begun: false })
     }
 }
 

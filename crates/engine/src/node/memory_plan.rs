@@ -91,9 +91,11 @@ impl HostMemory {
     }
 
     /// The limit of a host tier that nobody has asked for; 0 for none. Other servers may be starting on the host's other
-    /// `gpus` and see the same free memory, so each GPU has only its part of it.
-    pub fn default_tier(self, ranks: usize, gpus: usize) -> usize {
-        let bytes = self.share(ranks).min(self.available / FREE_MEMORY_DIVISOR / gpus.max(1));
+    /// `gpus` and see the same free memory, so each GPU has only its part of it. The host has `ranks` processes, of which
+    /// the instance has `own`.
+    pub fn default_tier(self, (own, ranks): (usize, usize), gpus: usize) -> usize {
+        let part = self.share(ranks).min(self.available / FREE_MEMORY_DIVISOR / gpus.max(1));
+        let bytes = part * own.clamp(1, ranks.max(1));
         if bytes >= MIN_DEFAULT_TIER_BYTES { bytes } else { 0 }
     }
 }
@@ -382,11 +384,16 @@ mod tests {
     #[test]
     fn servers_that_start_together_take_a_quarter_of_the_host_between_them() {
         let host = HostMemory { available: 2048 << 30, cgroup: None };
-        assert_eq!([(1, 8), (8, 8), (1, 1)].map(|(ranks, gpus)| host.default_tier(ranks, gpus) >> 30), [64, 64, 512]);
+        assert_eq!(
+            [(1, 8), (8, 8), (1, 1)].map(|(ranks, gpus)| host.default_tier((1, ranks), gpus) >> 30),
+            [64, 64, 512]
+        );
+        // An instance has the parts of its GPUs on this host.
+        assert_eq!([(4, 8), (4, 4), (16, 8)].map(|ranks| host.default_tier(ranks, 8) >> 30), [256, 256, 512]);
         // A job's own limit is shared only by its ranks.
         let job = HostMemory { cgroup: Some(200 << 30), ..host };
-        assert_eq!([1, 2].map(|ranks| job.default_tier(ranks, 8) >> 30), [50, 25]);
-        assert_eq!(HostMemory { available: 4 << 30, cgroup: None }.default_tier(1, 8), 0);
+        assert_eq!([1, 2].map(|ranks| job.default_tier((1, ranks), 8) >> 30), [50, 25]);
+        assert_eq!(HostMemory { available: 4 << 30, cgroup: None }.default_tier((1, 1), 8), 0);
     }
 
     #[test]

@@ -7,7 +7,7 @@ mod listing;
 mod names;
 mod overview;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,10 @@ const BACKOFF: Duration = Duration::from_secs(2);
 const ROW_LAG: Duration = Duration::from_secs(3);
 /// A node that has just joined may lack the rows of some others for this long.
 const JOINING: Duration = Duration::from_secs(1);
+/// For this long after its last node has gone, a model is unavailable rather than unknown. A restart takes less.
+const ABSENCE: Duration = Duration::from_secs(600);
+/// The most listings that are remembered for that.
+const MAX_LOST: usize = 64;
 /// The most nodes that are asked at once.
 const CONCURRENCY: usize = 32;
 
@@ -52,6 +56,8 @@ pub struct Catalog {
 struct Known {
     own: Arc<Listing>,
     peers: BTreeMap<NodeId, Peer>,
+    /// The listings of nodes that have gone, while they have a model that no other node has. The latest comes first.
+    lost: VecDeque<(Instant, Arc<Listing>)>,
 }
 
 #[derive(Default)]
@@ -91,11 +97,20 @@ impl Catalog {
         self.known().peers.iter().filter_map(|(node, peer)| Some((*node, peer.listing.as_ref()?.1.clone()))).collect()
     }
 
+    /// True if `name`, or any name, has stood for a model or an adapter whose last node has gone a short time ago.
+    pub fn has_lost(&self, name: Option<&str>) -> bool {
+        let group = |(at, listing): &(Instant, Arc<Listing>)| {
+            (at.elapsed() < ABSENCE).then(|| Group { listing: listing.clone(), nodes: Vec::new(), is_own: false })
+        };
+        let lost = Table::new(self.known().lost.iter().filter_map(group).collect());
+        lost.resolve(name).is_some_and(|target| self.table().resolve(Some(target.site.name())).is_none())
+    }
+
     fn known(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn rebuild(&self, known: &Known, own: NodeId) {
+    fn rebuild(&self, known: &mut Known, own: NodeId) {
         let mut groups = BTreeMap::<Digest, Group>::new();
         let listings = known.peers.iter().filter_map(|(id, it)| Some((id, it.listing.as_ref()?)));
         for (node, (digest, listing)) in listings.filter(|(_, (_, listing))| !listing.is_local) {
@@ -104,6 +119,9 @@ impl Catalog {
         }
         let own = Group { listing: known.own.clone(), nodes: vec![own], is_own: true };
         let table = Table::new([own].into_iter().chain(groups.into_values()).collect());
+        let is_missed = |model: &ListedModel| table.resolve(Some(model.name())).is_none();
+        known.lost.retain(|(at, listing)| at.elapsed() < ABSENCE && listing.models.iter().any(is_missed));
+        known.lost.truncate(MAX_LOST);
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
     }
 }
@@ -117,7 +135,7 @@ pub fn current(state: &Node) -> Arc<Table> {
             (member.publish)(ListingRow { authority: member.authority(), digest: own.digest(&member.key) });
         }
         known.own = own;
-        state.catalog.rebuild(&known, member.id());
+        state.catalog.rebuild(&mut known, member.id());
     }
     state.catalog.table()
 }
@@ -137,7 +155,9 @@ fn survey(state: &Node, ask: Ask) -> Vec<NodeId> {
     let (mut known, own) = (state.catalog.known(), state.member.id());
     let rows = announcements(state);
     let before = known.peers.len();
-    known.peers.retain(|node, _| rows.contains_key(node));
+    let Known { peers, lost, .. } = &mut *known;
+    let gone = peers.extract_if(.., |node, _| !rows.contains_key(node)).filter_map(|(_, peer)| peer.listing);
+    gone.filter(|(_, listing)| !listing.is_local).for_each(|(_, listing)| lost.push_front((Instant::now(), listing)));
     let mut has_changed = known.peers.len() < before;
     let listings = HashMap::<_, _>::from_iter(known.peers.values().filter_map(|peer| peer.listing.clone()));
     let (own_listing, mut due) = (known.own.clone(), Vec::new());
@@ -159,7 +179,7 @@ fn survey(state: &Node, ask: Ask) -> Vec<NodeId> {
         }
     }
     if has_changed {
-        state.catalog.rebuild(&known, own);
+        state.catalog.rebuild(&mut known, own);
     }
     due.shuffle(&mut rand::rng());
     let mut digests = BTreeSet::new();
@@ -177,7 +197,7 @@ async fn fetch(state: &Arc<Node>, node: NodeId) {
             (peer.answered, peer.failed) = (Some(Instant::now()), None);
             if peer.listing.as_ref().is_none_or(|(earlier, _)| *earlier != digest) {
                 peer.listing = Some((digest, listing.into()));
-                state.catalog.rebuild(&known, state.member.id());
+                state.catalog.rebuild(&mut known, state.member.id());
             }
         }
         Err(loss) => {

@@ -2,17 +2,28 @@
 
 use std::time::Duration;
 
+use distkv_command::signals::exit_code;
 use distkv_engine::parallel::{Ending, Watch};
 use distkv_engine::watchdog;
 use distkv_support::log::status_line;
 use rustix::process::{Signal, getpid, kill_process};
+use tokio::signal::unix::SignalKind;
 
 /// How long a leader that is loading has to notice by itself that its instance has ended.
-pub const LOAD_ABORT_DELAY: Duration = Duration::from_secs(1);
+const LOAD_ABORT_DELAY: Duration = Duration::from_secs(1);
 /// How long a leader has to exit after its instance has failed. Its engine never ends if its own device hangs.
 pub const EXIT_DELAY: Duration = Duration::from_secs(5);
 /// How long after the drain limit a node that was told to stop may still take. It then exits, whatever it is stuck in.
 const STOP_DELAY: Duration = Duration::from_secs(5);
+
+/// For a leader that is loading. Ends the process if its instance fails, or if another rank gets a signal.
+pub async fn guard_start(ranks: Watch) {
+    tokio::select! {
+        biased;
+        () = ranks.drain_requested() => end_start(),
+        () = exit_if_failed(ranks.clone(), LOAD_ABORT_DELAY) => {}
+    }
+}
 
 /// Ends the process if it outlives a failure of its instance by `delay`. Neither loading nor a step can be interrupted.
 pub async fn exit_if_failed(ranks: Watch, delay: Duration) {
@@ -21,6 +32,13 @@ pub async fn exit_if_failed(ranks: Watch, delay: Duration) {
         status_line(format_args!("exiting because {reason}"));
         std::process::exit(1);
     }
+}
+
+/// Ends a leader that is starting, because another rank has got a signal. It ends as its own SIGTERM would end it.
+pub fn end_start() -> ! {
+    _ = kill_process(getpid(), Signal::TERM);
+    // The first process of a container ignores that.
+    std::process::exit(exit_code(SignalKind::terminate()).into())
 }
 
 /// Ends the process with an error if it outlives the drain, from a thread that waits for nothing else.

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use distkv_command::serve::{ServeOptions, rank_parts};
-use distkv_command::signals::Signals;
+use distkv_command::signals::{Signals, exit_code};
 use distkv_engine::node::host::Launcher;
 use distkv_engine::node::parallel;
 use distkv_engine::parallel::Ending;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::SignalKind;
+use tokio::time::timeout;
 
 use super::formation::Formation;
 use super::regroup::{self, Load, Ranks};
@@ -19,12 +22,32 @@ use crate::setup::{self, parts};
 /// How long the process waits for a computation that is in progress when the instance ends.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A launcher sends its signal to the ranks one after the other, so the leader may have ended before this rank gets it.
+const SIGNAL_SPREAD: Duration = Duration::from_millis(200);
+
+/// A follower's handlers of signals.
+pub struct Listening {
+    runtime: Runtime,
+    signals: Signals,
+}
+
+impl Listening {
+    pub fn start() -> anyhow::Result<Self> {
+        let runtime = super::runtime(1).build().context("cannot start a thread")?;
+        let signals = runtime.block_on(async { Signals::watch(Launcher::find()) })?;
+        Ok(Self { runtime, signals })
+    }
+}
+
 /// Returns when the instance has ended. A signal asks the leader to drain the instance.
-pub fn run(models: Arc<[ServeOptions]>, formation: Formation) -> anyhow::Result<ExitCode> {
-    let runtime = super::runtime(1).build().context("cannot start a thread")?;
+pub fn run(
+    models: Arc<[ServeOptions]>,
+    formation: Formation,
+    listening: Option<Listening>,
+) -> anyhow::Result<ExitCode> {
+    let Listening { runtime, mut signals } = listening.map_or_else(Listening::start, Ok)?;
     let Formation { rank, group, mut loaders, config, bootstrap, is_self_launched, .. } = formation;
     let (watch, (sender, finished)) = (group.watch().clone(), std::sync::mpsc::channel::<()>());
-    let mut signals = runtime.block_on(async { Signals::watch(Launcher::find()) })?;
     // The leader reads the list of models again, and sends it with each load.
     let _ignored = runtime.block_on(async { list::watch(&models[0]) })?;
     let compute = move || {
@@ -67,6 +90,9 @@ pub fn run(models: Arc<[ServeOptions]>, formation: Formation) -> anyhow::Result<
         Ending::Stopped => Ok(ExitCode::SUCCESS),
         // The leader prints the reason.
         Ending::Failed(_) if is_self_launched => Ok(ExitCode::FAILURE),
-        Ending::Failed(reason) => anyhow::bail!("exiting because {reason}"),
+        Ending::Failed(reason) => match runtime.block_on(async { timeout(SIGNAL_SPREAD, signals.first()).await }) {
+            Ok(signal) if signal != SignalKind::hangup() => Ok(exit_code(signal).into()),
+            _ => anyhow::bail!("exiting because {reason}"),
+        },
     }
 }

@@ -1,7 +1,7 @@
 //! Forms instances of several ranks: of a launched job, or of processes that this one starts.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,12 @@ use distkv_command::{cluster_key, rendezvous};
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::weights::{self, Loaders};
 use distkv_engine::node::{NodeConfig, host, parallel};
+use distkv_engine::parallel::Ending;
 use distkv_engine::parallel::formation::{Assignment, Coordinator, Member, divisors, introduce};
 use distkv_engine::parallel::{Group, Patience};
 use distkv_fabric::Address;
 use distkv_support::log::status_line;
+use rustix::process::Signal;
 
 /// Holds the coordinator's address in the ranks that `serve` starts itself.
 const COORDINATOR_VARIABLE: &str = "DISTKV_COORDINATOR";
@@ -23,6 +25,8 @@ const COORDINATOR_VARIABLE: &str = "DISTKV_COORDINATOR";
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long those ranks may take to exit before they are killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A process closes its sockets a little before or after its pipes.
+const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// This process as a rank of its instance.
@@ -107,8 +111,13 @@ fn meet(
     let transport = rendezvous::bind(config)?;
     if member.rank > 0 {
         let found = meeting.map(|mut it| rendezvous::find_coordinator(config, &mut it, JOIN_TIMEOUT)).transpose()?;
-        let address = found.or(inherited).context("no coordinator")?;
-        return introduce(transport, &address, &member, 2 * JOIN_TIMEOUT).map_err(|error| anyhow!(error));
+        let (is_child, address) = (inherited.is_some(), found.or(inherited).context("no coordinator")?);
+        return introduce(transport, &address, &member, 2 * JOIN_TIMEOUT).map_err(|error| {
+            match is_child && leader_ends() {
+                true => Ending::Stopped.into(),
+                false => anyhow!(error),
+            }
+        });
     }
     let mut coordinator = Coordinator::new(transport, member, size as usize);
     let address = coordinator.address();
@@ -124,6 +133,12 @@ fn meet(
         status_line(format_args!("{}", config.trust.key_advice));
     }
     coordinator.assign(seed).map_err(|error| anyhow!(error))
+}
+
+/// True if the process that has started this rank ends within a moment. It holds the other end of the standard input.
+fn leader_ends() -> bool {
+    let read = || Ok(std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
+    super::within(LEADER_PATIENCE, read).is_ok_and(|read| read.is_some())
 }
 
 /// The ranks that this process has started. They do not outlive this value.
@@ -147,13 +162,16 @@ impl Children {
             command.envs([cluster_key::for_child(key)]);
             command.envs(place.map(|(name, value)| (format!("DISTKV_{name}"), value.to_string())));
             // A terminal's Ctrl-C reaches only the leader, which stops the ranks after it has drained.
-            command.stdin(Stdio::null()).process_group(0);
+            command.stdin(Stdio::piped()).process_group(0);
             self.0.push(command.spawn().with_context(|| format!("cannot start rank {rank}"))?);
         }
         let deadline = Instant::now() + JOIN_TIMEOUT;
         while !all_joined() && Instant::now() < deadline {
             for (child, rank) in self.0.iter_mut().zip(1..) {
                 if let Some(status) = child.try_wait()? {
+                    if [Signal::TERM, Signal::INT].iter().any(|signal| status.signal() == Some(signal.as_raw())) {
+                        super::exit::end_start();
+                    }
                     bail!("rank {rank} has ended ({status})");
                 }
             }

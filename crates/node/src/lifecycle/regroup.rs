@@ -9,7 +9,7 @@ use distkv_command::serve::{ModelWords, ServeOptions};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::{NodeConfig, await_release, parallel};
-use distkv_engine::parallel::formation::Assignment;
+use distkv_engine::parallel::formation::{Assignment, Listeners};
 use distkv_engine::parallel::{Ending, Group, Patience, Watch};
 use serde::{Deserialize, Serialize};
 
@@ -82,15 +82,22 @@ impl Ranks {
         if let Some(first) = self.orders().take_if(|_| self.is_fixed) {
             return Ok((load, Ok(first)));
         }
+        let (load, listeners, assignment) = self.agree(load)?;
+        let tuning = &self.config.0.tuning;
+        Ok((load, Group::connect(listeners, assignment, Patience::new(tuning.lost_after + tuning.suspicion))))
+    }
+
+    /// Returns the leader's `load`, and what this rank needs to connect its group.
+    fn agree(&self, load: Load) -> Result<(Load, Listeners, Assignment)> {
         let (orders, (config, rank, device)) = (self.orders(), &self.config);
         let orders = orders.as_ref().ok_or_else(|| anyhow!("the ranks have stopped"))?;
         let (load, instance) = orders.agree((), |_| Ok((load, rand::random())))?;
         let (listeners, member) =
             parallel::listen(config, rank, orders.layout, *device).map_err(|error| self.watch.fail(error))?;
         let members = orders.agree(member, Ok)?;
-        let (index, silence) = (orders.index, config.tuning.lost_after + config.tuning.suspicion);
+        let index = orders.index;
         let assignment = Assignment { instance, instances: 1, members, index, seed: None, loaders: Vec::new() };
-        Ok((load, Group::connect(listeners, assignment, Patience::new(silence))))
+        Ok((load, listeners, assignment))
     }
 
     /// Tells the other ranks to exit, and waits for that message to leave unless a load holds their group.
@@ -116,4 +123,53 @@ pub fn release(ranks: Option<&Ranks>) -> Result<()> {
     await_release().map_err(|error| ranks.watch.fail(error))?;
     let all = || ranks.orders().as_ref().map_or(Ok(()), |orders| orders.agree((), |_| Ok(())));
     Ok(ranks.watch.within(Some(RELEASE_TIMEOUT), "unloading a model", all)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use distkv_command::args::options::FabricOptions;
+    use distkv_model::share::Layout;
+
+    use super::*;
+
+    fn two_ranks() -> [Ranks; 2] {
+        let fabric = FabricOptions { is_private: true, ..FabricOptions::default() };
+        let config = &fabric.node((Ipv4Addr::LOCALHOST, 0).into(), 0.0, 1, false).unwrap();
+        let ranks = [0, 1].map(|rank| {
+            let rank = Rank { rank, size: 2, local_rank: rank, local_size: 2, master: None, job: None };
+            (parallel::listen(config, &rank, Layout { tensor: 1, pipeline: 2 }, DeviceName::Cpu).unwrap(), rank)
+        });
+        let members = Vec::from_iter(ranks.iter().map(|((_, member), _)| member.clone()));
+        let connect = |((listeners, _), rank): (_, Rank)| {
+            let (members, index) = (members.clone(), rank.rank as usize);
+            let assignment = Assignment { instance: 1, instances: 1, members, index, seed: None, loaders: Vec::new() };
+            let first = Group::connect(listeners, assignment, Patience::new(Duration::from_secs(60))).unwrap();
+            let (watch, config) = (first.watch().clone(), (config.clone(), rank, DeviceName::Cpu));
+            Ranks { watch, orders: Mutex::new(Some(first)), is_fixed: false, config }
+        };
+        std::thread::scope(|scope| ranks.map(|rank| scope.spawn(|| connect(rank))).map(|it| it.join().unwrap()))
+    }
+
+    #[test]
+    fn a_load_that_the_leader_gives_up_while_a_follower_connects_ends_no_rank() {
+        let ([leader, follower], load) = (two_ranks(), |host_tiers| Load { host_tiers, ..Load::default() });
+        std::thread::scope(|scope| {
+            let following = scope.spawn(|| {
+                [(); 2].map(|()| {
+                    let (load, group) = follower.follow().unwrap();
+                    let is_connected = group.is_ok_and(|group| group.agree((), |_| Ok(())).is_ok());
+                    release(Some(&follower)).unwrap();
+                    (load.host_tiers, is_connected)
+                })
+            });
+            drop(leader.agree(load(1)).unwrap());
+            release(Some(&leader)).unwrap();
+            let group = leader.lead(load(2)).unwrap();
+            group.agree((), |_| Ok(())).unwrap();
+            release(Some(&leader)).unwrap();
+            assert_eq!(following.join().unwrap(), [(1, false), (2, true)]);
+        });
+    }
 }

@@ -19,6 +19,8 @@ pub struct Role {
     /// Set if the instance has several ranks, until the node starts.
     pub(crate) formation: Option<Formation>,
     is_follower: bool,
+    /// Set in a rank that its leader has started.
+    listening: Option<follower::Listening>,
     _children: Children,
 }
 
@@ -31,10 +33,13 @@ impl Role {
         if nodes > 1 || !options.join.join.is_empty() || options.min_members.is_some_and(|count| count > 0) {
             options.fabric.key()?.shared()?;
         }
-        let alone = Self { rank, nodes, formation: None, is_follower: false, _children: Children::default() };
+        let alone =
+            Self { rank, nodes, formation: None, is_follower: false, listening: None, _children: Children::default() };
         if options.parallel.layout().ranks() == 1 {
             return Ok(alone);
         }
+        // Its death would look like a fault to the other ranks, and its leader is there to take the signal.
+        let listening = formation::coordinator().map(|_| follower::Listening::start()).transpose()?;
         let (formation, _children) = match Formation::form(options, alone.rank.clone()) {
             // The leader prints the reason.
             Err(error) if error.is::<Ending>() && formation::coordinator().is_some() => {
@@ -43,7 +48,7 @@ impl Role {
             formed => formed?,
         };
         let (rank, nodes, is_follower) = (Some(formation.rank.clone()), formation.count, !formation.group.is_leader());
-        Ok(Self { rank, nodes, formation: Some(formation), is_follower, _children })
+        Ok(Self { rank, nodes, formation: Some(formation), is_follower, listening, _children })
     }
 
     pub fn is_follower(&self) -> bool {
@@ -52,6 +57,6 @@ impl Role {
 
     /// Runs a follower until its instance has ended.
     pub fn follow(self, models: Arc<[ServeOptions]>) -> anyhow::Result<ExitCode> {
-        self.formation.map_or(Ok(ExitCode::FAILURE), |formation| follower::run(models, formation))
+        self.formation.map_or(Ok(ExitCode::FAILURE), |formation| follower::run(models, formation, self.listening))
     }
 }

@@ -84,8 +84,10 @@ impl RunningNode {
         }
         let config = parts::node_config(options, role.rank.as_ref(), &bootstrap, (http, &url))?;
         let watch = ranks.as_ref().map(|ranks| ranks.watch().clone());
-        let exit_after = |delay| watch.clone().map(|watch| tokio::spawn(exit::exit_if_failed(watch, delay)));
-        let (_, while_loading) = (exit_after(exit::EXIT_DELAY), exit_after(exit::LOAD_ABORT_DELAY));
+        if let Some(watch) = watch.clone() {
+            tokio::spawn(exit::exit_if_failed(watch, exit::EXIT_DELAY));
+        }
+        let while_loading = watch.clone().map(|watch| tokio::spawn(exit::guard_start(watch)));
         let (entries, files) = list::describe(models)?;
         let control = NodeControl::bind(&config)?;
         let config = NodeConfig { node: Some(control.clone()), ..config };

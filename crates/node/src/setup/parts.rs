@@ -37,7 +37,8 @@ pub fn model_parts(
         status_line(format_args!("{note}"));
     }
     let gpus = if args.engine.device == DeviceName::Cpu { 0 } else { host::gpus() };
-    let default_tier = || HostMemory::now().filter(|_| gpus > 0).map_or(0, |host| host.default_tier(local, gpus));
+    let ranks = (args.parallel.layout().ranks(), local);
+    let default_tier = || HostMemory::now().filter(|_| gpus > 0).map_or(0, |host| host.default_tier(ranks, gpus));
     let host_kv_bytes = args.host_kv_memory.map_or_else(default_tier, |bytes| bytes.0) / host_tiers.max(1);
     let spare_bytes = args.vllm.spare(args.engine.device)?;
     if let Some(rank) = rank.filter(|_| args.engine.device == DeviceName::Cpu && !args.engine.no_pin) {

@@ -51,6 +51,8 @@ pub(super) enum Decision {
     Refuse(Ticket, Refusal),
     /// The requests that the instance holds back would keep it from being unloaded.
     Unload,
+    /// The drain's time for requests is over.
+    CutOff,
 }
 
 /// What the rest of the node is doing.
@@ -101,6 +103,8 @@ pub struct Lifecycle {
     wakes_at: Option<Duration>,
     /// When a drain began, and how long after its end the next process starts.
     drain: Option<(Duration, Duration)>,
+    /// For the next [`Decision::CutOff`].
+    is_cut_off: bool,
     neglected_since: Option<Duration>,
     pub next_tick: Option<Duration>,
     pub change: Option<Change>,
@@ -142,6 +146,7 @@ impl Lifecycle {
             hung_files: Vec::new(),
             wakes_at: None,
             drain: None,
+            is_cut_off: false,
             neglected_since: None,
             next_tick: (!is_fixed).then_some(now),
             change: None,
@@ -266,7 +271,7 @@ impl Lifecycle {
         self.work = match work {
             Work::Finishing if has_requests && !is_cut_off => return false,
             Work::Finishing => {
-                self.idle_since = now;
+                (self.idle_since, self.is_cut_off) = (now, has_requests);
                 ending.iter_mut().filter(|_| is_draining && seats > 1).for_each(|it| it.feed(now, ControlInput::Drain));
                 let wait = || LoanWait::new(now, if is_draining { deadline } else { now + DRAIN_LIMIT });
                 Some(Work::Repaying(ending.iter().map(|_| wait()).collect()))
@@ -334,6 +339,9 @@ impl Lifecycle {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Option<Decision> {
+        if std::mem::take(&mut self.is_cut_off) {
+            return Some(Decision::CutOff);
+        }
         loop {
             match self.residency.poll_action()? {
                 ResidencyAction::Admit(ticket) => return Some(Decision::Admit(ticket)),

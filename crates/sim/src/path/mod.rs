@@ -406,6 +406,13 @@ impl Path {
                     Some(&run) => self.refuse(cx.now, run, refusal),
                     None => self.end_call(cx.now, ticket, Err(UpdateError::Unavailable(format!("{refusal:?}")))),
                 },
+                // The requests of this node's own clients end with the process.
+                Decision::CutOff => {
+                    for run in Vec::from_iter(self.by_seq.values().copied().filter(|(conn, _)| *conn != LOCAL)) {
+                        self.report(cx.now, run, Progress::Evicted(Refusal::Engine(Rejected::Draining)));
+                        self.stop(cx, run);
+                    }
+                }
                 Decision::Unload => {
                     std::mem::take(&mut self.held)
                         .into_iter()

@@ -7,7 +7,7 @@ use distkv_workload::{Job, Synthetic};
 use super::{gpus, is_long, run};
 use crate::baseline::Baseline;
 use crate::config::{Ingress, Paths};
-use crate::fault::{Fault, Timed};
+use crate::fault::{DRAIN_LIMIT, Fault, Timed};
 use crate::world::Config;
 
 /// Requests of very different lengths, which arrive at once and of which a few fill an instance.
@@ -52,5 +52,18 @@ fn no_request_waits_for_a_load_that_hangs_while_another_node_can_serve_it() {
         config.name_jobs(|index| index % 4);
         let report = run(config);
         assert!(report.whole_ms.max < HANG.as_millis() as f64 / 5.0, "{node}: {report:?}");
+    }
+}
+
+/// The ingress has another model loaded, so the runner keeps the request for as long as it can.
+#[test]
+fn a_request_that_outlasts_a_drain_is_handed_back() {
+    for (output, expected) in [(100, 0), (200 * DRAIN_LIMIT.as_secs() as u32, 1)] {
+        let (ingress, first_names, load) = (Ingress::First, vec![1, 0], Duration::from_secs(2));
+        let paths = Paths { ingress, names: 2, swapping: 2, first_names, load, ..Paths::default() };
+        let job = Job { at: Duration::from_secs(10), prompt: 100, output, ..Job::default() };
+        let faults = vec![Timed { at_ms: 10_300, fault: Fault::Drain { node: 1, back_ms: 1000 } }];
+        let report = run(Config { paths, faults, ..gpus(2, "a100", 128, vec![job]) });
+        assert_eq!((report.forwarded, report.resumed, report.handed_back), (1, expected, expected), "{report:?}");
     }
 }

@@ -164,7 +164,11 @@ impl World {
                     Note::Forwarded(_) => self.report.forwarded += 1,
                     Note::Withdrawn(_, Move::SlowClient) => self.report.held += 1,
                     Note::Withdrawn(..) => self.report.moved += 1,
-                    Note::Interrupted(..) => self.report.resumed += 1,
+                    Note::Interrupted(_, failure, _) => {
+                        self.report.resumed += 1;
+                        self.report.handed_back +=
+                            u64::from(matches!(failure, distkv_cluster::dispatch::Failure::Leaving(_)));
+                    }
                     Note::Declined(..) | Note::Abandoned => {}
                 }
                 self.note(format_args!("{slot}: {note:?}"));

@@ -299,6 +299,19 @@ fn one_node_keeps_an_always_resident_model_and_another_replaces_it() {
 }
 
 #[test]
+fn a_node_that_unloads_for_a_model_is_cheaper_than_one_that_would_have_to() {
+    let [mut swapping, mut idle] = [1, 2].map(Node::serving);
+    for node in [&mut swapping, &mut idle] {
+        node.after(100 * LOAD, Input::Tick(Outlook::default()));
+    }
+    swapping.feed(request(1, 0));
+    assert!(swapping.feed(opened(0)).contains(&Unload(1)));
+    let sites = [swapping.site(1), idle.site(2)];
+    let [begun, further] = sites.each_ref().map(|site| SwapPrices::new(&sites).price(site, id(0)).unwrap());
+    assert!(begun.wait == further.wait && begun.others + 0.5 < further.others, "{begun:?} {further:?}");
+}
+
+#[test]
 fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
     let with = |model, number, hourly_requests, occupancy| {
         let mut site = Node::serving(model).site(number);
