@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use distkv_compute::device::tensor::DType;
 use distkv_engine::attention::stats::Stage;
-use distkv_engine::engine::Output;
+use distkv_engine::engine::EngineOutput;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_kv::groups::LocalGroups;
@@ -107,8 +107,8 @@ fn decode(files: &ModelFiles, dir: &Path, tokens: &[u32]) -> [f64; 2] {
     let (mut stream, mut times) = (cluster.submit(tokens.to_vec(), OUTPUT_TOKENS, false), Vec::new());
     while let Some(output) = stream.blocking_next() {
         match output {
-            Output::Token { .. } => times.push(Instant::now()),
-            Output::Failed(error) => panic!("{error}"),
+            EngineOutput::Token { .. } => times.push(Instant::now()),
+            EngineOutput::Failed(error) => panic!("{error}"),
             _ => {}
         }
     }

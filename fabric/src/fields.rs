@@ -3,9 +3,9 @@
 use crate::Violation;
 
 /// The unread rest of a message.
-pub(crate) struct Fields<'a>(pub &'a [u8]);
+pub(crate) struct WireFields<'a>(pub &'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> WireFields<'a> {
     pub fn take<const N: usize>(&mut self) -> Result<[u8; N], Violation> {
         let (head, rest) = self.0.split_first_chunk::<N>().ok_or(Violation("truncated control message"))?;
         self.0 = rest;

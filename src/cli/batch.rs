@@ -94,7 +94,7 @@ pub fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     if distkv_command::rank()?.is_none_or(|rank| rank.size == 1) {
         args.node.keep_to_itself();
     }
-    let mut role = distkv_node::lifecycle::Role::form(&args.node)?;
+    let mut role = distkv_node::lifecycle::ProcessRole::form(&args.node)?;
     if role.is_follower() {
         return role.follow([args.node].into());
     }

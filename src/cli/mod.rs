@@ -20,7 +20,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
-use distkv_command::serve::{Reread, ServeOptions, Source};
+use distkv_command::serve::{OptionsSource, Reread, ServeOptions};
 use distkv_support::error_line;
 use distkv_support::log::{self, LogFormat};
 use distkv_tools::{doctor, status};
@@ -169,7 +169,7 @@ fn parse_entry(line: Line) -> anyhow::Result<ServeOptions> {
     }
 }
 
-fn rereadable(mut source: Source) -> Source {
+fn rereadable(mut source: OptionsSource) -> OptionsSource {
     source.reread =
         Some(Reread { entry: |source, model| parse_entry(Line::for_model(source, model)), list: read_again });
     source

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::{Output, Request, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, Stream};
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::updates::UpdateConfig;
 use distkv_kv::rblock::KvDtype;
@@ -45,7 +45,7 @@ fn start(setup: Setup, slots: usize, model: &str, files: &ModelFiles) -> Cluster
 fn submit(cluster: &Cluster, adapter: &str, prompt: &[u32], tokens: usize) -> Stream {
     let adapter = (adapter != BASE)
         .then(|| cluster.node.updates().unwrap().adapter(adapter).now_or_never().flatten().unwrap().unwrap());
-    let mut request = Request { adapter, ..greedy(prompt.to_vec(), tokens) };
+    let mut request = EngineRequest { adapter, ..greedy(prompt.to_vec(), tokens) };
     request.sampling.logprobs = Some(0);
     cluster.node.handle().unwrap().submit(request).unwrap()
 }
@@ -54,12 +54,12 @@ fn collect(mut stream: Stream) -> Completion {
     let mut completion = Completion::default();
     loop {
         match stream.blocking_next() {
-            Some(Output::Started { .. }) => {}
-            Some(Output::Token { id, logprobs }) => {
+            Some(EngineOutput::Started { .. }) => {}
+            Some(EngineOutput::Token { id, logprobs }) => {
                 completion.greedy.push(id);
                 completion.logprobs.push(logprobs.unwrap().sampled);
             }
-            Some(Output::Finished { .. }) => return completion,
+            Some(EngineOutput::Finished { .. }) => return completion,
             other => panic!("{other:?}"),
         }
     }

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::tensor::DType;
 use distkv_cuda::{Feature, Features, LendingOptions};
-use distkv_engine::engine::{FinishReason, LogitTap, Output, Request, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason, LogitTap, Stream};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;
-use distkv_engine::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig, NodeError, Trust, Tuning};
+use distkv_engine::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig, StartError, Trust, Tuning};
 use distkv_engine::qualify;
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_engine::updates::UpdateConfig;
@@ -146,8 +146,8 @@ impl Setup {
     pub fn start_by(
         &self,
         files: &ModelFiles,
-        engine: impl FnOnce(&NodeConfig, ModelParts) -> Result<Instance, NodeError>,
-    ) -> Result<Cluster, NodeError> {
+        engine: impl FnOnce(&NodeConfig, ModelParts) -> Result<Instance, StartError>,
+    ) -> Result<Cluster, StartError> {
         let (logits, has_logits) = (Logits::default(), Arc::new(AtomicBool::new(false)));
         let (seen, reached) = (logits.clone(), has_logits.clone());
         let config = self.node_config();
@@ -175,7 +175,7 @@ impl Setup {
             batch_invariant: self.batch_invariant,
             gpu: GpuSettings {
                 lending: self.gpu_lending,
-                ..GpuSettings::new(qualify::Request::unchecked(self.gpu_features))
+                ..GpuSettings::new(qualify::FeatureRequest::unchecked(self.gpu_features))
             },
             schedule: SchedulerConfig {
                 max_rows: self.chunk + max_sequences,
@@ -279,7 +279,7 @@ impl Cluster {
     }
 
     pub fn submit_to(node: &Instance, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> Stream {
-        node.handle().unwrap().submit(Request { prompt_logprobs, ..greedy(prompt, max_tokens) }).unwrap()
+        node.handle().unwrap().submit(EngineRequest { prompt_logprobs, ..greedy(prompt, max_tokens) }).unwrap()
     }
 
     /// Waits until the lenders know node 0 and each other, as helpers must. Starting waits only for node 0's ledger.
@@ -321,18 +321,18 @@ pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
     let mut tokens = Vec::new();
     loop {
         match stream.blocking_next() {
-            Some(Output::Token { id, .. }) => tokens.push(id),
-            Some(Output::Finished { reason }) => {
+            Some(EngineOutput::Token { id, .. }) => tokens.push(id),
+            Some(EngineOutput::Finished { reason }) => {
                 assert!(matches!(reason, FinishReason::Length | FinishReason::Stop));
                 return Ok(tokens);
             }
-            Some(Output::Failed(error)) => return Err(error.to_string()),
+            Some(EngineOutput::Failed(error)) => return Err(error.to_string()),
             Some(
-                Output::Started { .. }
-                | Output::PromptLogprobs(_)
-                | Output::Embedding(_)
-                | Output::Version(_)
-                | Output::Routing { .. },
+                EngineOutput::Started { .. }
+                | EngineOutput::PromptLogprobs(_)
+                | EngineOutput::Embedding(_)
+                | EngineOutput::Version(_)
+                | EngineOutput::Routing { .. },
             ) => {}
             None => return Err("the stream closed without `Finished` or `Failed`".into()),
         }
@@ -366,8 +366,8 @@ fn unique_name() -> String {
     format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
-    Request {
+pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> EngineRequest {
+    EngineRequest {
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),

@@ -1,6 +1,6 @@
 //! Batch invariance: compares completions generated alone with the same requests in a large batch.
 
-use distkv_engine::engine::{Output, Request, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, Stream};
 use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
 
@@ -29,7 +29,7 @@ impl Crowd {
         let sampling = SamplingParams { temperature, seed, logprobs: Some(5), ..SamplingParams::default() };
         let prompt = [&prompt(number as u64, self.longest.div_ceil(number + 1)), generated].concat();
         let max_tokens = self.answer - generated.len();
-        let request = Request {
+        let request = EngineRequest {
             adapter: None,
             inputs: Vec::new(),
             images: Vec::new(),
@@ -72,11 +72,11 @@ impl Crowd {
 
 fn collect_completion(mut stream: Stream) -> Completion {
     let token = |output| match output {
-        Output::Token { id, logprobs } => Some((
+        EngineOutput::Token { id, logprobs } => Some((
             id,
             logprobs.expect("logprobs were requested").top.iter().map(|(_, logprob)| logprob.to_bits()).collect(),
         )),
-        Output::Failed(error) => panic!("{error}"),
+        EngineOutput::Failed(error) => panic!("{error}"),
         _ => None,
     };
     std::iter::from_fn(|| stream.blocking_next()).filter_map(token).collect()

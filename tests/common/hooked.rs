@@ -15,7 +15,7 @@ use distkv_compute::device::{
     StepInput, Window,
 };
 use distkv_engine::node::device::EngineDevice;
-use distkv_engine::node::{Instance, ModelParts, NodeError};
+use distkv_engine::node::{Instance, ModelParts, StartError};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::step::TokenPart;
@@ -62,11 +62,11 @@ struct Hooked {
 }
 
 impl EngineDevice for Hooked {
-    fn create(pin: bool, model: &ModelParts) -> std::result::Result<Self, NodeError> {
+    fn create(pin: bool, model: &ModelParts) -> std::result::Result<Self, StartError> {
         Ok(Self { cpu: CpuDevice::create(pin, model)?, hook: NEXT_HOOK.take().expect("`start` has set a hook") })
     }
 
-    fn pool(&mut self, shape: KvShape, blocks: usize) -> std::result::Result<KvPool, NodeError> {
+    fn pool(&mut self, shape: KvShape, blocks: usize) -> std::result::Result<KvPool, StartError> {
         EngineDevice::pool(&mut self.cpu, shape, blocks)
     }
 }

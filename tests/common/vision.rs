@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::{Request, Stream};
+use distkv_engine::engine::{EngineRequest, Stream};
 use distkv_engine::node::Instance;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth::{synth_to, write_tokenizer};
@@ -71,17 +71,20 @@ impl VisionModel {
     }
 
     /// A request for the golden's last tokens, and one more.
-    fn request(&self, trial: &Trial) -> Request {
+    fn request(&self, trial: &Trial) -> EngineRequest {
         let Golden { prompt, greedy: expected, .. } = &self.golden;
         let given = &expected[..expected.len() - trial.generated];
         let images = self.with_images(greedy(prompt.clone(), 1)).images;
-        Request { images, ..greedy([prompt, given].concat(), trial.generated + 1) }
+        EngineRequest { images, ..greedy([prompt, given].concat(), trial.generated + 1) }
     }
 
     /// Adds the golden's two images to a request whose prompt has their placeholders.
-    pub fn with_images(&self, request: Request) -> Request {
+    pub fn with_images(&self, request: EngineRequest) -> EngineRequest {
         let files = ["circle.png", "flag.png"].map(|name| ImageFile::new(&std::fs::read(path(name)).unwrap()).unwrap());
-        Request { images: self.files.vision.as_ref().unwrap().locate(&request.prompt, &files).unwrap(), ..request }
+        EngineRequest {
+            images: self.files.vision.as_ref().unwrap().locate(&request.prompt, &files).unwrap(),
+            ..request
+        }
     }
 
     /// Compares the tokens of a finished [request](Self::request) and the logits that the cluster has seen, and stops it.
@@ -105,7 +108,7 @@ impl VisionModel {
         let cluster = Setup { chunk, tokens: vec![2048], ..trial.setup.clone() }.start(&self.files);
         // This gives logits within an image too.
         let prompt_logprobs = !self.files.vision.as_ref().unwrap().is_bidirectional() && chunk < 64;
-        let found = tokens(submit(&cluster.node, Request { prompt_logprobs, ..self.request(trial) }));
+        let found = tokens(submit(&cluster.node, EngineRequest { prompt_logprobs, ..self.request(trial) }));
         self.verify(trial, cluster, found)
     }
 
@@ -131,7 +134,7 @@ impl VisionModel {
         let setup = tier.add_to(setup, dir.path());
         let cluster = if tier == Tier::Creditor { self.start_small(setup) } else { setup.start(&self.files) };
         let prompt = request.prompt[..request.images[1].span.tokens.end].to_vec().into();
-        tokens(submit(&cluster.node, Request { prompt, max_tokens: 1, ..request.clone() }));
+        tokens(submit(&cluster.node, EngineRequest { prompt, max_tokens: 1, ..request.clone() }));
         cluster.assert_all_returned();
         tier.demote(&cluster);
         let found = tokens(submit(&cluster.node, request));
@@ -178,7 +181,7 @@ impl VisionModel {
     }
 }
 
-pub fn submit(node: &Instance, request: Request) -> Stream {
+pub fn submit(node: &Instance, request: EngineRequest) -> Stream {
     node.handle().unwrap().submit(request).unwrap()
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::{Output, Request};
+use distkv_engine::engine::{EngineOutput, EngineRequest};
 use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
@@ -50,8 +50,8 @@ fn generate_with_all_helpers(team: &Cluster) -> Vec<u32> {
         (team.submit(prompt(1, PROMPT), CONTEXT - PROMPT, false), Vec::new(), None);
     while wanted != Some(found.len()) {
         match stream.blocking_next() {
-            Some(Output::Started { .. }) => {}
-            Some(Output::Token { id, .. }) => found.push(id),
+            Some(EngineOutput::Started { .. }) => {}
+            Some(EngineOutput::Token { id, .. }) => found.push(id),
             other => panic!("the helpers did not attend before {other:?}"),
         }
         if wanted.is_none() && team.lenders.iter().all(attends) {
@@ -116,7 +116,7 @@ fn golden(name: &str, dir: &Path) -> ModelFiles {
 }
 
 /// Compares the logits of `request` with those of one node, and returns the team.
-fn helpers_change_nothing(files: &ModelFiles, request: &Request) -> Cluster {
+fn helpers_change_nothing(files: &ModelFiles, request: &EngineRequest) -> Cluster {
     let (fabric, dtype) = (FabricChoice::Shm, KvDtype::F32);
     let (one, team) = (alone(fabric, dtype).start(files), with_two_helpers(fabric, dtype).start(files));
     team.await_all_ledgers();
@@ -170,7 +170,8 @@ fn helpers_compute_the_logprobs_of_their_chunks() {
             cluster.await_all_ledgers();
             let mut stream = submit(&cluster.node, request.clone());
             let mut outputs = std::iter::from_fn(|| stream.blocking_next());
-            let logprobs = outputs.find_map(|it| if let Output::PromptLogprobs(all) = it { Some(all) } else { None });
+            let logprobs =
+                outputs.find_map(|it| if let EngineOutput::PromptLogprobs(all) = it { Some(all) } else { None });
             let helped: u64 = cluster.lenders.iter().map(helped_tokens).sum();
             cluster.stop();
             (logprobs.expect("the prompt's logprobs"), helped)

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use distkv_engine::engine::{EngineStats, FinishReason, Output, Rejected, Stream};
+use distkv_engine::engine::{EngineOutput, EngineStats, FinishReason, Rejected, Stream};
 use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::entry::State;
@@ -23,17 +23,17 @@ const PROMPT: usize = 2_700;
 pub fn next(stream: &mut Stream) -> Option<u32> {
     loop {
         match stream.blocking_next().expect("a stream ends with `Finished` or `Failed`") {
-            Output::Token { id, .. } => return Some(id),
-            Output::Finished { reason } => {
+            EngineOutput::Token { id, .. } => return Some(id),
+            EngineOutput::Finished { reason } => {
                 assert_eq!(reason, FinishReason::Length);
                 return None;
             }
-            Output::Failed(error) => panic!("{error}"),
-            Output::Started { .. }
-            | Output::PromptLogprobs(_)
-            | Output::Embedding(_)
-            | Output::Version(_)
-            | Output::Routing { .. } => {}
+            EngineOutput::Failed(error) => panic!("{error}"),
+            EngineOutput::Started { .. }
+            | EngineOutput::PromptLogprobs(_)
+            | EngineOutput::Embedding(_)
+            | EngineOutput::Version(_)
+            | EngineOutput::Routing { .. } => {}
         }
     }
 }
@@ -337,7 +337,7 @@ fn a_draining_engine_finishes_a_request_that_has_lost_its_runner() {
     assert_eq!(engine.submit(greedy(prompt(1, 20), 3)).err(), Some(Rejected::Draining));
     let mut stream = engine.resume(greedy(prompt(1, 20), 3)).unwrap();
     let last = std::iter::from_fn(|| stream.blocking_next()).last();
-    assert_eq!(last, Some(Output::Finished { reason: FinishReason::Length }));
+    assert_eq!(last, Some(EngineOutput::Finished { reason: FinishReason::Length }));
     // The ingress ends such a request with the tokens that it has.
     let too_long = engine.resume(greedy(prompt(1, 200), 3)).err();
     assert!(matches!(too_long, Some(Rejected::TooLong { .. })), "{too_long:?}");

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::Request;
+use distkv_engine::engine::EngineRequest;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::ModelFiles;
@@ -55,8 +55,8 @@ type Logits = Vec<(usize, Vec<f32>)>;
 
 /// Runs one request and returns the logits of all its positions too. Fails if the cluster has creditors and the
 /// request did not use them, or had to recompute KV.
-pub fn complete(cluster: &Cluster, request: Request) -> Result<(Completion, Logits), String> {
-    let completion = Pending::submit(&cluster.node, Request { prompt_logprobs: true, ..request })?.finish()?;
+pub fn complete(cluster: &Cluster, request: EngineRequest) -> Result<(Completion, Logits), String> {
+    let completion = Pending::submit(&cluster.node, EngineRequest { prompt_logprobs: true, ..request })?.finish()?;
     let logits = std::mem::take(&mut *cluster.logits.lock().expect("no thread panicked"));
     cluster.assert_all_returned();
     let host_tier = cluster.node.host_pool().map(|_| cluster.node.host_creditor_stats());
@@ -73,7 +73,7 @@ fn has_state_and_index(files: &ModelFiles) -> bool {
     files.config.has_state() && files.config.index_shape().is_some()
 }
 
-fn request(settings: &Settings, model: &Model, files: &ModelFiles, placement: Placement) -> Request {
+fn request(settings: &Settings, model: &Model, files: &ModelFiles, placement: Placement) -> EngineRequest {
     let outputs = OUTPUT_TOKENS[usize::from(settings.is_short())];
     // A sparse model's pool grows with its context, and only a prefill sends queries to creditors. With the room for a
     // state too, the pool would hold the whole prompt.

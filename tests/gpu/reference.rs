@@ -10,7 +10,7 @@ use std::fmt;
 use std::ops::Range;
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_engine::engine::{FinishReason, Output, Request, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason, Stream};
 use distkv_engine::node::Instance;
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::pool::KvPool;
@@ -51,9 +51,9 @@ pub fn cpu_device(config: &ModelConfig, max_rows: usize) -> Result<CpuDevice, St
 }
 
 /// A greedy request with the logprobs that [`Reference::compare`] needs.
-pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
+pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> EngineRequest {
     let sampling = SamplingParams { temperature: 0.0, logprobs: Some(TOP_LOGPROBS as u32), ..Default::default() };
-    Request {
+    EngineRequest {
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),
@@ -70,12 +70,12 @@ pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
 
 /// A request that an engine is working on.
 pub struct Pending {
-    request: Request,
+    request: EngineRequest,
     stream: Stream,
 }
 
 pub struct Completion {
-    request: Request,
+    request: EngineRequest,
     pub tokens: Vec<u32>,
     /// The most likely tokens at each output position, before penalties.
     logprobs: Vec<Vec<(u32, f32)>>,
@@ -84,14 +84,14 @@ pub struct Completion {
 }
 
 impl Pending {
-    pub fn submit(node: &Instance, request: Request) -> Result<Self, String> {
+    pub fn submit(node: &Instance, request: EngineRequest) -> Result<Self, String> {
         let stream = node.handle().ok_or("the node runs no model")?.submit(request.clone()).map_err(text)?;
         Ok(Self { request, stream })
     }
 
     pub fn wait_until_started(&mut self) -> Result<(), String> {
         match self.stream.blocking_next() {
-            Some(Output::Started { .. }) => Ok(()),
+            Some(EngineOutput::Started { .. }) => Ok(()),
             other => Err(format!("a request began with {other:?}")),
         }
     }
@@ -113,7 +113,7 @@ impl Pending {
         let (mut tokens, mut logprobs) = (Vec::new(), Vec::new());
         loop {
             match self.stream.blocking_next().ok_or("a stream ended without a finish reason")? {
-                Output::Token { id, logprobs: reported } => {
+                EngineOutput::Token { id, logprobs: reported } => {
                     tokens.push(id);
                     let top = reported.map(|reported| reported.top).filter(|top| top.len() == TOP_LOGPROBS);
                     logprobs.push(top.ok_or("a token came without its top logprobs")?);
@@ -121,7 +121,7 @@ impl Pending {
                         return Ok(Completion { request: self.request, tokens, logprobs, stopped: false });
                     }
                 }
-                Output::Finished { reason } => {
+                EngineOutput::Finished { reason } => {
                     let (request, stopped) = (self.request, reason == FinishReason::Stop);
                     let missed_stop = tokens.iter().any(|token| request.stop_tokens.contains(token));
                     if missed_stop || stopped == (tokens.len() == request.max_tokens) {
@@ -129,7 +129,7 @@ impl Pending {
                     }
                     return Ok(Completion { request, tokens, logprobs, stopped });
                 }
-                Output::Failed(error) => return Err(error.to_string()),
+                EngineOutput::Failed(error) => return Err(error.to_string()),
                 _ => {}
             }
         }
@@ -139,7 +139,7 @@ impl Pending {
 impl Completion {
     /// The largest error of any output position. `logits` begin at the prompt's last position.
     fn error(&self, logits: &[Vec<f32>]) -> f64 {
-        let Request { prompt, sampling, stop_tokens, .. } = &self.request;
+        let EngineRequest { prompt, sampling, stop_tokens, .. } = &self.request;
         let mut seen: BTreeSet<u32> = prompt.iter().copied().collect();
         let mut worst = 0f64;
         for (index, logits) in logits.iter().enumerate().take(self.tokens.len() + usize::from(self.stopped)) {

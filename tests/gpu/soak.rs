@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::{Output, Request};
+use distkv_engine::engine::{EngineOutput, EngineRequest};
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::sampler::SamplingParams;
@@ -106,7 +106,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
             1 => SamplingParams { temperature: 0.8, top_p: 0.9, top_k: 40, ..SamplingParams::default() },
             _ => SamplingParams { repetition_penalty: 1.1, logprobs: Some(5), ..SamplingParams::default() },
         };
-        let request = Request {
+        let request = EngineRequest {
             adapter: None,
             inputs: Vec::new(),
             images: Vec::new(),
@@ -129,7 +129,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
         let (mut got, mut last) = (0, None);
         loop {
             match stream.blocking_next() {
-                Some(Output::Token { .. }) => {
+                Some(EngineOutput::Token { .. }) => {
                     got += 1;
                     tally.tokens += 1;
                     let now = Instant::now();
@@ -141,14 +141,14 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
                         break;
                     }
                 }
-                Some(Output::Finished { .. }) => {
+                Some(EngineOutput::Finished { .. }) => {
                     tally.finished += 1;
                     if got != max_tokens {
                         tally.failed.push(format!("{got} tokens of {max_tokens}"));
                     }
                     break;
                 }
-                Some(Output::Failed(error)) => {
+                Some(EngineOutput::Failed(error)) => {
                     tally.failed.push(error.to_string());
                     break;
                 }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-use distkv_engine::engine::Request;
+use distkv_engine::engine::EngineRequest;
 use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
@@ -17,7 +17,7 @@ use crate::reference::{Pending, Reference, greedy};
 const OUTPUT_TOKENS: usize = 20;
 
 /// Every third request has a repetition penalty, which depends on the token of the previous step.
-fn request(number: u64, prompt_tokens: usize) -> Request {
+fn request(number: u64, prompt_tokens: usize) -> EngineRequest {
     let mut request = greedy(prompt(number, prompt_tokens), OUTPUT_TOKENS);
     request.sampling.repetition_penalty = if number.is_multiple_of(3) { 1.3 } else { 1.0 };
     request
@@ -104,7 +104,7 @@ pub fn preempted(settings: &Settings) -> Result<String, String> {
     let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
     let cluster = Setup { device_lends: true, ..setup(settings, &[192, 64]) }.start(&checkpoint.files);
     for _ in 0..ROUNDS {
-        let longer = |(number, tokens)| Request { max_tokens: LONG_OUTPUT_TOKENS, ..request(number, tokens) };
+        let longer = |(number, tokens)| EngineRequest { max_tokens: LONG_OUTPUT_TOKENS, ..request(number, tokens) };
         let pending = Vec::from_iter((0..).zip(PROMPT_TOKENS).map(|it| Pending::submit(&cluster.node, longer(it))));
         pending.into_iter().try_for_each(|pending| reference.compare(&pending?.finish()?))?;
         cluster.assert_all_returned();

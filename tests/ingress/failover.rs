@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Output, Refusal, Reply, Source};
+use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, OfferRefusal, OfferReply, RunnerOutput, WeightsSource};
 use distkv_engine::engine::{FinishReason, Rejected, RequestError};
 use distkv_model::sampler::TokenLogprobs;
 use distkv_node::dispatch::work::Detail;
@@ -57,9 +57,10 @@ enum Fault {
 
 fn fail(mut runner: Incoming, mesh: &Mesh, fault: Fault, sent: usize, has_started: &AtomicBool) {
     runner.begin(sent);
-    let output = |output| Reply::Output { position: sent as u32, output };
-    let odd =
-        |id, logprobs: Option<TokenLogprobs>| output(Output::Token { id, detail: logprobs.map(Detail::Logprobs) });
+    let output = |output| OfferReply::Output { position: sent as u32, output };
+    let odd = |id, logprobs: Option<TokenLogprobs>| {
+        output(RunnerOutput::Token { id, detail: logprobs.map(Detail::Logprobs) })
+    };
     let reply = match fault {
         Fault::Closes => return,
         Fault::Silent => None,
@@ -74,8 +75,8 @@ fn fail(mut runner: Incoming, mesh: &Mesh, fault: Fault, sent: usize, has_starte
         }
         Fault::OversizedChunk => runner.socket.write_all(&u32::MAX.to_le_bytes()).map(|()| None).unwrap(),
         Fault::MalformedFrame => (runner.send_bytes(&[0xff; 9]), None).1,
-        Fault::Leaves => Some(Reply::Leaving(Refusal::Engine(Rejected::Draining))),
-        Fault::Fails => Some(output(Output::Failed(RequestError::Internal("out of memory".into())))),
+        Fault::Leaves => Some(OfferReply::Leaving(OfferRefusal::Engine(Rejected::Draining))),
+        Fault::Fails => Some(output(RunnerOutput::Failed(RequestError::Internal("out of memory".into())))),
         Fault::SkipsToken => Some(token_reply(sent + 1)),
         Fault::DoublesToken => Some(token_reply(sent - 1)),
         Fault::UnknownToken => Some(odd(VOCAB as u32, Some(logprobs(sent)))),
@@ -83,13 +84,13 @@ fn fail(mut runner: Incoming, mesh: &Mesh, fault: Fault, sent: usize, has_starte
         Fault::TooManyLogprobs => {
             Some(odd(token(sent), Some(TokenLogprobs { top: vec![(1, -1.0); 2], ..logprobs(0) })))
         }
-        Fault::EndsEarly => Some(output(Output::Finished(FinishReason::Length))),
-        Fault::StartsTwice => Some(output(Output::Started { cached_tokens: 0 })),
-        Fault::ChangesWeights => Some(Reply::Accepted(Source { weights: [0; 32], ..SOURCE }.into())),
+        Fault::EndsEarly => Some(output(RunnerOutput::Finished(FinishReason::Length))),
+        Fault::StartsTwice => Some(output(RunnerOutput::Started { cached_tokens: 0 })),
+        Fault::ChangesWeights => Some(OfferReply::Accepted(WeightsSource { weights: [0; 32], ..SOURCE }.into())),
         Fault::LongerPrompt => {
-            Some(output(Output::Detail(Detail::PromptLogprobs { offset: 3, logprobs: vec![logprobs(1)] })))
+            Some(output(RunnerOutput::Detail(Detail::PromptLogprobs { offset: 3, logprobs: vec![logprobs(1)] })))
         }
-        Fault::DropsRequest => Some(Reply::Withdrawn),
+        Fault::DropsRequest => Some(OfferReply::Withdrawn),
     };
     reply.into_iter().for_each(|reply| _ = runner.send([reply]));
     while runner.receive().is_some() {}
@@ -188,7 +189,7 @@ fn nodes_that_decline_are_skipped() {
     let ingress = mesh.server(1, engine.model(), |state| state);
     mesh.listener(2, |mut socket| _ = socket.write_all(b"HTTP/1.1 503 Service Unavailable\r\n\r\n"));
     mesh.listener(3, |mut socket| _ = socket.write_all(&[b'x'; 20_000]));
-    mesh.runner(4, |mut runner| _ = runner.send([Reply::Refused(Refusal::Engine(FULL))]));
+    mesh.runner(4, |mut runner| _ = runner.send([OfferReply::Refused(OfferRefusal::Engine(FULL))]));
     mesh.introduce(&ingress);
     assert_eq!(complete(&ingress, &body()), undisturbed(&body()));
     assert_eq!(["declined", "placed_elsewhere", "continued"].map(|name| count(&ingress, name)), [3, 0, 0]);
@@ -198,7 +199,7 @@ fn nodes_that_decline_are_skipped() {
 fn a_lost_request_waits_for_capacity() {
     let (ingress, engine) = cluster(1, |mut runner, _| match runner.offer.resume.is_empty() {
         true => runner.begin(5),
-        false => _ = runner.send([Reply::Refused(Refusal::OtherModel)]),
+        false => _ = runner.send([OfferReply::Refused(OfferRefusal::OtherModel)]),
     });
     *engine.refuses.lock().unwrap() = Some(FULL);
     std::thread::scope(|scope| {
@@ -212,7 +213,7 @@ fn a_lost_request_waits_for_capacity() {
 fn a_request_that_no_instance_can_hold_ends_after_one_attempt() {
     let (ingress, engine) = cluster(1, |mut runner, _| {
         runner.begin(5);
-        runner.send([Reply::Exhausted]);
+        runner.send([OfferReply::Exhausted]);
     });
     *engine.refuses.lock().unwrap() = Some(Rejected::TooLong { tokens: 99, limit: 98 });
     let mut shorter = body();
@@ -225,7 +226,7 @@ fn a_request_that_no_instance_can_hold_ends_after_one_attempt() {
 fn a_pinned_request_whose_adapter_no_runner_has_is_not_told_that_its_model_does_not_exist() {
     let (ingress, engine) = cluster(1, |mut runner, _| {
         assert!(runner.offer.pin.is_some());
-        runner.send([Reply::Refused(Refusal::NoAdapter)]);
+        runner.send([OfferReply::Refused(OfferRefusal::NoAdapter)]);
     });
     *engine.refuses.lock().unwrap() = Some(Rejected::Draining);
     let response = ingress.post("/v1/completions", &body());
@@ -237,7 +238,7 @@ fn a_pinned_request_whose_adapter_no_runner_has_is_not_told_that_its_model_does_
 fn a_request_that_cannot_be_resumed_fails_with_the_reason() {
     let (ingress, engine) = cluster(1, |mut runner, _| match runner.offer.resume.is_empty() {
         true => runner.begin(5),
-        false => _ = runner.send([Reply::Refused(Refusal::OtherModel)]),
+        false => _ = runner.send([OfferReply::Refused(OfferRefusal::OtherModel)]),
     });
     *engine.refuses.lock().unwrap() = Some(Rejected::Draining);
     let response = ingress.post("/v1/completions", &body());

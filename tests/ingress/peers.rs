@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use distkv_cluster::dispatch::Loss;
-use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Message};
-use distkv_engine::engine::{Output, Rejected};
+use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, IngressMessage};
+use distkv_engine::engine::{EngineOutput, Rejected};
 use distkv_kv::rblock::NodeId;
 use distkv_node::CacheSeparation;
 use distkv_node::dispatch::work::decode_frame;
-use distkv_node::peer::channel::{self, Hello, PATH, Purpose};
+use distkv_node::peer::channel::{self, ChannelHello, ChannelPurpose, PATH};
 use distkv_server::ServerState;
 use serde_json::{Value, json};
 
@@ -53,7 +53,7 @@ fn a_link_needs_the_key_the_right_node_and_valid_messages() {
     let pair = Pair::new(false);
     let (runner, runtime) = (&pair.servers[1], runtime());
     let connect = |key, to| {
-        let hello = Hello { from: NodeId(1), to: NodeId(to), purpose: Purpose::Link };
+        let hello = ChannelHello { from: NodeId(1), to: NodeId(to), purpose: ChannelPurpose::Link };
         runtime.block_on(channel::connect(&runner.address.to_string(), &key, hello))
     };
     let is_refused =
@@ -62,7 +62,7 @@ fn a_link_needs_the_key_the_right_node_and_valid_messages() {
     assert_eq!((runner.post(PATH, &body()).status, count(runner, "refused")), (403, 2));
     let (mut sender, mut receiver) = connect(KEY, 2).unwrap();
     runtime.block_on(async {
-        sender.send(&distkv_codec::to_vec(&Message::<()>::Probe), TIMEOUT).await.unwrap();
+        sender.send(&distkv_codec::to_vec(&IngressMessage::<()>::Probe), TIMEOUT).await.unwrap();
         assert!(decode_frame(&receiver.receive(1 << 20, TIMEOUT).await.unwrap()).unwrap().status.is_some());
         sender.send(b"{}", TIMEOUT).await.unwrap();
         while receiver.receive(1 << 20, TIMEOUT).await.is_ok() {}
@@ -137,7 +137,7 @@ fn the_runner_cancels_when_the_client_disconnects_or_the_ingress_is_partitioned(
     for is_partitioned in [false, true] {
         let pair = Pair::new(true);
         let (socket, submission) = (pair.open(&body()), pair.engines[1].submission(0));
-        submission.outputs.send(Output::Started { cached_tokens: 0 }).unwrap();
+        submission.outputs.send(EngineOutput::Started { cached_tokens: 0 }).unwrap();
         assert!(!submission.cancelled.load(Ordering::Acquire));
         // The connection stays open, as it would in a network partition.
         if is_partitioned {

@@ -10,15 +10,15 @@ use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::message::{Role, Service};
 use distkv_cluster::control::row::{Backlog, ListingRow, Profile, Row, Tier, TierRow};
-use distkv_cluster::dispatch::message::{self, Frame, Message, Offer, Reply, Source};
+use distkv_cluster::dispatch::message::{self, IngressMessage, OfferReply, RequestOffer, RunnerFrame, WeightsSource};
 use distkv_engine::engine::{
-    BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
+    BlockStats, EngineHandle, EngineOutput, EngineRequest, EngineStats, FinishReason, Rejected, Submission, Submit,
 };
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use distkv_model::sampler::TokenLogprobs;
-use distkv_node::dispatch::work::{Detail, Work, decode_message};
+use distkv_node::dispatch::work::{Detail, TokenizedRequest, decode_message};
 use distkv_node::peer::Membership;
-use distkv_node::peer::channel::{ChannelKeys, HANDSHAKE_HEADER, Receiver, Sender};
+use distkv_node::peer::channel::{ChannelKeys, ChannelReceiver, ChannelSender, HANDSHAKE_HEADER};
 use distkv_server::ServerState;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -30,7 +30,7 @@ use crate::server::toy::{self, Model, WEIGHTS};
 pub const KEY: [u8; 32] = [5; 32];
 pub const PROMPT: [u32; 4] = [65, 66, 67, 68];
 pub const MAX_TOKENS: usize = 40;
-pub const SOURCE: Source = Source { weights: WEIGHTS, adapter: None, updates: None };
+pub const SOURCE: WeightsSource = WeightsSource { weights: WEIGHTS, adapter: None, updates: None };
 
 /// The `k`-th output token of every mock engine.
 pub fn token(k: usize) -> u32 {
@@ -83,7 +83,7 @@ impl Engine {
         Model { engine: EngineHandle::new(self.clone()), max_len: 1 << 20, ..toy::fixed_model("") }
     }
 
-    pub fn requests(&self) -> Vec<Request> {
+    pub fn requests(&self) -> Vec<EngineRequest> {
         self.seen.lock().unwrap().iter().map(|submission| submission.request.clone()).collect()
     }
 
@@ -114,12 +114,13 @@ impl Submit for Engine {
 }
 
 /// The outputs that an engine produces for a request, starting after its resumed tokens.
-pub fn outputs(Request { prompt, resume, prompt_logprobs, max_tokens, .. }: &Request) -> Vec<Output> {
+pub fn outputs(EngineRequest { prompt, resume, prompt_logprobs, max_tokens, .. }: &EngineRequest) -> Vec<EngineOutput> {
     assert!(resume.iter().enumerate().all(|(k, &id)| id == token(k)), "resumed tokens must match the sent ones");
-    let mut outputs = vec![Output::Started { cached_tokens: resume.len() }];
-    outputs.extend(prompt_logprobs.then(|| Output::PromptLogprobs((1..prompt.len()).map(logprobs).collect())));
-    outputs.extend((resume.len()..*max_tokens).map(|k| Output::Token { id: token(k), logprobs: Some(logprobs(k)) }));
-    outputs.push(Output::Finished { reason: FinishReason::Length });
+    let mut outputs = vec![EngineOutput::Started { cached_tokens: resume.len() }];
+    outputs.extend(prompt_logprobs.then(|| EngineOutput::PromptLogprobs((1..prompt.len()).map(logprobs).collect())));
+    outputs
+        .extend((resume.len()..*max_tokens).map(|k| EngineOutput::Token { id: token(k), logprobs: Some(logprobs(k)) }));
+    outputs.push(EngineOutput::Finished { reason: FinishReason::Length });
     outputs
 }
 
@@ -236,10 +237,10 @@ pub fn runtime() -> Runtime {
 
 /// A link as a scripted runner has it, with its first offer.
 pub struct Incoming {
-    pub offer: Offer<Work>,
+    pub offer: RequestOffer<TokenizedRequest>,
     /// For bytes that bypass the channel.
     pub socket: TcpStream,
-    channel: (Sender, Receiver),
+    channel: (ChannelSender, ChannelReceiver),
     runtime: Runtime,
 }
 
@@ -257,7 +258,9 @@ impl Incoming {
             let first = receiver.receive(1 << 20, TIMEOUT).await.unwrap();
             ((sender, receiver), first)
         });
-        let Ok(Message::Offer(offer)) = decode_message(&first) else { panic!("the link has begun without an offer") };
+        let Ok(IngressMessage::Offer(offer)) = decode_message(&first) else {
+            panic!("the link has begun without an offer")
+        };
         Self { offer: *offer, socket, channel, runtime }
     }
 
@@ -266,18 +269,18 @@ impl Incoming {
         self.runtime.block_on(self.channel.0.send(bytes, TIMEOUT)).is_ok()
     }
 
-    pub fn send(&mut self, replies: impl IntoIterator<Item = Reply<Detail>>) -> bool {
+    pub fn send(&mut self, replies: impl IntoIterator<Item = OfferReply<Detail>>) -> bool {
         let replies = replies.into_iter().map(|reply| (self.offer.id, reply)).collect();
-        self.send_bytes(&distkv_codec::to_vec(&Frame { received: 1, status: None, replies }))
+        self.send_bytes(&distkv_codec::to_vec(&RunnerFrame { received: 1, status: None, replies }))
     }
 
     /// The correct replies, without the last.
-    pub fn replies(&self) -> Vec<Reply<Detail>> {
+    pub fn replies(&self) -> Vec<OfferReply<Detail>> {
         let (first, length) = (self.offer.resume.len(), self.offer.request.prompt.len());
         let of_prompt = Detail::PromptLogprobs { offset: 0, logprobs: (1..length).map(logprobs).collect() };
-        let opening = [message::Output::Started { cached_tokens: 0 }, message::Output::Detail(of_prompt)];
-        let opening = opening.map(|output| Reply::Output { position: first as u32, output });
-        [Reply::Accepted(SOURCE.into())]
+        let opening = [message::RunnerOutput::Started { cached_tokens: 0 }, message::RunnerOutput::Detail(of_prompt)];
+        let opening = opening.map(|output| OfferReply::Output { position: first as u32, output });
+        [OfferReply::Accepted(SOURCE.into())]
             .into_iter()
             .chain(opening)
             .chain((first..MAX_TOKENS).map(token_reply))
@@ -290,12 +293,12 @@ impl Incoming {
     }
 
     /// The ingress's next message; `None` once it has closed the link.
-    pub fn receive(&mut self) -> Option<Message<Work>> {
+    pub fn receive(&mut self) -> Option<IngressMessage<TokenizedRequest>> {
         Some(decode_message(&self.runtime.block_on(self.channel.1.receive(1 << 20, TIMEOUT)).ok()?).unwrap())
     }
 }
 
-pub fn token_reply(k: usize) -> Reply<Detail> {
-    let output = message::Output::Token { id: token(k), detail: Some(Detail::Logprobs(logprobs(k))) };
-    Reply::Output { position: k as u32, output }
+pub fn token_reply(k: usize) -> OfferReply<Detail> {
+    let output = message::RunnerOutput::Token { id: token(k), detail: Some(Detail::Logprobs(logprobs(k))) };
+    OfferReply::Output { position: k as u32, output }
 }

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use distkv_compute::device::DeviceError;
 use distkv_engine::engine::encoder::{Encoded, EncoderConfig, EncoderEngine};
 use distkv_engine::engine::{
-    Command, FinishReason, InputSpan, Output, Rejected, Request, RequestError, Running, Stream,
+    Command, EngineOutput, EngineRequest, FinishReason, InputSpan, Rejected, RequestError, Running, Stream,
 };
 use distkv_model::encoder::Input;
 use distkv_schedule::encoding::EncoderLimits;
@@ -42,7 +42,7 @@ impl Rig {
     /// Each token is an input.
     fn submit(&self, tokens: &[u32]) -> Result<Stream, Rejected> {
         let inputs = vec![InputSpan { tokens: 1, ..InputSpan::default() }; tokens.len()];
-        self.engine.handle.submit(Request { inputs, ..greedy(tokens.into(), 0) })
+        self.engine.handle.submit(EngineRequest { inputs, ..greedy(tokens.into(), 0) })
     }
 
     fn begins(&self) -> Vec<u32> {
@@ -59,13 +59,17 @@ impl Rig {
     }
 }
 
-fn outputs(mut stream: Stream) -> Vec<Output> {
+fn outputs(mut stream: Stream) -> Vec<EngineOutput> {
     std::iter::from_fn(|| stream.blocking_next()).collect()
 }
 
-fn success(vectors: &[f32]) -> [Output; 3] {
+fn success(vectors: &[f32]) -> [EngineOutput; 3] {
     let reason = FinishReason::Stop;
-    [Output::Started { cached_tokens: 0 }, Output::Embedding(vectors.into()), Output::Finished { reason }]
+    [
+        EngineOutput::Started { cached_tokens: 0 },
+        EngineOutput::Embedding(vectors.into()),
+        EngineOutput::Finished { reason },
+    ]
 }
 
 #[test]
@@ -97,12 +101,12 @@ fn an_invalid_request_reaches_no_step() {
     for request in [
         greedy(vec![1], 1),
         greedy(vec![260], 0),
-        Request { inputs: span(1), ..greedy(vec![1, 2], 0) },
-        Request { inputs: span(3), ..greedy(vec![1, 2], 0) },
-        Request { inputs: [span(0), span(1)].concat(), ..greedy(vec![1], 0) },
+        EngineRequest { inputs: span(1), ..greedy(vec![1, 2], 0) },
+        EngineRequest { inputs: span(3), ..greedy(vec![1, 2], 0) },
+        EngineRequest { inputs: [span(0), span(1)].concat(), ..greedy(vec![1], 0) },
     ] {
         let outputs = outputs(rig.engine.handle.resume(request.clone()).unwrap());
-        assert!(matches!(outputs[..], [Output::Failed(_)]), "{request:?}");
+        assert!(matches!(outputs[..], [EngineOutput::Failed(_)]), "{request:?}");
     }
     assert_eq!(rig.engine.handle.submit(greedy(vec![1; 9], 0)).err(), Some(Rejected::TooLong { tokens: 9, limit: 8 }));
     assert!(rig.steps.try_recv().is_err());
@@ -116,12 +120,12 @@ fn a_failed_step_ends_its_requests_and_a_lost_device_ends_all() {
     rig.begins();
     let running = rig.submit(&[2]).unwrap();
     rig.end(Err(DeviceError::OutOfMemory("on purpose".into())));
-    assert!(matches!(outputs(failed).pop(), Some(Output::Failed(RequestError::Internal(_)))));
+    assert!(matches!(outputs(failed).pop(), Some(EngineOutput::Failed(RequestError::Internal(_)))));
     assert_eq!(rig.begins(), [2]);
     let queued = rig.submit(&[3]).unwrap();
     rig.end(Err(DeviceError::Lost("on purpose".into())));
     for stream in [running, queued] {
-        assert!(matches!(outputs(stream).pop(), Some(Output::Failed(RequestError::NodeEnds(_)))));
+        assert!(matches!(outputs(stream).pop(), Some(EngineOutput::Failed(RequestError::NodeEnds(_)))));
     }
     assert!(rig.engine.lost.reason().is_some() && rig.submit(&[4]).err() == Some(Rejected::Draining));
     rig.stop();

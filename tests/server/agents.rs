@@ -4,7 +4,7 @@ use std::io::BufReader;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distkv_engine::engine::{FinishReason, Output, Rejected, Request};
+use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason, Rejected};
 use distkv_server::ServerState;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ const CACHED: usize = 3;
 /// A server whose model always writes the same output, as far as `max_tokens` allows, and remembers its last request.
 struct Scripted {
     server: Server,
-    last: Arc<Mutex<Option<Request>>>,
+    last: Arc<Mutex<Option<EngineRequest>>>,
 }
 
 impl Scripted {
@@ -93,7 +93,7 @@ fn a_prompt_beyond_the_kv_memory_makes_agents_compact() {
     let refusing = toy::model(|_| Err(Rejected::TooLong { tokens: 101, limit: 64 }));
     let failing = toy::model(|submitted| {
         let message = "prompt is too long: it needs 7 rBlocks".into();
-        submitted.send(Output::Failed(distkv_engine::engine::RequestError::TooLong(message)));
+        submitted.send(EngineOutput::Failed(distkv_engine::engine::RequestError::TooLong(message)));
         Ok(())
     });
     for (model, start) in [(refusing, "prompt is too long: 100 tokens > 63 maximum"), (failing, "prompt is too long")] {

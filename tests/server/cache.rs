@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use distkv_engine::engine::{FinishReason, Output};
+use distkv_engine::engine::{EngineOutput, FinishReason};
 use distkv_engine::node::ClearReport;
 use distkv_kv::name::Salt;
 use distkv_kv::rblock::InstanceId;
@@ -24,7 +24,7 @@ fn recording() -> (Node, Salts) {
         seen.lock().unwrap().push(submitted.request.salt);
         submitted.started(0);
         if submitted.request.max_tokens == 0 {
-            submitted.send(Output::Embedding(vec![1.0; 4]));
+            submitted.send(EngineOutput::Embedding(vec![1.0; 4]));
         }
         submitted.finish(FinishReason::Stop);
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use distkv_engine::engine::{FinishReason, Request};
+use distkv_engine::engine::{EngineRequest, FinishReason};
 use distkv_model::sampler::SamplingParams;
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use super::http::Server;
 use super::toy::{self, fixed_model};
 
 /// A server that generates "fine" and records the engine requests.
-fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
+fn recording() -> (Server, Arc<Mutex<Vec<EngineRequest>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let recorded = requests.clone();
     let mut model = toy::model(move |submitted| {
@@ -25,7 +25,7 @@ fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
     (Server::start(model), requests)
 }
 
-fn prompt(request: &Request) -> String {
+fn prompt(request: &EngineRequest) -> String {
     String::from_utf8(request.prompt.iter().map(|&id| id as u8).collect()).unwrap()
 }
 

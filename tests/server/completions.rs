@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, Mutex};
 
-use distkv_engine::engine::{FinishReason, Output, Request};
+use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason};
 use serde_json::{Value, json};
 
 use super::http::Server;
 use super::toy::{self, BOS, EOS, fixed_model};
 
 /// A server that generates `text` and records the engine requests.
-fn recording(text: &'static str) -> (Server, Arc<Mutex<Vec<Request>>>) {
+fn recording(text: &'static str) -> (Server, Arc<Mutex<Vec<EngineRequest>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let recorded = requests.clone();
     let server = Server::start(toy::model(move |submitted| {
@@ -230,7 +230,7 @@ fn echo_repeats_the_prompt_with_its_logprobs() {
         submitted.started(0);
         if submitted.request.prompt_logprobs {
             let rest = &submitted.request.prompt[1..];
-            submitted.send(Output::PromptLogprobs(rest.iter().map(|&id| toy::logprobs(id, 1)).collect()));
+            submitted.send(EngineOutput::PromptLogprobs(rest.iter().map(|&id| toy::logprobs(id, 1)).collect()));
         }
         submitted.emit("!");
         submitted.finish(FinishReason::Length);

@@ -1,6 +1,6 @@
 //! Error responses: status, `param` and message.
 
-use distkv_engine::engine::{FinishReason, Output, Rejected};
+use distkv_engine::engine::{EngineOutput, FinishReason, Rejected};
 use distkv_server::ServerState;
 use proptest::prelude::{Just, Strategy, any, prop, prop_assert, prop_assert_eq, prop_oneof};
 use proptest::test_runner::TestRunner;
@@ -188,7 +188,7 @@ fn no_field_value_causes_a_server_error() {
         submitted.started(0);
         if submitted.request.prompt_logprobs {
             let rest = &submitted.request.prompt[1..];
-            submitted.send(Output::PromptLogprobs(rest.iter().map(|&id| toy::logprobs(id, 1)).collect()));
+            submitted.send(EngineOutput::PromptLogprobs(rest.iter().map(|&id| toy::logprobs(id, 1)).collect()));
         }
         submitted.emit("x");
         submitted.finish(FinishReason::Stop);
@@ -353,7 +353,7 @@ fn an_engine_failure_ends_the_response_with_an_error() {
         submitted.started(0);
         submitted.emit("par");
         if submitted.index < 2 {
-            submitted.send(distkv_engine::engine::Output::Failed(distkv_engine::engine::RequestError::Internal(
+            submitted.send(distkv_engine::engine::EngineOutput::Failed(distkv_engine::engine::RequestError::Internal(
                 "creditor 3 is gone".into(),
             )));
         }

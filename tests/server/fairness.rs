@@ -3,7 +3,7 @@
 use std::io::BufReader;
 use std::sync::{Arc, Mutex};
 
-use distkv_engine::engine::{FinishReason, Flow, Output};
+use distkv_engine::engine::{EngineOutput, FinishReason, Flow};
 use serde_json::json;
 
 use super::cache::{routes, with_keys};
@@ -19,7 +19,7 @@ fn key_and_priority_reach_the_engine_from_every_route() {
         seen.lock().unwrap().push(submitted.request.flow);
         submitted.started(0);
         if submitted.request.max_tokens == 0 {
-            submitted.send(Output::Embedding(vec![1.0; 4]));
+            submitted.send(EngineOutput::Embedding(vec![1.0; 4]));
         }
         submitted.finish(FinishReason::Stop);
         Ok(())

@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, Mutex};
 
-use distkv_engine::engine::{FinishReason, Request};
+use distkv_engine::engine::{EngineRequest, FinishReason};
 use serde_json::{Value, json};
 
 use super::http::Server;
 use super::toy;
 
 /// A server that records the engine requests.
-fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
+fn recording() -> (Server, Arc<Mutex<Vec<EngineRequest>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let recorded = requests.clone();
     let server = Server::start(toy::model(move |submitted| {
@@ -33,7 +33,7 @@ fn integral_floats_and_field_aliases_are_accepted() {
         assert_eq!(server.post("/v1/completions", body).status, 200, "{body}");
     }
     let requests = requests.lock().unwrap();
-    assert_eq!(requests[0], Request { flow: requests[0].flow, ..requests[1].clone() });
+    assert_eq!(requests[0], EngineRequest { flow: requests[0].flow, ..requests[1].clone() });
     assert_eq!((requests[0].max_tokens, requests[0].sampling.top_k, requests[0].sampling.seed), (7, 4, Some(5)));
     assert_eq!(requests[0].sampling.repetition_penalty, 1.5);
 }
@@ -91,7 +91,8 @@ fn a_request_may_supply_its_template_and_variables() {
     body["continue_final_message"] = json!(true);
     body["add_generation_prompt"] = json!(false);
     assert_eq!(server.post("/v1/chat/completions", &body).status, 200);
-    let text = |request: &Request| String::from_utf8(request.prompt.iter().map(|&id| id as u8).collect()).unwrap();
+    let text =
+        |request: &EngineRequest| String::from_utf8(request.prompt.iter().map(|&id| id as u8).collect()).unwrap();
     let prompts: Vec<String> = requests.lock().unwrap().iter().map(text).collect();
     assert_eq!(prompts, ["T[enable_thinking=false]<user>a<assistant>", "T[enable_thinking=false]<user>a"]);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use distkv_server::{Listener, ServerState, serve};
+use distkv_server::{HttpListener, ServerState, serve};
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
@@ -37,7 +37,7 @@ impl Server {
         Self::on(state, |listener| listener.with_tls(acceptor))
     }
 
-    fn on(state: impl Into<ServerState>, wrap: impl FnOnce(Listener) -> Listener + Send + 'static) -> Self {
+    fn on(state: impl Into<ServerState>, wrap: impl FnOnce(HttpListener) -> HttpListener + Send + 'static) -> Self {
         let state = Arc::new(state.into());
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, mpsc};
 
-use distkv_engine::engine::{FinishReason, Output};
+use distkv_engine::engine::{EngineOutput, FinishReason};
 use distkv_model::synth::write_tokenizer;
 use distkv_node::ModelText;
 use distkv_text::chat::ChatTemplate;
@@ -92,7 +92,7 @@ fn a_running_request_does_not_hold_up_other_large_bodies() {
     for (socket, request) in running {
         request.started(0);
         if request.request.max_tokens == 0 {
-            request.send(Output::Embedding(vec![1.0; 4]));
+            request.send(EngineOutput::Embedding(vec![1.0; 4]));
         }
         request.finish(FinishReason::Stop);
         assert_eq!(HttpResponse::read(socket).status, 200);

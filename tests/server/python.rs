@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distkv_engine::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
+use distkv_engine::engine::{
+    EngineHandle, EngineOutput, EngineRequest, EngineStats, FinishReason, Rejected, Submission, Submit,
+};
 use distkv_model::sampler::Sampler;
 
 use super::http::Server;
@@ -57,30 +59,30 @@ impl FakeEngine {
     }
 }
 
-fn generate(request: &Request, cached_tokens: usize, generated: &AtomicU64, emit: impl Fn(Output) -> bool) {
+fn generate(request: &EngineRequest, cached_tokens: usize, generated: &AtomicU64, emit: impl Fn(EngineOutput) -> bool) {
     let mut sampler = Sampler::new(&request.sampling, &request.prompt, rand::random());
-    emit(Output::Started { cached_tokens });
+    emit(EngineOutput::Started { cached_tokens });
     let mut context = request.prompt.to_vec();
     if request.prompt_logprobs {
         let rows = (1..context.len()).map(|n| sampler.prompt_logprobs(&logits(&context[..n]), context[n]));
         let logprobs = rows.collect::<Result<_, _>>().unwrap();
-        emit(Output::PromptLogprobs(logprobs));
+        emit(EngineOutput::PromptLogprobs(logprobs));
     }
     for _ in 0..request.max_tokens {
         let (id, logprobs) = sampler.sample(&mut logits(&context)).unwrap();
         if request.stop_tokens.contains(&id) {
-            emit(Output::Finished { reason: FinishReason::Stop });
+            emit(EngineOutput::Finished { reason: FinishReason::Stop });
             return;
         }
         context.push(id);
         generated.fetch_add(1, Ordering::Relaxed);
-        if !emit(Output::Token { id, logprobs }) {
+        if !emit(EngineOutput::Token { id, logprobs }) {
             return;
         }
         // Slow enough for a client to disconnect mid-stream.
         std::thread::sleep(Duration::from_millis(1));
     }
-    emit(Output::Finished { reason: FinishReason::Length });
+    emit(EngineOutput::Finished { reason: FinishReason::Length });
 }
 
 impl Submit for FakeEngine {

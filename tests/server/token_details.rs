@@ -1,6 +1,6 @@
 //! vLLM's `prompt_logprobs` and `return_token_ids`.
 
-use distkv_engine::engine::{FinishReason, Output};
+use distkv_engine::engine::{EngineOutput, FinishReason};
 use serde_json::{Value, json};
 
 use super::http::Server;
@@ -12,7 +12,7 @@ fn server() -> Server {
         submitted.started(0);
         if request.prompt_logprobs {
             let scored = request.prompt[1..].iter().map(|id| toy::logprobs(*id, request.sampling.logprobs.unwrap()));
-            submitted.send(Output::PromptLogprobs(scored.collect()));
+            submitted.send(EngineOutput::PromptLogprobs(scored.collect()));
         }
         submitted.emit("xy.z");
         submitted.finish(FinishReason::Length);

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::bail;
 use distkv_cluster::control::cost::Sizes;
 use distkv_engine::engine::{
-    BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
+    BlockStats, EngineHandle, EngineOutput, EngineRequest, EngineStats, FinishReason, Rejected, Submission, Submit,
 };
 use distkv_engine::node::ModelIdentity;
 use distkv_error::Problem;
@@ -16,8 +16,8 @@ use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_node::peer::Membership;
 use distkv_node::{
-    Description, LoadedModel, ModelSettings, Monitor, Node, Outline, OwnModel, Packed, Residence, Stats, TextModel,
-    TextStream,
+    LoadedModel, ModelDescription, ModelSettings, Monitor, Node, Outline, OwnModel, PackedDescription, Residence,
+    StatsSource, TextModel, TextStream,
 };
 use distkv_text::chat::{Chat, Ending, Prompt};
 use distkv_text::structured_output::{Constraint, GrammarSource};
@@ -131,21 +131,21 @@ impl TextStream for ToyStream {
 
 /// One request as the script sees it.
 pub struct Submitted {
-    pub request: Request,
-    pub outputs: UnboundedSender<Output>,
+    pub request: EngineRequest,
+    pub outputs: UnboundedSender<EngineOutput>,
     pub cancelled: Arc<AtomicBool>,
     /// Number of requests submitted before this one.
     pub index: usize,
 }
 
 impl Submitted {
-    pub fn send(&self, output: Output) {
+    pub fn send(&self, output: EngineOutput) {
         // The receiver is dropped when the client disconnects, which scripts can ignore.
         let _ = self.outputs.send(output);
     }
 
     pub fn started(&self, cached_tokens: usize) {
-        self.send(Output::Started { cached_tokens });
+        self.send(EngineOutput::Started { cached_tokens });
     }
 
     /// Emits `text`, one token per byte, with logprobs if requested. Like an engine, it ends the request at `max_tokens`.
@@ -156,12 +156,12 @@ impl Submitted {
             }
             let id = u32::from(byte);
             let logprobs = self.request.sampling.logprobs.map(|count| logprobs(id, count));
-            self.send(Output::Token { id, logprobs });
+            self.send(EngineOutput::Token { id, logprobs });
         }
     }
 
     pub fn finish(&self, reason: FinishReason) {
-        self.send(Output::Finished { reason });
+        self.send(EngineOutput::Finished { reason });
     }
 
     pub fn is_cancelled(&self) -> bool {
@@ -252,7 +252,7 @@ pub fn state(model: Option<Model>) -> Node {
 }
 
 /// Without `stats`, it reports those of its engine.
-pub fn state_in(member: Membership, model: Option<Model>, stats: Option<Stats>, ready: Arc<AtomicBool>) -> Node {
+pub fn state_in(member: Membership, model: Option<Model>, stats: Option<StatsSource>, ready: Arc<AtomicBool>) -> Node {
     let (engine, id) = (model.as_ref().map(|model| model.engine.clone()), member.directory.read().own);
     let stats = stats.unwrap_or(Arc::new(move || engine.as_ref().map(EngineHandle::stats).unwrap_or_default()));
     let cluster = || json!({"self": "0", "instances": [], "loans": [], "links": []});
@@ -272,7 +272,8 @@ pub fn state_in(member: Membership, model: Option<Model>, stats: Option<Stats>, 
         reuses_prefixes: true,
         is_batch_invariant: false,
     };
-    let packed = Packed { outline: Outline { max_len, ..Outline::default() }, ..Packed::default() };
+    let packed =
+        PackedDescription { outline: Outline { max_len, ..Outline::default() }, ..PackedDescription::default() };
     let settings = ModelSettings {
         max_len,
         vocab,
@@ -301,7 +302,7 @@ pub fn state_in(member: Membership, model: Option<Model>, stats: Option<Stats>, 
             has_head: false,
             sizes,
         },
-        description: Description { text, settings },
+        description: ModelDescription { text, settings },
         packed: packed.clone(),
         vision: None,
         updates: None,

@@ -11,7 +11,7 @@ use std::{fmt, fs};
 use anyhow::{Context, anyhow, bail};
 use distkv_engine::node::host::{self, Launcher};
 use distkv_engine::node::rank::Rank;
-use distkv_engine::node::{Job, NodeControl};
+use distkv_engine::node::{LaunchedJob, NodeControl};
 
 use super::pmi::Pmi;
 
@@ -109,7 +109,7 @@ pub struct Bootstrap {
     /// Seed addresses to contact.
     pub join: Vec<SocketAddr>,
     /// Identifies the launched job, whose port range other jobs may share.
-    pub job: Option<Job>,
+    pub job: Option<LaunchedJob>,
     /// The rendezvous file, and whether this is rank 0, which writes it.
     pub file: Option<(PathBuf, bool)>,
     /// Set if the job's ranks have not all met before: the number of the others, and how long to wait for them.
@@ -232,7 +232,7 @@ fn keep_family(join: &mut Vec<SocketAddr>, ip: IpAddr) {
 
 impl Bootstrap {
     /// A bootstrap without a rendezvous file or PMI.
-    fn new(listen: SocketAddr, join: Vec<SocketAddr>, job: Option<Job>) -> Self {
+    fn new(listen: SocketAddr, join: Vec<SocketAddr>, job: Option<LaunchedJob>) -> Self {
         Self { listen, join, job, file: None, patience: None, pmi: None }
     }
 
@@ -242,7 +242,7 @@ impl Bootstrap {
         let given = port.filter(|port| *port != 0);
         let ports = if given.is_some() || job.is_none() { 1 } else { PORTS };
         // Even a rank of a job without a name must not pass for a node that was told to join.
-        let job = Some(Job { id: job_id(job.unwrap_or_default()), ports });
+        let job = Some(LaunchedJob { id: job_id(job.unwrap_or_default()), ports });
         let first = given.unwrap_or(PORT);
         if rank.rank == 0 {
             // Rank 0 can take any port if the other ranks learn its address from the rendezvous file or through PMI.
@@ -257,7 +257,7 @@ impl Bootstrap {
 
     /// For the leader of an instance in a launched job. Rank 0 listens where it did while the instances formed, at
     /// `seed`, or at a later port of the job's range if that has been taken since.
-    pub fn of_leader(rank: &Rank, ip: IpAddr, seed: SocketAddr, job: Option<Job>) -> Self {
+    pub fn of_leader(rank: &Rank, ip: IpAddr, seed: SocketAddr, job: Option<LaunchedJob>) -> Self {
         let ports = (0..job.map_or(1, |job| job.ports)).filter_map(|n| seed.port().checked_add(n));
         let (listen, join) = match rank.rank {
             0 => (seed, Vec::new()),

@@ -7,7 +7,7 @@ use distkv_error::model::{ModelError, Result};
 
 /// A JSON object, with its file name and its path in that file for error messages.
 #[derive(Clone)]
-pub(crate) struct Fields<'a> {
+pub(crate) struct ConfigFields<'a> {
     file: &'a str,
     prefix: String,
     map: &'a Map<String, Value>,
@@ -30,7 +30,7 @@ fn as_integer(value: &Value) -> Option<u64> {
     value.as_u64().or_else(float)
 }
 
-impl<'a> Fields<'a> {
+impl<'a> ConfigFields<'a> {
     pub fn new(file: &'a str, value: &'a Value) -> Result<Self> {
         let map = value.as_object().ok_or_else(|| ModelError::file(file, "the file is not a JSON object"))?;
         Ok(Self { file, prefix: String::new(), map, keys: None })
@@ -58,10 +58,10 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns a nested object, or `None` if the field is absent or null.
-    pub fn object(&self, name: &str) -> Result<Option<Fields<'a>>> {
+    pub fn object(&self, name: &str) -> Result<Option<ConfigFields<'a>>> {
         match self.raw(name) {
             None => Ok(None),
-            Some(Value::Object(map)) => Ok(Some(Fields { prefix: self.path(name) + ".", map, ..*self })),
+            Some(Value::Object(map)) => Ok(Some(ConfigFields { prefix: self.path(name) + ".", map, ..*self })),
             Some(other) => Err(self.error(name, format!("expected an object, found {}", show(other)))),
         }
     }

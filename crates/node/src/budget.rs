@@ -26,14 +26,14 @@ const PURGE_BYTES: usize = 32 << 20;
 /// The three sizes, and the output.
 const PARTS: usize = 4;
 
-pub struct Budget {
+pub struct RequestBudget {
     /// For each part.
     limit: usize,
     used: Mutex<[usize; PARTS]>,
     freed: [Notify; PARTS],
 }
 
-impl Budget {
+impl RequestBudget {
     pub fn new(bytes: usize) -> Arc<Self> {
         Arc::new(Self { limit: bytes / PARTS, used: Mutex::default(), freed: Default::default() })
     }
@@ -56,7 +56,7 @@ impl Budget {
 
 /// One request's part of the budget, which returns when this is dropped.
 pub struct Reservation {
-    budget: Arc<Budget>,
+    budget: Arc<RequestBudget>,
     bytes: AtomicUsize,
     is_output: bool,
 }
@@ -141,7 +141,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_request_may_exceed_the_limit_and_smaller_ones_and_output_pass() {
-        let (budget, large) = (Budget::new(MIN_BYTES), MIN_BYTES / PARTS / 2);
+        let (budget, large) = (RequestBudget::new(MIN_BYTES), MIN_BYTES / PARTS / 2);
         let [first, second, third, small] = [(); 4].map(|()| budget.open());
         first.grow(large).await.unwrap();
         second.grow(large).await.unwrap();
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn small_reservations_count() {
-        let budget = Budget::new(MIN_BYTES);
+        let budget = RequestBudget::new(MIN_BYTES);
         let open = || Some(budget.open()).filter(|reservation| reservation.try_grow(SIZES[0]));
         let all = Vec::from_iter(std::iter::from_fn(open).take(1 << 20));
         assert_eq!(all.len(), MIN_BYTES / PARTS / SIZES[0] + 1);

@@ -1,7 +1,7 @@
 //! Why a node does not serve a request. The server turns these into the errors of its APIs.
 
 use distkv_cluster::dispatch::Loss;
-use distkv_cluster::dispatch::message::Refusal;
+use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_engine::engine::RequestError;
 
 use crate::peer::CallError;
@@ -27,15 +27,15 @@ pub enum NodeError {
         name: String,
         problem: String,
     },
-    Refused(Refusal),
+    Refused(OfferRefusal),
     Failed(RequestError),
     /// Another node's answer to a call.
     Call(CallError),
     Internal(String),
 }
 
-impl From<Refusal> for NodeError {
-    fn from(refusal: Refusal) -> Self {
+impl From<OfferRefusal> for NodeError {
+    fn from(refusal: OfferRefusal) -> Self {
         Self::Refused(refusal)
     }
 }

@@ -10,7 +10,7 @@ use distkv_text::parser::ParserConfig;
 use distkv_text::structured_output::{Bound, Constraint, GrammarSource, compilations};
 use tokio::sync::Semaphore;
 
-use crate::offload::{Checkpoint, for_client};
+use crate::offload::{ClientWatch, for_client};
 use crate::{NodeError, TextModel};
 
 /// Further requests that must compile wait here. They hold no thread, and leave when their client does.
@@ -32,7 +32,7 @@ impl Recipe {
         text: Arc<dyn TextModel>,
         salt: Salt,
     ) -> Result<Result<Constraint, Problem>, NodeError> {
-        let look_up = move |_: &Checkpoint| {
+        let look_up = move |_: &ClientWatch| {
             let cached = self.with_source(&*text, |source| text.cached_grammar(source, salt).transpose());
             Ok(cached.transpose().ok_or((self, text)))
         };

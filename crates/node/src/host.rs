@@ -8,12 +8,12 @@ use distkv_cluster::updates::keeper::Keeper;
 use distkv_cluster::updates::state::{Hash, State};
 use distkv_engine::node::Updates;
 
-use crate::catalog::{Facts, ListedAdapter, ListedModel, Listing};
-use crate::description::{Outline, Packed};
+use crate::catalog::{Facts, ListedAdapter, ListedModel, ModelListing};
+use crate::description::{Outline, PackedDescription};
 use crate::instance::LoadedModel;
 use crate::node::{Node, unix_time};
 use crate::updates::keeping::Content;
-use crate::updates::{Setup, UpdateRoutes};
+use crate::updates::{TrainerSetup, UpdateRoutes};
 
 /// A model of the node's command line.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub struct OwnModel {
     pub is_batch_invariant: bool,
 }
 
-pub struct Host {
+pub struct ModelHost {
     /// The models get their IDs from the [member's](crate::peer::Membership) key.
     key: [u8; 32],
     started: u64,
@@ -47,7 +47,7 @@ struct Inner {
     list: Vec<usize>,
     residents: Vec<Arc<LoadedModel>>,
     /// `None` if it is outdated.
-    listing: Option<Arc<Listing>>,
+    listing: Option<Arc<ModelListing>>,
 }
 
 /// What is known of a model from its latest instance, or else from its files.
@@ -56,25 +56,25 @@ struct Latest {
     own: Arc<OwnModel>,
     /// A task keeps its updates.
     is_followed: bool,
-    packed: Packed,
+    packed: PackedDescription,
     facts: Option<Facts>,
     /// Its resident instance's state when it was last merged into the keeper.
     observed: Option<Arc<State>>,
-    setup: Option<Setup>,
+    setup: Option<TrainerSetup>,
     keeper: Keeper<Content>,
     /// How often the keeper has got something new from another node.
     received: u64,
 }
 
-impl Host {
-    pub fn new(models: Vec<(OwnModel, Packed)>, key: &[u8; 32]) -> Self {
+impl ModelHost {
+    pub fn new(models: Vec<(OwnModel, PackedDescription)>, key: &[u8; 32]) -> Self {
         let host = Self { key: *key, started: unix_time(), inner: Mutex::default() };
         host.relist(models.into_iter().map(|(own, packed)| (own, packed, true)));
         host
     }
 
     /// Replaces the list. Each model is marked if it is new or has changed. A new one gets the next index.
-    pub fn relist(&self, models: impl Iterator<Item = (OwnModel, Packed, bool)>) {
+    pub fn relist(&self, models: impl Iterator<Item = (OwnModel, PackedDescription, bool)>) {
         let mut inner = self.lock();
         (inner.list, inner.listing) = (Vec::new(), None);
         for (own, packed, has_changed) in models {
@@ -139,7 +139,7 @@ impl Host {
     pub fn install(&self, instance: Arc<LoadedModel>) {
         let mut inner = self.lock();
         inner.latest[instance.model].packed = inner.shared(instance.packed.clone());
-        inner.latest[instance.model].setup = Setup::of(&instance);
+        inner.latest[instance.model].setup = TrainerSetup::of(&instance);
         inner.residents.push(instance);
         inner.listing = None;
     }
@@ -212,7 +212,7 @@ impl Host {
     }
 
     /// `None` unless an instance of the model has taken updates.
-    pub fn setup(&self, model: usize) -> Option<Setup> {
+    pub fn setup(&self, model: usize) -> Option<TrainerSetup> {
         self.lock().latest[model].setup
     }
 
@@ -225,7 +225,7 @@ impl Host {
     }
 
     /// Returns the same `Arc` for as long as nothing has changed.
-    pub fn listing(&self, state: &Node) -> Arc<Listing> {
+    pub fn listing(&self, state: &Node) -> Arc<ModelListing> {
         let mut inner = self.lock();
         inner.observe();
         let Inner { latest, list, listing, .. } = &mut *inner;
@@ -242,7 +242,7 @@ impl Host {
             kept: latest.keeper.digests(),
             facts: latest.facts,
         };
-        let build = || Listing {
+        let build = || ModelListing {
             models: list.iter().map(|index| listed(&latest[*index])).collect(),
             is_fixed: state.residence.is_fixed,
             is_local: state.member.places_locally,
@@ -268,7 +268,7 @@ impl Latest {
 
 impl Inner {
     /// Fine-tunes of one model usually have the same description.
-    fn shared(&self, packed: Packed) -> Packed {
+    fn shared(&self, packed: PackedDescription) -> PackedDescription {
         self.latest.iter().map(|it| &it.packed).find(|it| it.outline == packed.outline).cloned().unwrap_or(packed)
     }
 

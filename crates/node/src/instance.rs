@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use distkv_cluster::dispatch::message::Source;
+use distkv_cluster::dispatch::message::WeightsSource;
 use distkv_cluster::updates::state::Mark;
 use distkv_engine::engine::{EngineHandle, EngineStats};
 use distkv_engine::node::{ModelIdentity, Snapshot};
@@ -15,17 +15,17 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::catalog::Facts;
-use crate::description::{Description, Packed};
+use crate::description::{ModelDescription, PackedDescription};
 use crate::metrics::Metrics;
 use crate::updates::UpdateApi;
 
 /// Returns the current engine statistics.
-pub type Stats = Arc<dyn Fn() -> EngineStats + Send + Sync>;
+pub type StatsSource = Arc<dyn Fn() -> EngineStats + Send + Sync>;
 
 /// What `/health`, `/metrics` and `/cluster` report of a member of the cluster.
 #[derive(Clone)]
 pub struct Monitor {
-    pub stats: Stats,
+    pub stats: StatsSource,
     pub cluster: Arc<dyn Fn() -> Value + Send + Sync>,
     /// Callers may register more.
     pub metrics: Arc<Metrics>,
@@ -33,7 +33,7 @@ pub struct Monitor {
 
 impl Monitor {
     /// `cluster` returns the body of `/cluster`, and `model` is the name in the metrics' labels.
-    pub fn new(stats: Stats, cluster: impl Fn() -> Value + Send + Sync + 'static, model: &str) -> Self {
+    pub fn new(stats: StatsSource, cluster: impl Fn() -> Value + Send + Sync + 'static, model: &str) -> Self {
         Self { metrics: Metrics::with_model_name(stats.clone(), model).into(), stats, cluster: Arc::new(cluster) }
     }
 }
@@ -46,8 +46,8 @@ pub struct LoadedModel {
     pub engine: EngineHandle,
     pub identity: ModelIdentity,
     /// From the files that it was loaded from, which may have changed since the node has started.
-    pub description: Description,
-    pub packed: Packed,
+    pub description: ModelDescription,
+    pub packed: PackedDescription,
     pub vision: Option<Arc<Vision>>,
     pub updates: Option<UpdateApi>,
     pub monitor: Monitor,
@@ -85,8 +85,8 @@ impl LoadedModel {
         self.updates.as_ref().map(|api| (api.updates.group(), api.updates.snapshot().state.mark()))
     }
 
-    pub fn source(&self, adapter: Option<AdapterId>) -> Source {
-        Source { weights: self.identity.source, adapter, updates: self.mark() }
+    pub fn source(&self, adapter: Option<AdapterId>) -> WeightsSource {
+        WeightsSource { weights: self.identity.source, adapter, updates: self.mark() }
     }
 
     pub fn facts(&self) -> Facts {

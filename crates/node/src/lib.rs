@@ -30,16 +30,18 @@ pub mod timings;
 pub mod updates;
 mod vllm_metrics;
 
-pub use catalog::Listing;
-pub use description::{Description, DescriptionError, DescriptionParts, ModelSettings, Outline, Packed};
+pub use catalog::ModelListing;
+pub use description::{
+    DescriptionError, DescriptionParts, ModelDescription, ModelSettings, Outline, PackedDescription,
+};
 pub use error::NodeError;
 pub use host::OwnModel;
-pub use instance::{Activity, LoadedModel, Monitor, Stats};
+pub use instance::{Activity, LoadedModel, Monitor, StatsSource};
 pub use keys::{CacheSeparation, Presented, Salts};
 pub use metrics::{Latency, Metrics};
 pub use node::Node;
-pub use policy::{MIN_CHOICES, Policy};
+pub use policy::{MIN_CHOICES, RequestPolicy};
 pub use progress::LoadProgress;
-pub use residence::{KnownModel, Opening, Order, Residence, ResidenceConfig, Seat};
+pub use residence::{Opening, Residence, ResidenceConfig, ResidenceModel, ResidenceOrder, Seat};
 pub use text::{ModelText, TextModel, TextStream};
 pub use updates::{LocateAdapter, UpdateApi, UpdateRoutes};

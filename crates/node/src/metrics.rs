@@ -16,7 +16,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use serde_json::{Value, json};
 
-use crate::instance::Stats;
+use crate::instance::StatsSource;
 use crate::vllm_metrics;
 
 /// A latency, recorded both as Prometheus buckets and as an HDR histogram for percentiles.
@@ -104,12 +104,12 @@ const LENGTH_BOUNDS: [f64; 20] =
 
 impl Metrics {
     /// Creates the server's metrics. `stats` is called on every scrape.
-    pub fn new(stats: Stats) -> Self {
+    pub fn new(stats: StatsSource) -> Self {
         Self::with_model_name(stats, "")
     }
 
     /// Like [`new`](Self::new), with `model` as the `model_name` label of the vLLM metrics.
-    pub fn with_model_name(stats: Stats, model: &str) -> Self {
+    pub fn with_model_name(stats: StatsSource, model: &str) -> Self {
         let mut metrics = Self {
             registry: Mutex::default(),
             time_to_first_token: Latency::new(&REQUEST_BOUNDS),
@@ -221,7 +221,7 @@ pub fn encode_common_counters(encoder: &mut DescriptorEncoder, prefix: &str, sta
 }
 
 /// Reads the engine statistics at scrape time, and encodes them with its function.
-pub struct EngineCollector(pub Stats, pub fn(DescriptorEncoder<'_>, &EngineStats) -> fmt::Result);
+pub struct EngineCollector(pub StatsSource, pub fn(DescriptorEncoder<'_>, &EngineStats) -> fmt::Result);
 
 impl fmt::Debug for EngineCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

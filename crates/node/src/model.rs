@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
-use distkv_cluster::dispatch::message::Source;
+use distkv_cluster::dispatch::message::WeightsSource;
 use distkv_cluster::updates::state::Mark;
 use distkv_kv::rblock::NodeId;
 use distkv_model::adapter::Adapter;
 use futures_util::future::OptionFuture;
 use rand::seq::SliceRandom;
 
-use crate::catalog::{self, Ask, Site, Table, Target};
-use crate::description::{Description, MAX_PACKED_BYTES, ModelSettings};
+use crate::catalog::{self, Ask, ModelSite, NameTable, NameTarget};
+use crate::description::{MAX_PACKED_BYTES, ModelDescription, ModelSettings};
 use crate::error::NodeError;
 use crate::keys::{CacheSeparation, Caller};
 use crate::metrics::Metrics;
 use crate::node::Node;
-use crate::peer::{self, Call};
+use crate::peer::{self, PeerCall};
 use crate::provenance::Provenances;
 use crate::text::TextModel;
 
@@ -32,11 +32,11 @@ pub struct Model {
     pub name: String,
     pub text: Arc<dyn TextModel>,
     pub settings: Arc<ModelSettings>,
-    pub target: Target,
+    pub target: NameTarget,
     /// Its index among this node's models, if this node may run the request.
     pub own: Option<usize>,
     /// Set if it is this node's only model, whose weights then answer all of the node's clients.
-    pub pin: Option<Source>,
+    pub pin: Option<WeightsSource>,
     /// The updates that this node's instance of it knows of. A runner must know them too.
     pub updates: Option<(u64, Mark)>,
     /// Those of this node's instance of it. Without one, the runner records the latencies.
@@ -90,7 +90,7 @@ impl Model {
             }
             pin = Some(instance.source(adapter.as_ref().map(|adapter| adapter.id())));
         }
-        let Description { text, settings } = describe(state, &target.site).await?;
+        let ModelDescription { text, settings } = describe(state, &target.site).await?;
         let separation = table.holders(&target).map(|site| site.group.listing.separation);
         let separation = separation.fold(state.api_keys.separation, Ord::max);
         let name = match &target.adapter {
@@ -120,7 +120,7 @@ impl Model {
     }
 
     /// The other nodes that have the model and are `suitable`, in random order.
-    pub fn peers(&self, state: &Node, suitable: impl Fn(&Site) -> bool) -> Vec<NodeId> {
+    pub fn peers(&self, state: &Node, suitable: impl Fn(&ModelSite) -> bool) -> Vec<NodeId> {
         let table = state.catalog.table();
         shuffled(table.holders(&self.target).filter(|site| suitable(site)))
     }
@@ -131,23 +131,23 @@ impl Model {
         if self.own.is_some() || caller.is_operator {
             return Ok(());
         }
-        peer::ask_any(state, self.peers(state, |_| true), &Call::Key(caller.key)).await
+        peer::ask_any(state, self.peers(state, |_| true), &PeerCall::Key(caller.key)).await
     }
 }
 
-fn shuffled<'a>(sites: impl Iterator<Item = &'a Site>) -> Vec<NodeId> {
+fn shuffled<'a>(sites: impl Iterator<Item = &'a ModelSite>) -> Vec<NodeId> {
     let mut nodes = Vec::from_iter(sites.filter(|site| !site.group.is_own).flat_map(|site| site.group.nodes.clone()));
     nodes.shuffle(&mut rand::rng());
     nodes
 }
 
-async fn resolve(state: &Arc<Node>, name: Option<&str>) -> Result<(Arc<Table>, Target), NodeError> {
+async fn resolve(state: &Arc<Node>, name: Option<&str>) -> Result<(Arc<NameTable>, NameTarget), NodeError> {
     let table = catalog::current(state);
-    let is_loaded = |site: &Site| site.group.nodes.iter().any(|node| catalog::is_loaded(state, site, *node));
+    let is_loaded = |site: &ModelSite| site.group.nodes.iter().any(|node| catalog::is_loaded(state, site, *node));
     let ask = match table.resolve(name) {
         Some(target) if table.holders(&target).any(is_loaded) => return Ok((table, target)),
         // A node that has just joined may have the model loaded.
-        Some(Target { adapter: None, .. }) => Ask::Announced,
+        Some(NameTarget { adapter: None, .. }) => Ask::Announced,
         _ => Ask::Adapters,
     };
     let mut table = catalog::refresh(state, ask).await;
@@ -163,7 +163,7 @@ async fn resolve(state: &Arc<Node>, name: Option<&str>) -> Result<(Arc<Table>, T
 }
 
 /// The description of a site's model.
-pub async fn describe(state: &Arc<Node>, site: &Site) -> Result<Description, NodeError> {
+pub async fn describe(state: &Arc<Node>, site: &ModelSite) -> Result<ModelDescription, NodeError> {
     let hash = site.outline.hash;
     if let Some(instance) = state.host.residents().into_iter().find(|instance| instance.packed.outline.hash == hash) {
         return Ok(instance.description.clone());
@@ -175,7 +175,7 @@ pub async fn describe(state: &Arc<Node>, site: &Site) -> Result<Description, Nod
         let sites = Vec::from_iter(state.catalog.table().sites().filter(|site| site.outline.hash == hash));
         let mut error = NodeError::ModelUnavailable("no node has the model's description any more");
         for node in shuffled(sites.iter()).into_iter().take(MAX_SOURCES) {
-            match peer::call(state, node, &Call::Description(hash), MAX_PACKED_BYTES).await {
+            match peer::call(state, node, &PeerCall::Description(hash), MAX_PACKED_BYTES).await {
                 Ok(bytes) if bytes.is_empty() => {}
                 Ok(bytes) => return Ok(bytes.into()),
                 Err(loss) => error = NodeError::ModelLost(loss),
@@ -196,7 +196,7 @@ fn ambiguous_model(name: &str, paths: BTreeSet<&str>) -> NodeError {
 }
 
 /// The error for a name that the `table` lacks.
-pub fn unknown_model(table: &Table, name: &str) -> NodeError {
+pub fn unknown_model(table: &NameTable, name: &str) -> NodeError {
     let names = Vec::from_iter(table.models().take(LISTED + 1).map(|site| site.name().to_owned()));
     if names.is_empty() {
         return NodeError::NoModels(

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use distkv_cluster::control::message::Role;
-use distkv_cluster::dispatch::message::Refusal;
+use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_engine::engine::{EngineStats, Rejected};
 use distkv_engine::node::{ClearReport, Snapshot, Updates};
 use distkv_engine::updates::KeptAdapters;
@@ -15,19 +15,19 @@ use prometheus_client::registry::Registry;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::budget::{self, Budget};
-use crate::catalog::{self, Catalog};
-use crate::description::{Library, Packed};
+use crate::budget::{self, RequestBudget};
+use crate::catalog::{self, ModelCatalog};
+use crate::description::{Library, PackedDescription};
 use crate::dispatch::held::HeldAdapters;
-use crate::dispatch::{self, Ingress, RequestStats};
+use crate::dispatch::{self, DispatchDriver, RequestStats};
 use crate::error::NodeError;
-use crate::host::{Host, OwnModel};
+use crate::host::{ModelHost, OwnModel};
 use crate::instance::{Active, Activity, LoadedModel, Monitor, NOT_JOINED};
 use crate::key_file::KeyFile;
 use crate::keys::{ApiKeys, CacheSeparation, Caller, Presented};
 use crate::offload::blocking;
 use crate::peer::Membership;
-use crate::residence::{KnownModel, Residence};
+use crate::residence::{Residence, ResidenceModel};
 use crate::updates::keeping::{self, Keeping};
 
 /// Clears the cluster's cache, waiting for at most the given time.
@@ -36,11 +36,11 @@ type ClearCache = Arc<dyn Fn(Duration) -> ClearReport + Send + Sync>;
 /// Built once, and then shared in an `Arc`.
 pub struct Node {
     pub member: Membership,
-    pub host: Host,
+    pub host: ModelHost,
     pub residence: Arc<Residence>,
-    pub catalog: Catalog,
+    pub catalog: ModelCatalog,
     pub library: Library,
-    pub ingress: Ingress,
+    pub ingress: DispatchDriver,
     pub held_adapters: HeldAdapters,
     pub requests: RequestStats,
     /// For the time in which no model is loaded.
@@ -49,7 +49,7 @@ pub struct Node {
     pub metrics: OnceLock<Registry>,
     ready: Arc<AtomicBool>,
     pub api_keys: ApiKeys,
-    pub budget: Arc<Budget>,
+    pub budget: Arc<RequestBudget>,
     /// Its server stores responses, also for other nodes.
     pub(crate) stores_responses: bool,
     pub clear_cache: Option<ClearCache>,
@@ -65,24 +65,24 @@ impl Node {
     pub fn new(
         member: Membership,
         residence: Arc<Residence>,
-        models: Vec<(OwnModel, Packed)>,
+        models: Vec<(OwnModel, PackedDescription)>,
         monitor: Monitor,
         ready: Arc<AtomicBool>,
     ) -> Self {
         Self {
-            host: Host::new(models, &member.key),
-            ingress: Ingress::new(&member),
+            host: ModelHost::new(models, &member.key),
+            ingress: DispatchDriver::new(&member),
             held_adapters: HeldAdapters::default(),
             member,
             residence,
-            catalog: Catalog::default(),
+            catalog: ModelCatalog::default(),
             library: Library::new(0),
             requests: RequestStats::default(),
             monitor,
             metrics: OnceLock::new(),
             ready,
             api_keys: ApiKeys::default(),
-            budget: Budget::new(budget::MIN_BYTES),
+            budget: RequestBudget::new(budget::MIN_BYTES),
             stores_responses: true,
             clear_cache: None,
             seeds: None,
@@ -113,7 +113,7 @@ impl Node {
     }
 
     /// Replaces the list of models. Each model is marked if it is new or has changed.
-    pub fn relist(self: &Arc<Self>, models: Vec<(OwnModel, Packed, KnownModel, bool)>) {
+    pub fn relist(self: &Arc<Self>, models: Vec<(OwnModel, PackedDescription, ResidenceModel, bool)>) {
         let (own, known): (Vec<_>, Vec<_>) =
             models.into_iter().map(|(own, packed, known, is_new)| ((own, packed, is_new), (known, is_new))).unzip();
         // The residence comes first, because a request finds its model's index through the host.
@@ -235,7 +235,7 @@ impl Node {
 
     /// Raises the memory for requests above its default of 512 MiB.
     pub fn with_request_memory(mut self, bytes: usize) -> Self {
-        self.budget = Budget::new(bytes.max(budget::MIN_BYTES));
+        self.budget = RequestBudget::new(bytes.max(budget::MIN_BYTES));
         self
     }
 
@@ -328,7 +328,7 @@ impl Node {
     /// Fails unless the node accepts requests.
     pub fn check_ready(&self) -> Result<(), NodeError> {
         if self.is_draining() {
-            return Err(NodeError::Refused(Refusal::Engine(Rejected::Draining)));
+            return Err(NodeError::Refused(OfferRefusal::Engine(Rejected::Draining)));
         }
         match self.fixed().and_then(|instance| instance.unready()) {
             Some(cause) => Err(NodeError::NotReady(cause)),

@@ -22,11 +22,11 @@ pub async fn blocking<T: Send + 'static>(
 
 /// Tells work whether anybody still waits for its result.
 #[derive(Clone, Default)]
-pub struct Checkpoint {
+pub struct ClientWatch {
     pub has_gone: Arc<AtomicBool>,
 }
 
-impl Checkpoint {
+impl ClientWatch {
     pub fn pass(&self) -> Result<(), NodeError> {
         if self.has_gone.load(Ordering::Relaxed) { Err(NodeError::Abandoned) } else { Ok(()) }
     }
@@ -46,9 +46,9 @@ impl Checkpoint {
 /// Like [`blocking`], for work that only serves the client. Once the future is dropped, the work does not begin, or ends
 /// at its next checkpoint.
 pub async fn for_client<T: Send + 'static>(
-    work: impl FnOnce(&Checkpoint) -> Result<T, NodeError> + Send + 'static,
+    work: impl FnOnce(&ClientWatch) -> Result<T, NodeError> + Send + 'static,
 ) -> Result<T, NodeError> {
-    let checkpoint = Checkpoint::default();
+    let checkpoint = ClientWatch::default();
     let _waiting = checkpoint.guard();
     blocking(move || checkpoint.pass().and_then(|()| work(&checkpoint))).await
 }

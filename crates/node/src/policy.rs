@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const MIN_CHOICES: usize = 256;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Policy {
+pub struct RequestPolicy {
     /// The most alternatives at a position.
     pub max_logprobs: u32,
     /// The most choices of a request: its prompts times `n`.
@@ -19,7 +19,7 @@ pub struct Policy {
     pub routing: Option<RoutingShape>,
 }
 
-impl Default for Policy {
+impl Default for RequestPolicy {
     fn default() -> Self {
         Self { max_logprobs: DEFAULT_MAX_LOGPROBS, max_choices: MIN_CHOICES, is_for_training: false, routing: None }
     }

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use super::account::LocalClient;
-use super::connections::{self, BUFFER_BYTES, Connections, Place, SPARE_TIME};
+use super::connections::{self, BUFFER_BYTES, ConnectionPlace, HttpConnections, SPARE_TIME};
 use super::tls;
 
 /// Time limit for receiving a complete request header, which also closes idle connections. Longer than the usual idle
@@ -37,26 +37,26 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// What a listener serves. Replacing it also affects open connections.
 #[derive(Clone)]
-pub(super) struct Routes {
+pub(super) struct HttpRoutes {
     pub app: Router,
     /// For clients of a TLS listener that do not use TLS.
     pub plaintext: Router,
 }
 
 /// The server's listening socket.
-pub enum Listener {
+pub enum HttpListener {
     Tcp(TcpListener),
     Tls(TcpListener, TlsAcceptor),
     Unix(UnixListener),
 }
 
-impl From<TcpListener> for Listener {
+impl From<TcpListener> for HttpListener {
     fn from(listener: TcpListener) -> Self {
         Self::Tcp(listener)
     }
 }
 
-impl Listener {
+impl HttpListener {
     /// Binds a Unix socket at `path`, replacing a stale socket file that has no listener.
     pub async fn bind_unix(path: &Path) -> io::Result<Self> {
         // Connecting to a regular file is refused too, so check the type before deleting anything.
@@ -84,15 +84,15 @@ impl Listener {
     }
 
     /// Serves `routes` until `stop` resolves, then waits for the open connections to finish.
-    pub(super) async fn serve(self, routes: watch::Receiver<Routes>, stop: impl Future<Output = ()>) {
+    pub(super) async fn serve(self, routes: watch::Receiver<HttpRoutes>, stop: impl Future<Output = ()>) {
         let (closing, closed) = watch::channel(false);
         let loopback = self.address().filter(|address| address.ip().to_canonical().is_loopback());
-        let (dispatcher, connections) =
-            (Dispatcher { routes, closed, loopback, place: None }, Connections::of_process());
+        let (context, connections) =
+            (ConnectionContext { routes, closed, loopback, place: None }, HttpConnections::of_process());
         let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
-                accepted = self.accept(&dispatcher, &connections) => accepted,
+                accepted = self.accept(&context, &connections) => accepted,
                 () = &mut stop => break,
             };
             if let Err(error) = accepted {
@@ -100,17 +100,17 @@ impl Listener {
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
-        if let Err(error) = self.close(&dispatcher) {
+        if let Err(error) = self.close(&context) {
             tracing::debug!(%error, "cannot accept pending connections at shutdown");
         }
-        drop(dispatcher);
+        drop(context);
         // Fails only if no connection is left to notify.
         let _ = closing.send(true);
         closing.closed().await;
     }
 
-    async fn accept(&self, dispatcher: &Dispatcher, connections: &Connections) -> io::Result<()> {
-        let placed = async || Dispatcher { place: Some(connections.place().await.into()), ..dispatcher.clone() };
+    async fn accept(&self, context: &ConnectionContext, connections: &HttpConnections) -> io::Result<()> {
+        let placed = async || ConnectionContext { place: Some(connections.place().await.into()), ..context.clone() };
         match self {
             Self::Tcp(listener) => {
                 let (socket, client) = listener.accept().await?;
@@ -129,16 +129,16 @@ impl Listener {
     }
 
     /// Closes the listener after accepting the connections in its backlog, which the kernel would otherwise reset.
-    fn close(self, dispatcher: &Dispatcher) -> io::Result<()> {
+    fn close(self, context: &ConnectionContext) -> io::Result<()> {
         // Use the non-blocking std listener: tokio may not have seen the readiness event yet.
         match self {
-            Self::Tcp(listener) => dispatcher.accept_backlog(&listener.into_std()?, None),
-            Self::Tls(listener, acceptor) => dispatcher.accept_backlog(&listener.into_std()?, Some(&acceptor)),
+            Self::Tcp(listener) => context.accept_backlog(&listener.into_std()?, None),
+            Self::Tls(listener, acceptor) => context.accept_backlog(&listener.into_std()?, Some(&acceptor)),
             Self::Unix(listener) => {
                 let listener = listener.into_std()?;
                 for (socket, _) in from_fn(|| listener.accept().ok()) {
                     socket.set_nonblocking(true)?;
-                    dispatcher.spawn_unix(UnixStream::from_std(socket)?);
+                    context.spawn_unix(UnixStream::from_std(socket)?);
                 }
                 Ok(())
             }
@@ -148,16 +148,16 @@ impl Listener {
 
 /// Spawns a task for each accepted connection.
 #[derive(Clone)]
-struct Dispatcher {
-    routes: watch::Receiver<Routes>,
+struct ConnectionContext {
+    routes: watch::Receiver<HttpRoutes>,
     closed: watch::Receiver<bool>,
     /// The listener's address, if only this host reaches it.
     loopback: Option<SocketAddr>,
     /// Of the one connection that this serves. The backlog at shutdown needs none.
-    place: Option<Arc<Place>>,
+    place: Option<Arc<ConnectionPlace>>,
 }
 
-impl Dispatcher {
+impl ConnectionContext {
     fn exceeded(&self) -> Option<usize> {
         self.place.as_ref()?.exceeded
     }
@@ -201,7 +201,7 @@ enum Client {
 }
 
 /// Detects TLS from the first byte, performs the handshake if needed, and serves the connection.
-async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor, mut dispatcher: Dispatcher) {
+async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor, mut context: ConnectionContext) {
     let result = tokio::time::timeout(HEADER_TIMEOUT, async {
         let mut first = [0];
         if socket.peek(&mut first).await? == 1 && first[0] != tls::HANDSHAKE {
@@ -210,7 +210,7 @@ async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor,
         acceptor.accept(socket).await.map(Ok)
     });
     let grace_expired = async {
-        drop(dispatcher.closed.wait_for(|closed| *closed).await);
+        drop(context.closed.wait_for(|closed| *closed).await);
         tokio::time::sleep(FIRST_REQUEST_GRACE).await;
     };
     let result = tokio::select! {
@@ -218,8 +218,8 @@ async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor,
         () = grace_expired => return,
     };
     match result {
-        Ok(Ok(Ok(socket))) => serve_http(socket, Client::Tcp(client), dispatcher, |routes| &routes.app).await,
-        Ok(Ok(Err(socket))) => serve_http(socket, Client::Tcp(client), dispatcher, |routes| &routes.plaintext).await,
+        Ok(Ok(Ok(socket))) => serve_http(socket, Client::Tcp(client), context, |routes| &routes.app).await,
+        Ok(Ok(Err(socket))) => serve_http(socket, Client::Tcp(client), context, |routes| &routes.plaintext).await,
         Ok(Err(error)) => tracing::debug!(%error, "client TLS handshake failed"),
         Err(_) => tracing::debug!("client TLS handshake timed out"),
     }
@@ -228,10 +228,10 @@ async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor,
 async fn serve_http(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     client: Client,
-    dispatcher: Dispatcher,
-    select: fn(&Routes) -> &Router,
+    context: ConnectionContext,
+    select: fn(&HttpRoutes) -> &Router,
 ) {
-    let (exceeded, Dispatcher { routes, mut closed, loopback, place: _place }) = (dispatcher.exceeded(), dispatcher);
+    let (exceeded, ConnectionContext { routes, mut closed, loopback, place: _place }) = (context.exceeded(), context);
     let (client, local) = match client {
         Client::Tcp(client) => {
             (Some(client), loopback.map(|server| LocalClient::Tcp { client, server, uid: Default::default() }))
@@ -285,12 +285,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (file, socket) = (folder.path().join("notes.txt"), folder.path().join("socket"));
         std::fs::write(&file, "keep me").unwrap();
-        assert!(Listener::bind_unix(&file).await.is_err());
+        assert!(HttpListener::bind_unix(&file).await.is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "keep me");
 
-        let live = Listener::bind_unix(&socket).await.unwrap();
-        assert!(Listener::bind_unix(&socket).await.is_err());
+        let live = HttpListener::bind_unix(&socket).await.unwrap();
+        assert!(HttpListener::bind_unix(&socket).await.is_err());
         drop(live);
-        Listener::bind_unix(&socket).await.unwrap();
+        HttpListener::bind_unix(&socket).await.unwrap();
     }
 }

@@ -6,13 +6,13 @@ use distkv_node::node::unix_time;
 
 /// The ID and the time of a response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Origin {
+pub(crate) struct ResponseOrigin {
     pub id: u128,
     /// In seconds since the Unix epoch.
     pub created: u64,
 }
 
-impl Origin {
+impl ResponseOrigin {
     /// Makes the response's ID, and those of its items, end with `hint`.
     pub fn with_hint(self, hint: u32) -> Self {
         Self { id: self.id >> 32 << 32 | u128::from(hint), ..self }
@@ -23,13 +23,13 @@ impl Origin {
     }
 }
 
-pub(crate) struct Arrival {
+pub(crate) struct RequestArrival {
     pub at: Instant,
-    pub origin: Origin,
+    pub origin: ResponseOrigin,
 }
 
-impl Arrival {
+impl RequestArrival {
     pub fn now() -> Self {
-        Self { at: Instant::now(), origin: Origin { id: rand::random(), created: unix_time() } }
+        Self { at: Instant::now(), origin: ResponseOrigin { id: rand::random(), created: unix_time() } }
     }
 }

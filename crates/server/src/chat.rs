@@ -12,19 +12,19 @@ use distkv_text::parser::ParserConfig;
 use response::ChatFormatter;
 pub(super) use response::call_id;
 
-use super::arrival::Arrival;
+use super::arrival::RequestArrival;
 use super::conversation::Conversation;
 use super::conversation::images::Attachments;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::formatter::ResponseFormatter;
-use super::job::Job;
+use super::job::PreparedRequest;
 use super::length::MaxTokens;
-use super::request::Options;
+use super::request::GenerationOptions;
 use super::state::ServerState;
 use super::token_names::TokenNames;
 use super::tools::ToolExtensions;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use crate::offload::for_client;
 
 /// Pairs of a chat field and its name in the client's API, for error messages.
@@ -43,9 +43,9 @@ pub(super) struct ChatRequest {
 pub(super) async fn chat_completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now();
+    let arrival = RequestArrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
     let model = crate::model::generating(&state, &fields).await?;
@@ -70,8 +70,8 @@ pub(super) async fn run(
     caller: Caller,
     model: Arc<Model>,
     mut request: ChatRequest,
-    arrival: Arrival,
-    formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
+    arrival: RequestArrival,
+    formatter: impl FnOnce(&Model, &GenerationOptions, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let names = std::mem::take(&mut request.names);
     let generate = async {
@@ -93,9 +93,9 @@ pub(super) async fn prepare(
     caller: Caller,
     model: &Arc<Model>,
     request: ChatRequest,
-) -> Result<(Job, ParserConfig), ApiError> {
+) -> Result<(PreparedRequest, ParserConfig), ApiError> {
     let fields = &request.fields;
-    let mut options = fields.aside(|| Options::read(fields, caller, model))?;
+    let mut options = fields.aside(|| GenerationOptions::read(fields, caller, model))?;
     if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));
@@ -120,7 +120,10 @@ pub(super) async fn prepare(
     .await?;
     options.compile(&parser_config, must_call, model).await?;
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
-    Ok((Job { options, prompts: vec![(prompt, max_tokens)], images, scores_echo: false, reservation }, parser_config))
+    Ok((
+        PreparedRequest { options, prompts: vec![(prompt, max_tokens)], images, scores_echo: false, reservation },
+        parser_config,
+    ))
 }
 
 fn logprobs(fields: &Fields) -> Result<Option<u32>, ApiError> {

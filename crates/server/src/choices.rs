@@ -6,12 +6,12 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
-use super::formatter::Usage;
-use super::generation::{Event, Generation};
+use super::formatter::TokenUsage;
+use super::generation::{ChoiceEvent, Generation};
 use super::token_details::TokenDetails;
 
 /// Resolves to a choice's index, its state and its next event.
-type NextEvent<'a> = BoxFuture<'a, (usize, Box<Generation<'a>>, Event)>;
+type NextEvent<'a> = BoxFuture<'a, (usize, Box<Generation<'a>>, ChoiceEvent)>;
 
 pub(super) struct Choices<'a> {
     pending: FuturesUnordered<NextEvent<'a>>,
@@ -20,16 +20,16 @@ pub(super) struct Choices<'a> {
     /// The version of the weights behind the latest event.
     pub version: Option<Arc<str>>,
     /// The tokens of the latest event's choice.
-    pub choice_usage: Usage,
+    pub choice_usage: TokenUsage,
     /// The tokens of the prompts, each counted once, and of the choices that have ended.
-    pub usage: Usage,
+    pub usage: TokenUsage,
 }
 
 impl<'a> Choices<'a> {
     pub fn new(generations: impl Iterator<Item = Generation<'a>>, n: usize, prompt_tokens: usize) -> Self {
         let pending = generations.enumerate().map(|(index, it)| next_event(index, it.into())).collect();
-        let usage = Usage { prompt_tokens, ..Usage::default() };
-        Self { pending, n, version: None, choice_usage: Usage::default(), usage }
+        let usage = TokenUsage { prompt_tokens, ..TokenUsage::default() };
+        Self { pending, n, version: None, choice_usage: TokenUsage::default(), usage }
     }
 
     /// The choices that have not ended.
@@ -38,11 +38,11 @@ impl<'a> Choices<'a> {
     }
 
     /// The next event of any choice; `None` once all have ended. Cancel-safe.
-    pub async fn next(&mut self, details: Option<&mut TokenDetails>) -> Option<(usize, Event)> {
+    pub async fn next(&mut self, details: Option<&mut TokenDetails>) -> Option<(usize, ChoiceEvent)> {
         let (index, mut generation, event) = self.pending.next().await?;
         if let Some(details) = details {
             details.add_generated(index, &generation.new_tokens);
-            if matches!(event, Event::Finished(_)) {
+            if matches!(event, ChoiceEvent::Finished(_)) {
                 details.add_versions(index, &generation.versions, generation.generated);
                 details.add_routing(index, &generation.routing, generation.prompt_tokens + generation.generated);
             }
@@ -51,17 +51,17 @@ impl<'a> Choices<'a> {
         if let Some((version, _)) = generation.versions.last() {
             self.version = Some(version.clone());
         }
-        self.choice_usage = Usage {
+        self.choice_usage = TokenUsage {
             prompt_tokens: generation.prompt_tokens,
             completion_tokens: generation.generated,
             cached_tokens: generation.cached_tokens,
             reasoning_tokens: generation.reasoning_tokens,
         };
         // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
-        if matches!(event, Event::Started { .. }) && index.is_multiple_of(self.n) {
+        if matches!(event, ChoiceEvent::Started { .. }) && index.is_multiple_of(self.n) {
             self.usage.cached_tokens += generation.cached_tokens;
         }
-        if matches!(event, Event::Finished(_) | Event::Failed(_)) {
+        if matches!(event, ChoiceEvent::Finished(_) | ChoiceEvent::Failed(_)) {
             self.usage.completion_tokens += generation.generated;
             self.usage.reasoning_tokens += generation.reasoning_tokens;
         } else {

@@ -14,16 +14,16 @@ use distkv_text::tokenizer::Purpose;
 use response::CompletionFormatter;
 use serde_json::Value;
 
-use super::arrival::Arrival;
+use super::arrival::RequestArrival;
 use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
-use super::job::Job;
+use super::job::PreparedRequest;
 use super::length::MaxTokens;
-use super::request::{Options, logprob_count};
+use super::request::{GenerationOptions, logprob_count};
 use super::state::ServerState;
 use super::token_names::TokenNames;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use crate::error::tokenize_error;
 use crate::offload::for_client;
 
@@ -31,14 +31,14 @@ use crate::offload::for_client;
 const DEFAULT_MAX_TOKENS: usize = 16;
 
 /// A tokenized prompt, with its text for `echo`.
-pub(super) struct Prompt {
+pub(super) struct TokenizedPrompt {
     tokens: Vec<u32>,
     text: String,
     /// Character offset of each token in `text`; only set for `echo`.
     offsets: Vec<usize>,
 }
 
-impl Prompt {
+impl TokenizedPrompt {
     fn new(tokens: Vec<u32>, text: String) -> Self {
         Self { tokens, text, offsets: Vec::new() }
     }
@@ -65,14 +65,15 @@ impl Prompt {
 pub(super) async fn completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now();
+    let arrival = RequestArrival::now();
     let origin = arrival.origin;
     let fields = Fields::with_tokens(body, TokenField::Prompt).await?;
     let model = &crate::model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
-    let (options, names) = (fields.aside(|| Options::read(&fields, caller, model))?, TokenNames::read(&fields)?);
+    let (options, names) =
+        (fields.aside(|| GenerationOptions::read(&fields, caller, model))?, TokenNames::read(&fields)?);
     let (job, echoed) = prepare(fields, options, model).await?;
     let formatter = Box::new(CompletionFormatter::new(origin, model, &job.options, echoed, names));
     job.run(&state, model, (arrival, admitted), formatter).await
@@ -81,9 +82,9 @@ pub(super) async fn completions(
 /// Tokenizes the prompts. With `echo`, it also returns them.
 pub(super) async fn prepare(
     fields: Fields,
-    mut options: Options,
+    mut options: GenerationOptions,
     model: &Arc<Model>,
-) -> Result<(Job, Vec<Prompt>), ApiError> {
+) -> Result<(PreparedRequest, Vec<TokenizedPrompt>), ApiError> {
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
         return Err(ApiError::unsupported("suffix", "fill-in-the-middle is not implemented"));
     }
@@ -122,24 +123,24 @@ pub(super) async fn prepare(
     .await?;
     options.compile(&ParserConfig::default(), false, model).await?;
     let scores_echo = echo && options.sampling.logprobs.is_some();
-    Ok((Job { options, prompts, images: Vec::new(), scores_echo, reservation }, echoed))
+    Ok((PreparedRequest { options, prompts, images: Vec::new(), scores_echo, reservation }, echoed))
 }
 
 /// A prompt or embedding input as the client sent it.
-pub(super) enum Input {
+pub(super) enum GivenInput {
     Text(String),
     Tokens(Vec<u32>),
 }
 
 /// Reads `field` as a string, an array of strings, an array of token IDs, or an array of token ID arrays.
-pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result<Vec<Input>, ApiError> {
+pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result<Vec<GivenInput>, ApiError> {
     const EXPECTED: &str = "a string, an array of strings, an array of token ids or an array of such arrays";
     if let Some(lists) = fields.token_lists(field, model.input_vocab)? {
-        return Ok(lists.iter().cloned().map(Input::Tokens).collect());
+        return Ok(lists.iter().cloned().map(GivenInput::Tokens).collect());
     }
     let given = fields.get(field).ok_or_else(|| ApiError::field(field, format!("`{field}` is required")))?;
     let values = match given {
-        Value::String(text) => return Ok(vec![Input::Text(text.clone())]),
+        Value::String(text) => return Ok(vec![GivenInput::Text(text.clone())]),
         Value::Array(values) if values.is_empty() => {
             return Err(ApiError::field(field, format!("`{field}` is an empty array")));
         }
@@ -147,33 +148,33 @@ pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result
         other => return Err(type_error(field, EXPECTED, other)),
     };
     if values[0].is_number() {
-        return Ok(vec![Input::Tokens(token_ids(field, values, model.input_vocab)?)]);
+        return Ok(vec![GivenInput::Tokens(token_ids(field, values, model.input_vocab)?)]);
     }
     values
         .iter()
         .map(|value| match value {
-            Value::String(text) => Ok(Input::Text(text.clone())),
-            Value::Array(ids) => Ok(Input::Tokens(token_ids(field, ids, model.input_vocab)?)),
+            Value::String(text) => Ok(GivenInput::Text(text.clone())),
+            Value::Array(ids) => Ok(GivenInput::Tokens(token_ids(field, ids, model.input_vocab)?)),
             other => Err(type_error(field, EXPECTED, other)),
         })
         .collect()
 }
 
 fn read_prompt(
-    source: Input,
+    source: GivenInput,
     text: &dyn TextModel,
-    (options, purpose): (&Options, Purpose),
+    (options, purpose): (&GenerationOptions, Purpose),
     special: bool,
     echo: bool,
-) -> anyhow::Result<Prompt> {
+) -> anyhow::Result<TokenizedPrompt> {
     match source {
-        Input::Text(string) => {
-            let mut prompt = Prompt::new(text.encode_for(purpose, &string, special)?, string);
+        GivenInput::Text(string) => {
+            let mut prompt = TokenizedPrompt::new(text.encode_for(purpose, &string, special)?, string);
             // As in transformers, truncation spares the BOS token.
             let bos = if special && options.truncation.is_some() { text.encode("", true)? } else { Vec::new() };
             let spared = bos.iter().zip(&prompt.tokens).take_while(|(a, b)| a == b).count();
             if options.truncate(&mut prompt.tokens, spared) {
-                return read_prompt(Input::Tokens(prompt.tokens), text, (options, purpose), special, echo);
+                return read_prompt(GivenInput::Tokens(prompt.tokens), text, (options, purpose), special, echo);
             }
             if echo {
                 let plain = text.encode_for(purpose, &prompt.text, false)?;
@@ -182,9 +183,9 @@ fn read_prompt(
             }
             Ok(prompt)
         }
-        Input::Tokens(mut tokens) => {
+        GivenInput::Tokens(mut tokens) => {
             options.truncate(&mut tokens, 0);
-            let mut prompt = Prompt::new(tokens, String::new());
+            let mut prompt = TokenizedPrompt::new(tokens, String::new());
             if echo {
                 prompt.text = text.decode(&prompt.tokens, false)?;
                 prompt.compute_offsets(text, 0)?;

@@ -19,20 +19,20 @@ pub(super) const BUFFER_BYTES: usize = 128 << 10;
 /// A connection beyond the limit is closed after this time, to make room for the next.
 pub(super) const SPARE_TIME: Duration = Duration::from_secs(2);
 
-pub(super) struct Connections {
+pub(super) struct HttpConnections {
     limit: usize,
     regular: Arc<Semaphore>,
     spare: Arc<Semaphore>,
 }
 
 /// One connection's place.
-pub(super) struct Place {
+pub(super) struct ConnectionPlace {
     _permit: OwnedSemaphorePermit,
     /// Set for a connection beyond this limit.
     pub exceeded: Option<usize>,
 }
 
-impl Connections {
+impl HttpConnections {
     /// Clients get half of the files that the process may open.
     pub fn of_process() -> Self {
         let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
@@ -41,13 +41,13 @@ impl Connections {
     }
 
     /// Waits until there is a place of either kind.
-    pub async fn place(&self) -> Place {
+    pub async fn place(&self) -> ConnectionPlace {
         let (permit, exceeded) = tokio::select! {
             biased;
             permit = self.regular.clone().acquire_owned() => (permit, None),
             permit = self.spare.clone().acquire_owned() => (permit, Some(self.limit)),
         };
-        Place { _permit: permit.expect("the semaphores are never closed"), exceeded }
+        ConnectionPlace { _permit: permit.expect("the semaphores are never closed"), exceeded }
     }
 }
 

@@ -16,7 +16,7 @@ use distkv_node::TextModel;
 use distkv_node::budget::Reservation;
 use distkv_node::keys::Caller;
 use distkv_node::model::Model;
-use distkv_node::policy::Policy;
+use distkv_node::policy::RequestPolicy;
 use distkv_text::chat::{Chat, Ending, Prompt};
 use distkv_text::parser::{ParserConfig, ToolCallFormat, has_channels};
 use distkv_text::tokenizer::Purpose;
@@ -26,7 +26,7 @@ use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::fields::Fields;
-use super::request::Options;
+use super::request::GenerationOptions;
 use super::state::ServerState;
 use super::tools::{ToolExtensions, Tools};
 use crate::error::prompt_error;
@@ -46,7 +46,7 @@ pub(super) struct Conversation {
 }
 
 impl Conversation {
-    pub(super) fn read(fields: &Fields, text: &dyn TextModel, policy: Policy) -> Result<Self, ApiError> {
+    pub(super) fn read(fields: &Fields, text: &dyn TextModel, policy: RequestPolicy) -> Result<Self, ApiError> {
         Self::translated(fields, text, policy, &ToolExtensions::default(), Attachments::new(text.images().is_some()))
     }
 
@@ -54,7 +54,7 @@ impl Conversation {
     pub(super) fn translated(
         fields: &Fields,
         text: &dyn TextModel,
-        policy: Policy,
+        policy: RequestPolicy,
         extensions: &ToolExtensions,
         mut images: Attachments,
     ) -> Result<Self, ApiError> {
@@ -111,10 +111,10 @@ impl Conversation {
     /// Does the slow part of request setup: renders and tokenizes the prompt, and configures the output parser.
     pub(super) fn prepare(
         mut self,
-        mut options: Options,
+        mut options: GenerationOptions,
         text: &dyn TextModel,
         purpose: Purpose,
-    ) -> Result<(Options, Vec<u32>, Vec<ImageFile>, ParserConfig), ApiError> {
+    ) -> Result<(GenerationOptions, Vec<u32>, Vec<ImageFile>, ParserConfig), ApiError> {
         let (mut prompt, images) = self.fit_and_render(text, purpose)?;
         if options.truncate(&mut prompt.tokens, 0) && !images.is_empty() {
             return Err(ApiError::unsupported("truncate_prompt_tokens", "a prompt with images cannot be truncated"));

@@ -20,9 +20,9 @@ use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::pooling::{self, Pooled, Summary, Vectors};
-use super::reply::{Array, Sink};
+use super::reply::{LazyArray, ReplySink};
 use super::request::common_work;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use crate::model::ModelKind;
 use crate::state::ServerState;
 
@@ -95,7 +95,7 @@ const DTYPES: [(Dtype, &str, usize); 5] = [
 pub(super) async fn embeddings(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::with_tokens(body, TokenField::Input).await?;
     let model = &crate::model::of(&state, &fields).await?;
@@ -190,7 +190,7 @@ impl Format {
         value.map(Some).map_err(|_| ApiError::field("request_id", "`request_id` cannot be part of a header"))
     }
 
-    fn write(self, mut vectors: Vectors, summary: &Summary, sink: &mut Sink) -> io::Result<()> {
+    fn write(self, mut vectors: Vectors, summary: &Summary, sink: &mut ReplySink) -> io::Result<()> {
         for vector in vectors.iter_mut().filter(|_| self.normalizes).map(|vector| &mut vector[..self.dimensions]) {
             let scale = pooling::norm(vector).recip();
             vector.iter_mut().for_each(|x| *x = (f64::from(*x) * scale) as f32);
@@ -205,7 +205,7 @@ impl Format {
             };
             Entry { object: "embedding", index, embedding }
         };
-        let data = Array(|| vectors.iter().map(|vector| &vector[..self.dimensions]).enumerate().map(entry));
+        let data = LazyArray(|| vectors.iter().map(|vector| &vector[..self.dimensions]).enumerate().map(entry));
         sink.object(&List { id: self.id.as_deref(), object: "list", data, summary }, None)
     }
 }

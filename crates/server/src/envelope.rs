@@ -3,9 +3,9 @@
 use distkv_node::model::Model;
 use serde::Serialize;
 
-use super::arrival::Origin;
-use super::formatter::{Events, Usage};
-use super::request::Options;
+use super::arrival::ResponseOrigin;
+use super::formatter::{Events, TokenUsage};
+use super::request::GenerationOptions;
 
 /// Which chunks of a stream have a `usage`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,13 +17,13 @@ pub(super) enum StreamUsage {
     Continuous,
 }
 
-pub(super) struct Envelope {
+pub(super) struct ReplyEnvelope {
     pub id: String,
     created: u64,
     model: String,
     include_usage: StreamUsage,
     /// Of the choice that the next chunk belongs to.
-    pub choice_usage: Usage,
+    pub choice_usage: TokenUsage,
 }
 
 #[derive(Serialize)]
@@ -59,8 +59,8 @@ struct CompletionDetails {
     reasoning_tokens: usize,
 }
 
-impl From<Usage> for UsageFields {
-    fn from(Usage { prompt_tokens, completion_tokens, cached_tokens, reasoning_tokens }: Usage) -> Self {
+impl From<TokenUsage> for UsageFields {
+    fn from(TokenUsage { prompt_tokens, completion_tokens, cached_tokens, reasoning_tokens }: TokenUsage) -> Self {
         Self {
             prompt_tokens,
             completion_tokens,
@@ -71,15 +71,26 @@ impl From<Usage> for UsageFields {
     }
 }
 
-impl Envelope {
+impl ReplyEnvelope {
     /// The response's ID has `prefix`, e.g. `chatcmpl-…`.
-    pub fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, options: &Options) -> Self {
+    pub fn new(
+        prefix: &str,
+        ResponseOrigin { id, created }: ResponseOrigin,
+        model: &Model,
+        options: &GenerationOptions,
+    ) -> Self {
         let id = options.request_id.clone().unwrap_or_else(|| format!("{id:032x}"));
         let (id, model, include_usage) = (format!("{prefix}-{id}"), model.name.clone(), options.include_usage);
-        Self { id, created, model, include_usage, choice_usage: Usage::default() }
+        Self { id, created, model, include_usage, choice_usage: TokenUsage::default() }
     }
 
-    fn body<C, R>(&self, object: &'static str, choices: C, usage: Option<Option<Usage>>, rest: R) -> Body<'_, C, R> {
+    fn body<C, R>(
+        &self,
+        object: &'static str,
+        choices: C,
+        usage: Option<Option<TokenUsage>>,
+        rest: R,
+    ) -> Body<'_, C, R> {
         let usage = usage.map(|usage| usage.map(Into::into));
         Body { id: &self.id, object, created: self.created, model: &self.model, choices, usage, rest }
     }
@@ -89,7 +100,7 @@ impl Envelope {
         &self,
         object: &'static str,
         choices: impl Serialize,
-        usage: Usage,
+        usage: TokenUsage,
         rest: impl Serialize,
     ) -> impl Serialize {
         self.body(object, choices, Some(Some(usage)), rest)
@@ -106,7 +117,7 @@ impl Envelope {
     }
 
     /// Ends a stream.
-    pub fn done(&self, object: &'static str, usage: &Usage, events: &mut Events) {
+    pub fn done(&self, object: &'static str, usage: &TokenUsage, events: &mut Events) {
         if self.include_usage != StreamUsage::Never {
             events.data(&self.whole(object, [(); 0], *usage, ()));
         }

@@ -3,7 +3,7 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use distkv_cluster::dispatch::Loss;
-use distkv_cluster::dispatch::message::Refusal;
+use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_engine::engine::{Rejected, RequestError};
 use distkv_error::model::ModelError;
 use distkv_node::NodeError;
@@ -288,30 +288,32 @@ impl From<Rejected> for ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
+impl From<OfferRefusal> for ApiError {
+    fn from(refusal: OfferRefusal) -> Self {
         let no_room = |cause: &str| {
             Self::model_unavailable(&format!("the model is not loaded, and no node can make room for it: {cause}"))
         };
         match refusal {
-            Refusal::LoadQueueFull => {
+            OfferRefusal::LoadQueueFull => {
                 Self::overloaded("overloaded: too many requests are waiting for their models to load")
             }
-            Refusal::Engine(rejected) => rejected.into(),
-            Refusal::LoadFailed(cause) => Self { code: "model_load_failed", ..Self::internal(cause) },
-            Refusal::BrokenAdapter(problem) => Self::internal(problem),
-            Refusal::Pinned(model) => no_room(&format!("`{model}` is always resident")),
-            Refusal::Needed => no_room("running requests have borrowed its memory, and fit nowhere else"),
-            Refusal::NotReady(cause) => Self::not_ready(&cause),
-            Refusal::Asleep => {
+            OfferRefusal::Engine(rejected) => rejected.into(),
+            OfferRefusal::LoadFailed(cause) => Self { code: "model_load_failed", ..Self::internal(cause) },
+            OfferRefusal::BrokenAdapter(problem) => Self::internal(problem),
+            OfferRefusal::Pinned(model) => no_room(&format!("`{model}` is always resident")),
+            OfferRefusal::Needed => no_room("running requests have borrowed its memory, and fit nowhere else"),
+            OfferRefusal::NotReady(cause) => Self::not_ready(&cause),
+            OfferRefusal::Asleep => {
                 Self { code: "sleeping", retry_after: Some(10), ..Self::not_ready("the node is asleep; POST /wake_up") }
             }
-            Refusal::NoAdapter => {
+            OfferRefusal::NoAdapter => {
                 Self::model_unavailable("no node has the adapter that has begun the response any more")
             }
-            Refusal::NoVisionTower => Self::invalid("no instance of the model has a vision tower for these images"),
-            Refusal::Unauthorized => Self::unauthorized(),
-            Refusal::OtherWeights | Refusal::OtherModel => {
+            OfferRefusal::NoVisionTower => {
+                Self::invalid("no instance of the model has a vision tower for these images")
+            }
+            OfferRefusal::Unauthorized => Self::unauthorized(),
+            OfferRefusal::OtherWeights | OfferRefusal::OtherModel => {
                 Self::model_unavailable("no node is left that has the model, with the weights that the request needs")
             }
         }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::body::{Counted, MAX_VALUES, TokenField};
 use super::error::ApiError;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use crate::offload::{MAX_INLINE_BYTES, aside, for_client};
 
 /// Parsing, translating and rendering take this many times the size of a body.
@@ -33,17 +33,20 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    pub(super) async fn from_body(upload: Upload) -> Result<Self, ApiError> {
+    pub(super) async fn from_body(upload: BodyUpload) -> Result<Self, ApiError> {
         Self::parse(upload, None).await
     }
 
     /// For a route that takes token IDs in `field`.
-    pub(super) async fn with_tokens(upload: Upload, field: TokenField) -> Result<Self, ApiError> {
+    pub(super) async fn with_tokens(upload: BodyUpload, field: TokenField) -> Result<Self, ApiError> {
         Self::parse(upload, Some(field)).await
     }
 
     /// Large bodies are parsed on the blocking pool.
-    async fn parse(Upload { bytes: body, reservation }: Upload, field: Option<TokenField>) -> Result<Self, ApiError> {
+    async fn parse(
+        BodyUpload { bytes: body, reservation }: BodyUpload,
+        field: Option<TokenField>,
+    ) -> Result<Self, ApiError> {
         let mut fields = Self::new(Map::new(), reservation);
         fields.body_bytes = body.len();
         fields.include(body.len(), 0).await?;
@@ -235,6 +238,6 @@ fn unknown_token(field: &str, id: usize, vocab: usize) -> ApiError {
 
 impl From<Map<String, Value>> for Fields {
     fn from(map: Map<String, Value>) -> Self {
-        Self::new(map, distkv_node::budget::Budget::new(distkv_node::budget::MIN_BYTES).open())
+        Self::new(map, distkv_node::budget::RequestBudget::new(distkv_node::budget::MIN_BYTES).open())
     }
 }

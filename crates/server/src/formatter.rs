@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::error::ApiError;
 use super::generation::{Finish, OutputToken};
-use super::reply::Sink;
+use super::reply::ReplySink;
 use super::token_details::TokenDetails;
 
 /// The `on_*` methods write the events of a stream.
@@ -24,15 +24,15 @@ pub(super) trait ResponseFormatter: Send {
         0
     }
     /// Called before `on_start`, with what is known of the usage by then.
-    fn on_prompt_usage(&mut self, _: &Usage) {}
+    fn on_prompt_usage(&mut self, _: &TokenUsage) {}
     /// Called before each event of a stream's choice, with the tokens of that choice so far.
-    fn on_choice_usage(&mut self, _: Usage) {}
+    fn on_choice_usage(&mut self, _: TokenUsage) {}
     /// Called before a choice's first text.
     fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>, events: &mut Events);
     fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken], events: &mut Events);
     fn on_finish(&mut self, choice: usize, end: &Finish, events: &mut Events);
     /// Called after all choices have finished.
-    fn on_done(&mut self, usage: &Usage, events: &mut Events);
+    fn on_done(&mut self, usage: &TokenUsage, events: &mut Events);
     /// Called instead of `on_done` if the request fails mid-stream.
     fn on_error(&mut self, error: &ApiError, events: &mut Events) {
         events.data(&error.body());
@@ -42,24 +42,24 @@ pub(super) trait ResponseFormatter: Send {
         events.waiting();
     }
     /// Called instead of the `on_*` methods if the response is not streamed.
-    fn conclude(&mut self, _: &Collected) {}
+    fn conclude(&mut self, _: &CollectedOutput) {}
     /// Called after `on_done` or `conclude`. The response is sent when the future has resolved.
     fn storing(&mut self) -> Option<BoxFuture<'static, ()>> {
         None
     }
     /// Writes the response that has been concluded.
-    fn write(&mut self, output: &Collected, sink: &mut Sink) -> io::Result<()>;
+    fn write(&mut self, output: &CollectedOutput, sink: &mut ReplySink) -> io::Result<()>;
 }
 
 /// The whole output of a request.
-pub(super) struct Collected {
+pub(super) struct CollectedOutput {
     pub choices: Vec<ChoiceOutput>,
-    pub usage: Usage,
+    pub usage: TokenUsage,
     /// The last version of the weights, if the engine has reported one.
     pub version: Option<Arc<str>>,
 }
 
-impl Collected {
+impl CollectedOutput {
     /// Gives the output to a `formatter` as a stream would, and discards the events.
     pub fn replay(&self, formatter: &mut impl ResponseFormatter) {
         for (index, choice) in self.choices.iter().enumerate() {
@@ -79,7 +79,7 @@ pub(super) struct ChoiceOutput {
 
 /// Token usage of a request.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Usage {
+pub(super) struct TokenUsage {
     pub prompt_tokens: usize,
     pub completion_tokens: usize,
     pub cached_tokens: usize,
@@ -90,7 +90,7 @@ pub(super) struct Usage {
 /// Server-sent events that have not been sent yet.
 #[derive(Default)]
 pub(super) struct Events {
-    sink: Sink,
+    sink: ReplySink,
     /// The version of the weights that the next events name.
     pub version: Option<Arc<str>>,
 }

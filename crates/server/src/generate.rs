@@ -12,22 +12,22 @@ use distkv_text::parser::ParserConfig;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::arrival::Arrival;
+use super::arrival::RequestArrival;
 use super::body::TokenField;
-use super::envelope::Envelope;
+use super::envelope::ReplyEnvelope;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::formatter::{Collected, Events, ResponseFormatter, Usage};
+use super::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage};
 use super::generation::{Finish, OutputToken};
-use super::job::Job;
+use super::job::PreparedRequest;
 use super::length::MaxTokens;
-use super::reply::{Array, Sink};
-use super::request::{Options, logprob_count, logprob_json, top_logprobs};
+use super::reply::{LazyArray, ReplySink};
+use super::request::{GenerationOptions, logprob_count, logprob_json, top_logprobs};
 use super::state::ServerState;
 use super::token_details::{Both, Generated, Nulls, TokenDetails};
 use super::token_names::TokenNames;
 use super::unsupported;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 
 const OBJECT: &str = "generate";
 /// The fields outside `sampling_params` that are read as those of a completion are.
@@ -48,9 +48,9 @@ const CHOICE_FIELDS: [&str; 2] = ["sampling_mask", "aux_objects"];
 pub(super) async fn generate(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now();
+    let arrival = RequestArrival::now();
     let origin = arrival.origin;
     let fields = Fields::with_tokens(body, TokenField::TokenIds).await?;
     let model = &crate::model::generating(&state, &fields).await?;
@@ -66,7 +66,7 @@ pub(super) async fn generate(
         flat.extend(COMMON_FIELDS.iter().filter_map(|field| Some((field.to_string(), fields.get(field)?.clone()))));
         flat.extend(["return_token_ids", "return_weight_versions"].map(|field| (field.into(), true.into())));
         let flat = fields.translated(flat);
-        Options::read(&flat, caller, model).map(|options| (prompt, flat, options))
+        GenerationOptions::read(&flat, caller, model).map(|options| (prompt, flat, options))
     })?;
     options.set_logprobs(logprob_count(&flat)?)?;
     let reservation = fields.reservation();
@@ -79,19 +79,19 @@ pub(super) async fn generate(
     let max_tokens = options.resolve_max_tokens(prompt.len(), "token_ids", None, model)?;
     options.compile(&ParserConfig::default(), false, model).await?;
     let formatter = Box::new(Formatter {
-        envelope: Envelope::new("generate", origin, model, &options),
+        envelope: ReplyEnvelope::new("generate", origin, model, &options),
         request_id: options.request_id.clone(),
         text: model.text.clone(),
         logprobs: options.sampling.logprobs,
         details: TokenDetails::new(options.details, options.n),
     });
     let prompts = vec![(prompt, max_tokens)];
-    let job = Job { options, prompts, images: Vec::new(), scores_echo: false, reservation };
+    let job = PreparedRequest { options, prompts, images: Vec::new(), scores_echo: false, reservation };
     job.run(&state, model, (arrival, admitted), formatter).await
 }
 
 struct Formatter {
-    envelope: Envelope,
+    envelope: ReplyEnvelope,
     request_id: Option<String>,
     text: Arc<dyn TextModel>,
     /// The number of top logprobs.
@@ -148,10 +148,10 @@ impl Formatter {
         let logprobs = self.logprobs.map(|count| {
             let token = move |OutputToken { id, logprobs, .. }: &'a OutputToken| {
                 let entry = move |it| self.logprob(it, logprobs, None::<()>);
-                let top = Array(move || top_logprobs(*id, logprobs, count, true).map(entry));
+                let top = LazyArray(move || top_logprobs(*id, logprobs, count, true).map(entry));
                 self.logprob((*id, logprobs.sampled), logprobs, Some(top))
             };
-            Logprobs { content: Array(move || tokens.iter().map(token)) }
+            Logprobs { content: LazyArray(move || tokens.iter().map(token)) }
         });
         let rest = Both { first: generated, second: Nulls(true).of(&CHOICE_FIELDS) };
         Choice {
@@ -178,7 +178,7 @@ impl ResponseFormatter for Formatter {
         Some(&mut self.details)
     }
 
-    fn on_choice_usage(&mut self, usage: Usage) {
+    fn on_choice_usage(&mut self, usage: TokenUsage) {
         self.envelope.choice_usage = usage;
     }
 
@@ -192,11 +192,15 @@ impl ResponseFormatter for Formatter {
         self.chunk(index, &[], Some(end), events);
     }
 
-    fn on_done(&mut self, usage: &Usage, events: &mut Events) {
+    fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
         self.envelope.done(OBJECT, usage, events);
     }
 
-    fn write(&mut self, Collected { choices, usage, version }: &Collected, sink: &mut Sink) -> io::Result<()> {
+    fn write(
+        &mut self,
+        CollectedOutput { choices, usage, version }: &CollectedOutput,
+        sink: &mut ReplySink,
+    ) -> io::Result<()> {
         let nulls = Nulls(true);
         let generated = Vec::from_iter((0..choices.len()).map(|index| self.details.take_generated(index, nulls)));
         let whole = |at: usize| self.choice(at, &choices[at].tokens, Some(&choices[at].end), &generated[at]);
@@ -205,7 +209,8 @@ impl ResponseFormatter for Formatter {
             first: self.request_fields(),
             second: self.details.of_prompt(0, prompt_logprobs, &*self.text, nulls),
         };
-        let (whole, rest) = (Array(|| (0..choices.len()).map(whole)), Both { first, second: nulls.of(&REPLY_FIELDS) });
+        let (whole, rest) =
+            (LazyArray(|| (0..choices.len()).map(whole)), Both { first, second: nulls.of(&REPLY_FIELDS) });
         sink.object(&self.envelope.whole(OBJECT, whole, *usage, rest), version.as_deref())
     }
 }

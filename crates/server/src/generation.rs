@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use distkv_cluster::dispatch::message::Output;
+use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_engine::engine::FinishReason;
 use distkv_model::sampler::TokenLogprobs;
 use distkv_node::dispatch::Choice;
@@ -78,7 +78,7 @@ impl Finish {
 
 /// The events of a choice, in order: `Started`, any number of `Text`, then `Finished` or `Failed`.
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum ChoiceEvent {
     Started {
         /// Logprobs of every prompt token but the first, if requested.
         prompt_logprobs: Option<Vec<TokenLogprobs>>,
@@ -119,7 +119,7 @@ pub(super) struct Generation<'a> {
     decoded: usize,
     emitted: usize,
     /// Events to return before polling the engine again.
-    queued: VecDeque<Event>,
+    queued: VecDeque<ChoiceEvent>,
     pub timings: Timings,
     /// The experts of the tokens so far, if they were requested.
     pub routing: Vec<u16>,
@@ -176,7 +176,7 @@ impl<'a> Generation<'a> {
     }
 
     /// Returns the next event. Must not be called after `Finished` or `Failed`.
-    pub(super) async fn next(&mut self) -> Event {
+    pub(super) async fn next(&mut self) -> ChoiceEvent {
         loop {
             if let Some(event) = self.queued.pop_front() {
                 return event;
@@ -188,24 +188,25 @@ impl<'a> Generation<'a> {
         }
     }
 
-    fn handle_output(&mut self, output: Output<Detail>) {
-        let is_computed = matches!(output, Output::Token { .. } | Output::Detail(Detail::PromptLogprobs { .. }));
+    fn handle_output(&mut self, output: RunnerOutput<Detail>) {
+        let is_computed =
+            matches!(output, RunnerOutput::Token { .. } | RunnerOutput::Detail(Detail::PromptLogprobs { .. }));
         self.versions.extend(self.next_version.take_if(|_| is_computed).map(|version| (version, self.generated)));
         match output {
-            Output::Started { cached_tokens } => {
+            RunnerOutput::Started { cached_tokens } => {
                 self.cached_tokens = cached_tokens;
                 self.timings.started();
                 if !self.wants_prompt_logprobs {
-                    self.queued.push_back(Event::Started { prompt_logprobs: None });
+                    self.queued.push_back(ChoiceEvent::Started { prompt_logprobs: None });
                 }
             }
-            Output::Detail(Detail::PromptLogprobs { logprobs, .. }) => {
+            RunnerOutput::Detail(Detail::PromptLogprobs { logprobs, .. }) => {
                 if self.wants_prompt_logprobs {
-                    self.queued.push_back(Event::Started { prompt_logprobs: Some(logprobs) });
+                    self.queued.push_back(ChoiceEvent::Started { prompt_logprobs: Some(logprobs) });
                 }
             }
-            Output::Detail(Detail::Version(version)) => self.next_version = Some(version.into()),
-            Output::Detail(Detail::Routing { offset, experts }) => {
+            RunnerOutput::Detail(Detail::Version(version)) => self.next_version = Some(version.into()),
+            RunnerOutput::Detail(Detail::Routing { offset, experts }) => {
                 let most = (self.prompt_tokens + self.generated) * self.routing_width;
                 if offset > self.routing.len() || offset + experts.len() > most {
                     return self.fail(ApiError::internal("the routed experts do not match the tokens"));
@@ -213,11 +214,13 @@ impl<'a> Generation<'a> {
                 self.routing.truncate(offset);
                 self.routing.extend(experts);
             }
-            Output::Detail(Detail::Embedding(_) | Detail::Logprobs(_) | Detail::Provenance(_)) => {}
-            Output::Token { .. } if self.prompt_only => self.finish(FinishReason::Length),
-            Output::Token { id, detail: Some(Detail::Logprobs(logprobs)) } => self.handle_token(id, Some(logprobs)),
-            Output::Token { id, .. } => self.handle_token(id, None),
-            Output::Finished(reason) => {
+            RunnerOutput::Detail(Detail::Embedding(_) | Detail::Logprobs(_) | Detail::Provenance(_)) => {}
+            RunnerOutput::Token { .. } if self.prompt_only => self.finish(FinishReason::Length),
+            RunnerOutput::Token { id, detail: Some(Detail::Logprobs(logprobs)) } => {
+                self.handle_token(id, Some(logprobs))
+            }
+            RunnerOutput::Token { id, .. } => self.handle_token(id, None),
+            RunnerOutput::Finished(reason) => {
                 let rest = self.text.finish();
                 let (preamble, answer) = self.split(&rest);
                 self.emit(preamble, false);
@@ -229,7 +232,7 @@ impl<'a> Generation<'a> {
                 self.emit(result.text + &held, true);
                 self.finish(reason);
             }
-            Output::Failed(error) => self.fail(error.into()),
+            RunnerOutput::Failed(error) => self.fail(error.into()),
         }
     }
 
@@ -300,14 +303,14 @@ impl<'a> Generation<'a> {
         };
         if !text.is_empty() || count > 0 {
             let tokens = self.pending.drain(..count).collect();
-            self.queued.push_back(Event::Text { text, tokens });
+            self.queued.push_back(ChoiceEvent::Text { text, tokens });
         }
     }
 
     fn finish(&mut self, reason: FinishReason) {
         self.timings.finished(reason);
         self.source.set_ending(reason);
-        self.queued.push_back(Event::Finished(Finish {
+        self.queued.push_back(ChoiceEvent::Finished(Finish {
             reason: reason_name(reason),
             stop: self.stop.found().map(str::to_owned),
             stop_token: self.stop_token,
@@ -317,7 +320,7 @@ impl<'a> Generation<'a> {
     fn fail(&mut self, error: ApiError) {
         tracing::warn!(error = %error.message, tokens = self.generated, "request failed");
         self.timings.failed();
-        self.queued.push_back(Event::Failed(error));
+        self.queued.push_back(ChoiceEvent::Failed(error));
     }
 }
 

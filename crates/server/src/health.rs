@@ -7,7 +7,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use distkv_cluster::dispatch::message::Refusal;
+use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_engine::engine::EngineStats;
 use distkv_engine::watchdog;
 use distkv_node::catalog;
@@ -23,12 +23,12 @@ use super::body::TokenField;
 use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::reply::{self, Array};
+use super::reply::{self, LazyArray};
 use super::state::ServerState;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use super::{cache, prometheus, unsupported};
 use crate::error::tokenize_error;
-use crate::offload::{Checkpoint, aside, for_client};
+use crate::offload::{ClientWatch, aside, for_client};
 
 type Shared = State<Arc<ServerState>>;
 
@@ -51,7 +51,7 @@ pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError>
     }
     state.check_ready()?;
     if state.residence.refuses_requests() {
-        return Err(Refusal::Asleep.into());
+        return Err(OfferRefusal::Asleep.into());
     }
     if state.residence.is_starting() {
         return Err(ApiError { code: "loading", ..ApiError::not_ready("the first model is loading") });
@@ -161,7 +161,7 @@ pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Resul
 pub(super) async fn tokenize(
     State(state): Shared,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = &crate::model::of(&state, &fields).await?;
@@ -192,7 +192,7 @@ pub(super) async fn tokenize(
     aside(size_of_val(&*tokens), || tokens.shrink_to_fit());
     reservation.shrink(size_of::<u32>() * tokens.capacity());
     reply::respond(tokens.len() * if with_strings { 16 } else { 6 }, reservation, move |sink| {
-        let token_strs = with_strings.then_some(Array(|| tokens.iter().map(|id| text.token_text(*id))));
+        let token_strs = with_strings.then_some(LazyArray(|| tokens.iter().map(|id| text.token_text(*id))));
         sink.object(&Tokenized { count: tokens.len(), max_model_len, tokens: &tokens, token_strs }, None)
     })
 }
@@ -237,7 +237,7 @@ pub(super) async fn tokenizer_info(
 pub(super) async fn detokenize(
     State(state): Shared,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::with_tokens(body, TokenField::Tokens).await?;
     let model = &crate::model::of(&state, &fields).await?;
@@ -245,7 +245,7 @@ pub(super) async fn detokenize(
     let (text, model, reservation) = (model.text.clone(), model.clone(), fields.reservation());
     let skips = fields.bool("skip_special_tokens")?.unwrap_or(false);
     let separately = fields.bool("separately")?.unwrap_or(false);
-    let decode = move |_: &Checkpoint| {
+    let decode = move |_: &ClientWatch| {
         let tokens = fields.token_ids("tokens", model.input_vocab)?;
         // A few bytes of a body can name a token of hundreds.
         let bytes: usize = tokens.iter().map(|id| model.text.token_bytes(*id).len()).sum();
@@ -259,8 +259,8 @@ pub(super) async fn detokenize(
     let (prompt, tokens) = for_client(decode).await?;
     let bytes = prompt.len() + tokens.as_ref().map_or(0, |tokens| 5 * prompt.len() + 6 * tokens.len());
     reply::respond(bytes, reservation, move |sink| {
-        let texts = tokens.as_ref().map(|tokens| Array(|| tokens.iter().map(|id| text.decode(&[*id], skips).ok())));
-        let bytes = tokens.as_ref().map(|tokens| Array(|| tokens.iter().map(|id| text.token_bytes(*id))));
+        let texts = tokens.as_ref().map(|tokens| LazyArray(|| tokens.iter().map(|id| text.decode(&[*id], skips).ok())));
+        let bytes = tokens.as_ref().map(|tokens| LazyArray(|| tokens.iter().map(|id| text.token_bytes(*id))));
         sink.object(&Detokenized { prompt: &prompt, texts, bytes }, None)
     })
 }

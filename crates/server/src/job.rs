@@ -6,8 +6,8 @@ use std::time::Instant;
 use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
 use distkv_model::vision::ImageFile;
-use distkv_node::budget::{Budget, Reservation};
-use distkv_node::dispatch::work::Work;
+use distkv_node::budget::{RequestBudget, Reservation};
+use distkv_node::dispatch::work::TokenizedRequest;
 use distkv_node::dispatch::{Choice, MIN_BUFFER_BYTES};
 use distkv_node::model::Model;
 use distkv_node::node::InflightGuard;
@@ -15,15 +15,15 @@ use distkv_node::timings::Timings;
 use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
-use super::arrival::Arrival;
+use super::arrival::RequestArrival;
 use super::choices::Choices;
 use super::error::ApiError;
-use super::formatter::{ChoiceOutput, Collected, ResponseFormatter};
-use super::generation::{Event, Generation, OutputParams, OutputToken};
+use super::formatter::{ChoiceOutput, CollectedOutput, ResponseFormatter};
+use super::generation::{ChoiceEvent, Generation, OutputParams, OutputToken};
 use super::length::MaxTokens;
 use super::reply;
-use super::request::Options;
-use super::streaming::Writer;
+use super::request::GenerationOptions;
+use super::streaming::StreamWriter;
 use crate::offload::aside;
 use crate::state::ServerState;
 
@@ -43,8 +43,8 @@ const OUTPUT_STEP: usize = 256 << 10;
 const LESS_OUTPUT: &str = "set `stream`, or lower `n` or `max_tokens`";
 
 /// A request that is ready to run.
-pub(super) struct Job {
-    pub options: Options,
+pub(super) struct PreparedRequest {
+    pub options: GenerationOptions,
     /// The tokens of each prompt, with its `max_tokens`.
     pub prompts: Vec<(Vec<u32>, usize)>,
     pub images: Vec<ImageFile>,
@@ -82,10 +82,10 @@ impl Sizes {
     }
 }
 
-impl Job {
+impl PreparedRequest {
     /// The formatter repeats this many bytes of the prompts.
     fn sizes(&self, formatted: usize) -> Sizes {
-        let Self { options: Options { n, sampling, details, stream, rules, .. }, prompts, .. } = self;
+        let Self { options: GenerationOptions { n, sampling, details, stream, rules, .. }, prompts, .. } = self;
         let logprobs = sampling.logprobs.map(|top| top as usize).max(details.prompt_logprobs);
         let routing = details.routing.map_or(0, |(_, shape)| size_of::<u16>() * shape.width());
         let mut sizes = Sizes { choices: 0, output: 0, repeated: formatted, logprobs, routing };
@@ -109,7 +109,7 @@ impl Job {
 
     /// The tokens of all choices, if nothing but their `max_tokens` can end them. Otherwise 0.
     fn certain_tokens(&self) -> usize {
-        let Options { n, max_tokens, stop, stop_tokens, sampling, .. } = &self.options;
+        let GenerationOptions { n, max_tokens, stop, stop_tokens, sampling, .. } = &self.options;
         let may_stop = !stop_tokens.is_empty() || !stop.strings.is_empty() || sampling.constraint.is_some();
         match max_tokens {
             MaxTokens::Tokens(tokens) if !may_stop => tokens.saturating_mul(n * self.prompts.len()),
@@ -136,7 +136,7 @@ impl Job {
         self,
         state: &Arc<ServerState>,
         model: &Arc<Model>,
-        (arrival, admitted): (Arrival, InflightGuard),
+        (arrival, admitted): (RequestArrival, InflightGuard),
         mut formatter: Box<dyn ResponseFormatter>,
     ) -> Result<Response, ApiError> {
         let sizes = self.sizes(formatter.repeated_bytes());
@@ -175,7 +175,7 @@ impl Job {
             return Ok(reply::label(&model.provenances, reply::respond(bytes, reservation, write)?));
         }
         let accepted = timeout(state.keep_alive, &mut submitted).await.ok().transpose()?;
-        let (mut writer, response) = Writer::open(formatter, state.keep_alive, sizes.repeated / n);
+        let (mut writer, response) = StreamWriter::open(formatter, state.keep_alive, sizes.repeated / n);
         let (state, model, closed) = (state.clone(), model.clone(), writer.closed());
         tokio::spawn(async move {
             let _held = (admitted, reservation);
@@ -201,7 +201,7 @@ impl Job {
     }
 }
 
-fn too_much(what: &str, bytes: usize, budget: &Budget, advice: &str) -> ApiError {
+fn too_much(what: &str, bytes: usize, budget: &RequestBudget, advice: &str) -> ApiError {
     let [needed, limit] = [bytes.div_ceil(1 << 20), budget.per_request() >> 20];
     ApiError::invalid(format!(
         "this request's {what} {needed} MiB of memory, and this node's limit is {limit} MiB; {advice}"
@@ -215,12 +215,12 @@ type Accepted = (Choice, OutputParams, Timings);
 async fn submit(
     state: Arc<ServerState>,
     model: Arc<Model>,
-    specs: Vec<(Work, usize, OutputParams)>,
+    specs: Vec<(TokenizedRequest, usize, OutputParams)>,
     n: usize,
     is_stream: bool,
     arrived: Instant,
 ) -> Result<Vec<Accepted>, ApiError> {
-    let prepare = |(mut work, max_tokens, params): (Work, usize, OutputParams)| {
+    let prepare = |(mut work, max_tokens, params): (TokenizedRequest, usize, OutputParams)| {
         work.sampling.seed.get_or_insert_with(|| state.next_seed());
         let metrics = if work.is_timed_by_runner { Weak::new() } else { model.metrics.clone() };
         let timings = Timings::new(metrics, arrived, params.prompt_tokens);
@@ -243,20 +243,20 @@ async fn collect(
     formatter: &mut dyn ResponseFormatter,
     sizes: Sizes,
     unread: &Reservation,
-    budget: &Budget,
-) -> Result<Collected, ApiError> {
+    budget: &RequestBudget,
+) -> Result<CollectedOutput, ApiError> {
     let (mut collected, mut bytes) = (Vec::from_iter((0..choices.running()).map(|_| ChoiceOutput::default())), 0);
     while let Some((index, event)) = choices.next(formatter.details()).await {
         let choice = &mut collected[index];
         match event {
-            Event::Started { prompt_logprobs } => choice.prompt_logprobs = prompt_logprobs,
-            Event::Text { text, tokens } => {
+            ChoiceEvent::Started { prompt_logprobs } => choice.prompt_logprobs = prompt_logprobs,
+            ChoiceEvent::Text { text, tokens } => {
                 bytes += 2 * text.len().saturating_sub(TEXT_BYTES) + sizes.token() * tokens.len().max(1);
                 choice.text.push_str(&text);
                 choice.tokens.extend(tokens);
             }
-            Event::Finished(end) => choice.end = end,
-            Event::Failed(error) => return Err(error),
+            ChoiceEvent::Finished(end) => choice.end = end,
+            ChoiceEvent::Failed(error) => return Err(error),
         }
         if bytes > budget.per_request() {
             return Err(too_much("output needs over", bytes, budget, LESS_OUTPUT));
@@ -265,5 +265,5 @@ async fn collect(
             unread.grow(bytes - sizes.output + OUTPUT_STEP).await?;
         }
     }
-    Ok(Collected { choices: collected, usage: choices.usage, version: choices.version })
+    Ok(CollectedOutput { choices: collected, usage: choices.usage, version: choices.version })
 }

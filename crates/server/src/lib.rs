@@ -66,7 +66,7 @@ mod upload;
 
 use std::sync::Arc;
 
-pub use accept::Listener;
+pub use accept::HttpListener;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -79,9 +79,9 @@ use distkv_node::keys::Caller;
 pub use error::ApiError;
 pub use local::{LocalApi, LocalReply};
 pub use peer::ApiCall;
-pub use phases::{Server, serve};
+pub use phases::{HttpServer, serve};
 pub use responses::StoreReply;
-pub use serving::{Serving, run};
+pub use serving::{ServingNode, run};
 pub use state::ServerState;
 pub use tls::acceptor as tls_acceptor;
 use tower_http::decompression::RequestDecompressionLayer;

@@ -10,7 +10,7 @@ use distkv_command::serve::{HttpAddress, PORT};
 use distkv_engine::node::rank::Rank;
 use tokio::net::TcpListener;
 
-use crate::accept::Listener;
+use crate::accept::HttpListener;
 
 /// Number of launched jobs on one host for which free HTTP ports are found automatically.
 const JOBS: u32 = 16;
@@ -19,7 +19,7 @@ const BACKLOG: i32 = 4096;
 
 /// Binds the server's socket and returns it with a printable address. Each local rank gets its own port. If no address
 /// was given, further jobs on the host take the next free ports.
-pub async fn listen(given: Option<&HttpAddress>, rank: Option<&Rank>) -> anyhow::Result<(Listener, String)> {
+pub async fn listen(given: Option<&HttpAddress>, rank: Option<&Rank>) -> anyhow::Result<(HttpListener, String)> {
     let (local, size) = rank.map_or((0, 1), |rank| (rank.local_rank, rank.local_size));
     let endpoint = match given {
         Some(HttpAddress::Unix(path)) => return listen_unix(path, (size > 1).then_some(local)).await,
@@ -54,13 +54,13 @@ fn bind_context(address: &impl Display) -> String {
     format!("cannot listen for HTTP on {address}")
 }
 
-async fn listen_unix(path: &Path, local_rank: Option<u32>) -> anyhow::Result<(Listener, String)> {
+async fn listen_unix(path: &Path, local_rank: Option<u32>) -> anyhow::Result<(HttpListener, String)> {
     let mut path = path.to_path_buf();
     if let Some(rank) = local_rank {
         path.as_mut_os_string().push(format!(".{rank}"));
     }
     let address = format!("unix:{}", path.display());
-    let listener = Listener::bind_unix(&path).await.with_context(|| bind_context(&address))?;
+    let listener = HttpListener::bind_unix(&path).await.with_context(|| bind_context(&address))?;
     Ok((listener, address))
 }
 

@@ -13,8 +13,8 @@ use crate::chat::{self, ChatRequest};
 use crate::conversation::images::Attachments;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::generation::Event;
-use crate::request::Options;
+use crate::generation::ChoiceEvent;
+use crate::request::GenerationOptions;
 use crate::{ServerState, completions, model};
 
 /// Clones are handles to the same node.
@@ -54,7 +54,7 @@ impl LocalApi {
                 let request = ChatRequest { fields, names, tools, images, clamps_max_tokens: true };
                 return Ok(chat::prepare(state, Caller::EXEMPT, &model, request).await?.0);
             }
-            let mut options = Options::read(&fields, Caller::EXEMPT, &model)?;
+            let mut options = GenerationOptions::read(&fields, Caller::EXEMPT, &model)?;
             options.max_tokens = options.max_tokens.clamped();
             Ok(completions::prepare(fields, options, &model).await?.0)
         };
@@ -65,10 +65,10 @@ impl LocalApi {
         let mut generation = job.start(state, &model).await.map_err(failed)?;
         loop {
             match generation.next().await {
-                Event::Started { .. } => {}
-                Event::Text { text, .. } => print(text)?,
-                Event::Failed(error) => return Err(failed(error).context("generation failed")),
-                Event::Finished(finish) => {
+                ChoiceEvent::Started { .. } => {}
+                ChoiceEvent::Text { text, .. } => print(text)?,
+                ChoiceEvent::Failed(error) => return Err(failed(error).context("generation failed")),
+                ChoiceEvent::Finished(finish) => {
                     let (total, tokens) = (started.elapsed(), generation.new_tokens);
                     let ttft = generation.timings.first().map_or(total, |first| first - started);
                     let prompt_tokens = generation.prompt_tokens;

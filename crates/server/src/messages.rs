@@ -15,13 +15,13 @@ use response::MessagesFormatter;
 use serde_json::{Value, json};
 
 use super::access_log::REQUEST_ID;
-use super::arrival::Arrival;
+use super::arrival::RequestArrival;
 use super::conversation::Conversation;
 use super::conversation::images::Attachments;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::state::ServerState;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use super::{chat, unsupported};
 use crate::offload::for_client;
 
@@ -31,9 +31,9 @@ pub(super) const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("req
 pub(super) async fn messages(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now();
+    let arrival = RequestArrival::now();
     let fields = Fields::from_body(body).await?;
     if fields.get("max_tokens").is_none() {
         return Err(ApiError::field("max_tokens", "`max_tokens` is required"));
@@ -53,7 +53,7 @@ pub(super) async fn messages(
 pub(super) async fn count_tokens(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = &crate::model::of(&state, &fields).await?;

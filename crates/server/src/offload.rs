@@ -1,7 +1,7 @@
 //! The node's [offloading](distkv_node::offload), for work that fails with an error of the API.
 
 use distkv_node::offload;
-pub(crate) use distkv_node::offload::{Checkpoint, MAX_INLINE_BYTES, aside};
+pub(crate) use distkv_node::offload::{ClientWatch, MAX_INLINE_BYTES, aside};
 
 use crate::error::ApiError;
 
@@ -12,7 +12,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 pub(crate) async fn for_client<T: Send + 'static>(
-    work: impl FnOnce(&Checkpoint) -> Result<T, ApiError> + Send + 'static,
+    work: impl FnOnce(&ClientWatch) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     offload::for_client(|checkpoint| Ok(work(checkpoint))).await?
 }

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use distkv_cluster::control::residency_row::ModelId;
 use distkv_cluster::dispatch::Loss;
 use distkv_kv::name::Salt;
-use distkv_node::peer::channel::{self, ChannelKeys, HANDSHAKE_HEADER, Purpose};
+use distkv_node::peer::channel::{self, ChannelKeys, ChannelPurpose, HANDSHAKE_HEADER};
 use distkv_node::peer::{self, CallError, Question};
 use distkv_node::{Presented, dispatch};
 use hyper::upgrade::Upgraded;
@@ -34,7 +34,7 @@ pub enum ApiCall {
 }
 
 impl Question for ApiCall {
-    const PURPOSE: Purpose = Purpose::ApiCall;
+    const PURPOSE: ChannelPurpose = ChannelPurpose::ApiCall;
 }
 
 /// The route at which other nodes open channels. It needs no API key, because the channel's key covers that.
@@ -59,9 +59,9 @@ pub(crate) async fn upgrade(State(state): State<Arc<ServerState>>, mut request: 
 async fn serve(state: &Arc<ServerState>, keys: ChannelKeys, socket: TokioIo<Upgraded>) -> Result<(), Loss> {
     let (hello, sender, receiver) = keys.accept(socket, |hello| state.member.admits(hello)).await?;
     match hello.purpose {
-        Purpose::Link => dispatch::serve_link(state, hello.from, sender, receiver).await,
-        Purpose::Call => peer::serve_call(state, sender, receiver).await,
-        Purpose::ApiCall => peer::serve(sender, receiver, |call, size| answer(state, call, size)).await,
+        ChannelPurpose::Link => dispatch::serve_link(state, hello.from, sender, receiver).await,
+        ChannelPurpose::Call => peer::serve_call(state, sender, receiver).await,
+        ChannelPurpose::ApiCall => peer::serve(sender, receiver, |call, size| answer(state, call, size)).await,
     }
 }
 

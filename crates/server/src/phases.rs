@@ -12,7 +12,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::accept::{Listener, Routes};
+use super::accept::{HttpListener, HttpRoutes};
 use super::state::ServerState;
 use super::{loading, peer_router, router};
 
@@ -20,22 +20,22 @@ use super::{loading, peer_router, router};
 const CUT_OFF_GRACE: Duration = Duration::from_secs(2);
 
 /// An HTTP server that accepts connections in a task of the current runtime, until it is drained or dropped.
-pub struct Server {
-    routes: watch::Sender<Routes>,
+pub struct HttpServer {
+    routes: watch::Sender<HttpRoutes>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
     runtime: Handle,
 }
 
-impl Server {
+impl HttpServer {
     /// Starts a server that responds to every request with 503 and `progress`, until it is opened. `origins` are the
     /// additional CORS origins.
-    pub fn loading(listener: Listener, progress: Arc<LoadProgress>, origins: Vec<String>) -> Self {
+    pub fn loading(listener: HttpListener, progress: Arc<LoadProgress>, origins: Vec<String>) -> Self {
         let app = loading::router(progress, origins);
-        Self::start(listener, Routes { plaintext: app.clone(), app })
+        Self::start(listener, HttpRoutes { plaintext: app.clone(), app })
     }
 
-    fn start(listener: Listener, routes: Routes) -> Self {
+    fn start(listener: HttpListener, routes: HttpRoutes) -> Self {
         let (routes, current) = watch::channel(routes);
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(listener.serve(current, async { drop(stopped.await) }));
@@ -54,7 +54,7 @@ impl Server {
         let _entered = self.runtime.enter();
         state.start();
         let app = peer_router(state.clone(), "this port accepts only requests from other nodes");
-        self.routes.send_replace(Routes { plaintext: app.clone(), app });
+        self.routes.send_replace(HttpRoutes { plaintext: app.clone(), app });
     }
 
     /// New generation requests get 503 while running ones finish, then the listener closes. Requests that outlast the
@@ -81,19 +81,19 @@ impl Server {
     }
 }
 
-fn api(state: &Arc<ServerState>) -> Routes {
+fn api(state: &Arc<ServerState>) -> HttpRoutes {
     let plaintext = peer_router(state.clone(), "this server requires TLS; use https://");
-    Routes { app: router(state.clone()), plaintext }
+    HttpRoutes { app: router(state.clone()), plaintext }
 }
 
-/// Serves the API of a node that is already loaded until `shutdown` resolves, then [drains](Server::drain).
+/// Serves the API of a node that is already loaded until `shutdown` resolves, then [drains](HttpServer::drain).
 pub async fn serve(
-    listener: impl Into<Listener>,
+    listener: impl Into<HttpListener>,
     state: Arc<ServerState>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     state.start();
-    let server = Server::start(listener.into(), api(&state));
+    let server = HttpServer::start(listener.into(), api(&state));
     shutdown.await;
     server.drain(&state).await
 }

@@ -25,13 +25,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Takes the JSON of a reply or of events.
 #[derive(Default)]
-pub(crate) struct Sink {
+pub(crate) struct ReplySink {
     pub bytes: Vec<u8>,
     /// The body of a large reply, which `None` completes.
     client: Option<(mpsc::Sender<Option<Vec<u8>>>, Handle)>,
 }
 
-impl Sink {
+impl ReplySink {
     /// Writes the object `body`, and names the last `version` of the weights that it has used.
     pub fn object(&mut self, body: &impl Serialize, version: Option<&str>) -> io::Result<()> {
         #[derive(Serialize)]
@@ -50,7 +50,7 @@ impl Sink {
     }
 }
 
-impl Write for Sink {
+impl Write for ReplySink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_all(bytes).map(|()| bytes.len())
     }
@@ -84,17 +84,17 @@ pub(crate) fn label(provenances: &Provenances, mut response: Response) -> Respon
 pub(crate) fn respond(
     bytes: usize,
     reservation: Arc<Reservation>,
-    write: impl FnOnce(&mut Sink) -> io::Result<()> + Send + 'static,
+    write: impl FnOnce(&mut ReplySink) -> io::Result<()> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let failed = |error| ApiError::internal(format!("cannot write the reply: {error}"));
     let body = if bytes <= PIECE_BYTES {
-        let mut sink = Sink { bytes: Vec::with_capacity(bytes), client: None };
+        let mut sink = ReplySink { bytes: Vec::with_capacity(bytes), client: None };
         write(&mut sink).map_err(failed)?;
         Body::from(sink.bytes)
     } else {
         reservation.overdraw((BACKLOG + 2) * PIECE_BYTES + STACK_BYTES);
         let (client, mut pieces) = mpsc::channel(BACKLOG);
-        let mut sink = Sink { bytes: Vec::new(), client: Some((client, Handle::current())) };
+        let mut sink = ReplySink { bytes: Vec::new(), client: Some((client, Handle::current())) };
         let send = move || {
             let sent = write(&mut sink).and_then(|()| sink.flush()).and_then(|()| sink.send(None));
             sent.unwrap_or_else(|error| tracing::debug!(%error, "a reply was not sent whole"));
@@ -109,9 +109,9 @@ pub(crate) fn respond(
 }
 
 /// An array whose elements are made while it is written.
-pub(crate) struct Array<F>(pub F);
+pub(crate) struct LazyArray<F>(pub F);
 
-impl<F: Fn() -> I, I: IntoIterator<Item: Serialize>> Serialize for Array<F> {
+impl<F: Fn() -> I, I: IntoIterator<Item: Serialize>> Serialize for LazyArray<F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0())
     }
@@ -128,15 +128,15 @@ impl<F: Fn() -> I, I: IntoIterator<Item = (K, V)>, K: Serialize, V: Serialize> S
 
 #[cfg(test)]
 mod tests {
-    use distkv_node::budget::{self, Budget};
+    use distkv_node::budget::{self, RequestBudget};
     use futures_util::StreamExt;
 
     use super::*;
 
     #[tokio::test]
     async fn a_large_reply_is_written_as_it_is_read_and_ends_with_its_client() {
-        let (budget, (ended, end)) = (Budget::new(budget::MIN_BYTES), tokio::sync::oneshot::channel());
-        let endless = move |sink: &mut Sink| {
+        let (budget, (ended, end)) = (RequestBudget::new(budget::MIN_BYTES), tokio::sync::oneshot::channel());
+        let endless = move |sink: &mut ReplySink| {
             let written = sink.object(&Object(|| (0u64..).map(|key| (key, "a".repeat(1000)))), None);
             ended.send(written.is_err()).unwrap();
             written
@@ -149,7 +149,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_reply_that_fails_does_not_pass_for_whole() {
-        let reply = respond(usize::MAX, Budget::new(budget::MIN_BYTES).open(), |_| Err(io::Error::other("no")));
+        let reply = respond(usize::MAX, RequestBudget::new(budget::MIN_BYTES).open(), |_| Err(io::Error::other("no")));
         assert!(axum::body::to_bytes(reply.unwrap().into_body(), usize::MAX).await.is_err());
     }
 }

@@ -4,12 +4,12 @@ use distkv_kv::name::Salt;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs, TokenRules};
 use distkv_model::vision::ImageFile;
 use distkv_node::TextModel;
-use distkv_node::dispatch::work::Work;
+use distkv_node::dispatch::work::TokenizedRequest;
 use distkv_node::grammar::Recipe;
 use distkv_node::keys::Caller;
 use distkv_node::model::Model;
 use distkv_node::node::derive_seed;
-use distkv_node::policy::Policy;
+use distkv_node::policy::RequestPolicy;
 use distkv_text::parser::ParserConfig;
 use distkv_text::tokenizer::Purpose;
 use serde_json::{Map, Value};
@@ -21,9 +21,9 @@ use super::fields::{Fields, token_ids, type_error};
 use super::generation::{OutputParams, StopOptions};
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::token_details::DetailOptions;
-use super::truncation::{Side, Truncation};
+use super::truncation::{Truncation, TruncationSide};
 use super::{cache, token_rules, unsupported};
-use crate::offload::Checkpoint;
+use crate::offload::ClientWatch;
 
 /// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;
@@ -34,7 +34,7 @@ const MAX_STOP_TOKENS: usize = 4096;
 const MAX_ID_BYTES: usize = 1024;
 
 /// The common fields of a request.
-pub(super) struct Options {
+pub(super) struct GenerationOptions {
     /// `sampling.logprobs` is [left](Self::set_logprobs) to the caller, because chat and completions read it from different fields.
     pub sampling: SamplingParams,
     pub max_tokens: MaxTokens,
@@ -59,9 +59,9 @@ pub(super) struct Options {
     pub format: Option<ParserConfig>,
     /// For the caches of tokens and images.
     pub salt: Salt,
-    policy: Policy,
+    policy: RequestPolicy,
     /// What the choices have in common.
-    work: Work,
+    work: TokenizedRequest,
 }
 
 fn stream_usage(options: &Map<String, Value>) -> Result<StreamUsage, ApiError> {
@@ -77,7 +77,7 @@ fn stream_usage(options: &Map<String, Value>) -> Result<StreamUsage, ApiError> {
     })
 }
 
-impl Options {
+impl GenerationOptions {
     pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
         unsupported::reject(fields, unsupported::GENERATION)?;
         let policy = model.policy;
@@ -154,7 +154,7 @@ impl Options {
     }
 
     /// How the prompts are to be tokenized.
-    pub(super) fn purpose<'a>(&self, model: &Model, checkpoint: &'a Checkpoint) -> Purpose<'a> {
+    pub(super) fn purpose<'a>(&self, model: &Model, checkpoint: &'a ClientWatch) -> Purpose<'a> {
         match self.truncation {
             Some(_) => model.counting(self.salt, checkpoint),
             None => Purpose::Prompt { context: model.max_len, salt: self.salt },
@@ -166,7 +166,7 @@ impl Options {
         let Some(Truncation { keep, side }) = self.truncation.filter(|it| prompt.len() > it.keep) else { return false };
         let spared = if side.is_none() && spared < keep { spared } else { 0 };
         let mut rest = prompt.split_off(spared);
-        side.unwrap_or(Side::Left).cut(&mut rest, keep - spared);
+        side.unwrap_or(TruncationSide::Left).cut(&mut rest, keep - spared);
         *prompt = [&prompt[..], &rest].concat();
         true
     }
@@ -261,7 +261,7 @@ impl Options {
         images: &[ImageFile],
         max_tokens: usize,
         scores_echo: bool,
-    ) -> Result<Vec<(Work, usize, OutputParams)>, ApiError> {
+    ) -> Result<Vec<(TokenizedRequest, usize, OutputParams)>, ApiError> {
         let of_prompt = self.details.prompt_logprobs.map(|count| count as u32);
         let prompt_logprobs = scores_echo || of_prompt.is_some();
         let scored = prompt.iter().skip(1).take_while(|_| prompt_logprobs);
@@ -293,7 +293,7 @@ impl Options {
             };
             let (prompt, images, stop_tokens) = (prompt.clone(), images.to_vec(), self.stop_tokens.clone());
             (
-                Work { prompt, images, sampling, stop_tokens, prompt_logprobs, ..self.work.clone() },
+                TokenizedRequest { prompt, images, sampling, stop_tokens, prompt_logprobs, ..self.work.clone() },
                 max_tokens.max(1),
                 params,
             )
@@ -303,8 +303,8 @@ impl Options {
 }
 
 /// The work of a request, still without its prompt and its sampling parameters.
-pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Result<Work, ApiError> {
-    Ok(Work {
+pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Result<TokenizedRequest, ApiError> {
+    Ok(TokenizedRequest {
         vocabulary: model.target.site.outline.vocabulary,
         key: caller.key,
         salts: cache::salts(fields, caller)?,

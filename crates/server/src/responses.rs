@@ -16,33 +16,34 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use distkv_node::keys::Caller;
 use futures_util::{StreamExt, stream};
-use locate::{PendingEntry, Stores, hint, too_long};
+use locate::{PendingEntry, ResponseStores, hint, too_long};
 use response::ResponsesFormatter;
 use serde_json::{Value, json};
-use store::Json as Stored;
 pub(super) use store::ResponseStore;
+use store::StoredJson as Stored;
 pub use store::{StoreCall, StoreReply};
 
-use super::arrival::Arrival;
+use super::arrival::RequestArrival;
 use super::body::count_values;
 use super::conversation::images::Attachments;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::state::ServerState;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use super::{chat, unsupported};
 use crate::offload::{aside, for_client};
 
 pub(super) async fn responses(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now();
+    let arrival = RequestArrival::now();
     let mut fields = Fields::from_body(body).await?;
     unsupported::reject(&fields, unsupported::TRANSLATED)?;
     unsupported::reject(&fields, unsupported::RESPONSES)?;
-    let (model, stores) = (crate::model::generating(&state, &fields).await?, Stores { state: state.clone(), caller });
+    let (model, stores) =
+        (crate::model::generating(&state, &fields).await?, ResponseStores { state: state.clone(), caller });
     let previous = fields.string("previous_response_id")?.map(str::to_owned);
     let (history, holder) = match &previous {
         Some(id) => stores.history(id, state.max_upload_bytes()).await?,
@@ -78,7 +79,7 @@ pub(super) async fn responses(
 /// The stored items that `input` refers to, by their index in it.
 type Referenced = BTreeMap<usize, Stored>;
 
-async fn referenced_items(fields: &Fields, stores: &Stores) -> Result<Referenced, ApiError> {
+async fn referenced_items(fields: &Fields, stores: &ResponseStores) -> Result<Referenced, ApiError> {
     /// The most items that are looked up at once.
     const CONCURRENCY: usize = 8;
     let is_reference =
@@ -121,7 +122,8 @@ pub(super) async fn get(
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
-    let Some((_, StoreReply::Found(body))) = (Stores { state, caller }).find(&id, StoreCall::Get(id.clone())).await?
+    let Some((_, StoreReply::Found(body))) =
+        (ResponseStores { state, caller }).find(&id, StoreCall::Get(id.clone())).await?
     else {
         return Err(unknown_response(&id));
     };
@@ -134,7 +136,10 @@ pub(super) async fn delete(
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    Stores { state, caller }.find(&id, StoreCall::Delete(id.clone())).await?.ok_or_else(|| unknown_response(&id))?;
+    ResponseStores { state, caller }
+        .find(&id, StoreCall::Delete(id.clone()))
+        .await?
+        .ok_or_else(|| unknown_response(&id))?;
     Ok(Json(json!({"id": id, "object": "response.deleted", "deleted": true})))
 }
 

@@ -16,11 +16,11 @@ use super::access_log::REQUEST_ID;
 use super::body::TokenField;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
-use super::pooling::tokens::{Source, Tokenizing};
+use super::pooling::tokens::{InputSource, Tokenizing};
 use super::pooling::{self, Pooled, Summary, Vectors};
-use super::reply::Array;
+use super::reply::LazyArray;
 use super::request::common_work;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 use crate::model::ModelKind;
 use crate::offload::aside;
 use crate::state::ServerState;
@@ -88,7 +88,7 @@ pub(super) async fn score(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = &crate::model::of(&state, &fields).await?;
@@ -99,7 +99,7 @@ pub(super) async fn score(
     let (scores, summary) = pairs.score(&state, caller, model, fields, 0).await?;
     summary.respond(ENTRY_BYTES * scores.len(), move |summary, sink| {
         let entry = |(index, score): (usize, &f32)| Score { index, object: "score", score: (*score).into() };
-        sink.object(&List::new(id, Array(|| scores.iter().enumerate().map(entry)), summary), None)
+        sink.object(&List::new(id, LazyArray(|| scores.iter().enumerate().map(entry)), summary), None)
     })
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn rerank(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = &crate::model::of(&state, &fields).await?;
@@ -127,7 +127,7 @@ pub(super) async fn rerank(
             let document = documents.as_ref().map(|texts| Document { text: &texts[index] });
             Ranked { index, document, relevance_score: score.into() }
         };
-        sink.object(&Ranking { id, results: Array(|| ranked.iter().take(top_n).map(result)), summary }, None)
+        sink.object(&Ranking { id, results: LazyArray(|| ranked.iter().take(top_n).map(result)), summary }, None)
     })
 }
 
@@ -135,7 +135,7 @@ pub(super) async fn classify(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
-    body: Upload,
+    body: BodyUpload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::with_tokens(body, TokenField::Input).await?;
     let model = &crate::model::of(&state, &fields).await?;
@@ -147,11 +147,11 @@ pub(super) async fn classify(
     let bytes = ENTRY_BYTES * vectors.iter().len() + 5 * vectors.bytes();
     summary.respond(bytes, move |summary, sink| {
         vectors.iter_mut().for_each(|logits| head.apply(logits));
-        let data = Array(|| {
+        let data = LazyArray(|| {
             vectors.iter().enumerate().map(|(index, probs)| {
                 let best = (0..probs.len()).rev().max_by(|a, b| probs[*a].total_cmp(&probs[*b]));
                 let (label, num_classes) = (best.and_then(|best| labels.get(best)), probs.len());
-                Class { index, label, probs: Array(move || probs.iter().map(|it| f64::from(*it))), num_classes }
+                Class { index, label, probs: LazyArray(move || probs.iter().map(|it| f64::from(*it))), num_classes }
             })
         });
         sink.object(&List::new(id, data, summary), None)
@@ -233,8 +233,8 @@ impl Pairs {
         let queries = queries.into_iter().map(|text| (text, query_limit));
         let documents = documents.into_iter().map(|text| (text, document_limit));
         let sources = match config.classifier {
-            Some(_) => queries.cycle().zip(documents).map(|pair| Source::Pair(pair.into())).collect(),
-            None => queries.chain(documents).map(|(text, limit)| Source::Text(text.to_string(), limit)).collect(),
+            Some(_) => queries.cycle().zip(documents).map(|pair| InputSource::Pair(pair.into())).collect(),
+            None => queries.chain(documents).map(|(text, limit)| InputSource::Text(text.to_string(), limit)).collect(),
         };
         let inputs = tokenizing.inputs(sources).await?;
         let Pooled { mut vectors, summary } = pooling::compute(state, model, work, inputs, kept_bytes).await?;

@@ -11,11 +11,11 @@ use distkv_command::join::Endpoint;
 use distkv_command::serve::{HttpAddress, ServeOptions};
 use distkv_engine::node::host;
 use distkv_node::Node;
-use distkv_node::lifecycle::{self, Duty, Entrance, Role, RunningNode};
+use distkv_node::lifecycle::{self, Duty, Entrance, ProcessRole, RunningNode};
 use distkv_support::log::status_line;
 use tokio::runtime::Runtime;
 
-use crate::{ImageReader, Server, ServerState, listen, media, tls};
+use crate::{HttpServer, ImageReader, ServerState, listen, media, tls};
 
 /// The most requests that are tokenized or have their images fetched at once. Each thread has a stack.
 const BLOCKING_THREADS: usize = 128;
@@ -30,14 +30,14 @@ const DECODING_MEMORY_DIVISOR: usize = 4;
 /// each model, or one entry for a node without any.
 pub fn run(models: Vec<ServeOptions>) -> Result<ExitCode> {
     let models = Arc::<[_]>::from(ServeOptions::of_one_node(models));
-    let mut role = Role::form(&models[0])?;
+    let mut role = ProcessRole::form(&models[0])?;
     if role.is_follower() {
         return role.follow(models);
     }
     let runtime =
         lifecycle::runtime(host::cores(None, 1).clamp(2, MAX_WORKERS)).max_blocking_threads(BLOCKING_THREADS).build();
     let runtime = runtime.context("cannot start the server's threads")?;
-    let served = Serving::start(&models, &runtime, &mut role, Duty::Server).and_then(|mut serving| {
+    let served = ServingNode::start(&models, &runtime, &mut role, Duty::Server).and_then(|mut serving| {
         let Err(_) = runtime.block_on(serving.running.run(std::future::pending::<Infallible>()))?;
         status_line(format_args!("draining"));
         serving.stop(&runtime, async {})
@@ -48,15 +48,15 @@ pub fn run(models: Vec<ServeOptions>) -> Result<ExitCode> {
 }
 
 /// A node whose HTTP server is open. [Run](RunningNode::run) it, and then [`stop`](Self::stop) it.
-pub struct Serving {
+pub struct ServingNode {
     pub running: RunningNode,
     pub state: Arc<ServerState>,
-    server: Server,
+    server: HttpServer,
 }
 
-impl Serving {
+impl ServingNode {
     /// `models` is as for [`run`]. `role` must not be a follower's.
-    pub fn start(models: &[ServeOptions], runtime: &Runtime, role: &mut Role, duty: Duty) -> Result<Self> {
+    pub fn start(models: &[ServeOptions], runtime: &Runtime, role: &mut ProcessRole, duty: Duty) -> Result<Self> {
         let (options, _entered) = (&models[0], runtime.enter());
         let (entrance, rank) = (Entrance::open(options, role, duty)?, role.rank.as_ref());
         let is_for_peers = duty != Duty::Server && options.http.address.is_none();
@@ -71,7 +71,7 @@ impl Serving {
         // All ranks have the same options, so one speaks for them.
         let (address, speaks) = (listener.address(), !is_for_peers && rank.is_none_or(|rank| rank.rank == 0));
         let notes = if speaks { access_notes(options, address)? } else { Vec::new() };
-        let server = Server::loading(listener, entrance.progress.clone(), options.access.allow_origin.clone());
+        let server = HttpServer::loading(listener, entrance.progress.clone(), options.access.allow_origin.clone());
         tracing::info!(address = address.map(tracing::field::display), "accepting connections");
 
         let running = RunningNode::start(models, runtime, role, entrance, (address, url))?;

@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::choices::Choices;
 use super::error::ApiError;
 use super::formatter::{Events, ResponseFormatter};
-use super::generation::Event;
+use super::generation::ChoiceEvent;
 use crate::offload::aside;
 
 /// The writes that wait for a slow client before the server stops reading its choices.
@@ -24,7 +24,7 @@ const BACKLOG: usize = 2;
 /// Events that are ready at the same time share a write of about this size.
 const WRITE_BYTES: usize = 8 << 10;
 
-pub(super) struct Writer {
+pub(super) struct StreamWriter {
     formatter: Box<dyn ResponseFormatter>,
     events: Events,
     pieces: mpsc::Sender<Vec<u8>>,
@@ -33,7 +33,7 @@ pub(super) struct Writer {
     repeated_bytes: usize,
 }
 
-impl Writer {
+impl StreamWriter {
     pub fn open(
         formatter: Box<dyn ResponseFormatter>,
         keep_alive: Duration,
@@ -120,18 +120,18 @@ impl Writer {
         self.send().await;
     }
 
-    fn format(&mut self, index: usize, event: Event, choices: &Choices) -> Result<(), ApiError> {
+    fn format(&mut self, index: usize, event: ChoiceEvent, choices: &Choices) -> Result<(), ApiError> {
         let Self { formatter, events, .. } = self;
         events.version.clone_from(&choices.version);
         formatter.on_choice_usage(choices.choice_usage);
         match event {
-            Event::Started { prompt_logprobs } => {
+            ChoiceEvent::Started { prompt_logprobs } => {
                 formatter.on_prompt_usage(&choices.usage);
                 aside(self.repeated_bytes, || formatter.on_start(index, prompt_logprobs.as_deref(), events));
             }
-            Event::Text { text, tokens } => formatter.on_text(index, &text, &tokens, events),
-            Event::Finished(end) => formatter.on_finish(index, &end, events),
-            Event::Failed(error) => return Err(error),
+            ChoiceEvent::Text { text, tokens } => formatter.on_text(index, &text, &tokens, events),
+            ChoiceEvent::Finished(end) => formatter.on_finish(index, &end, events),
+            ChoiceEvent::Failed(error) => return Err(error),
         }
         Ok(())
     }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use distkv_model::routing::RoutingShape;
 use distkv_model::sampler::TokenLogprobs;
 use distkv_node::TextModel;
-use distkv_node::policy::Policy;
+use distkv_node::policy::RequestPolicy;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::fields::Fields;
-use super::reply::{Array, Object};
+use super::reply::{LazyArray, Object};
 use super::request::logprob_json;
 use super::routed_experts;
 
@@ -31,7 +31,7 @@ pub(super) struct DetailOptions {
 }
 
 impl DetailOptions {
-    pub(super) fn read(fields: &Fields, stream: bool, policy: Policy) -> Result<Self, ApiError> {
+    pub(super) fn read(fields: &Fields, stream: bool, policy: RequestPolicy) -> Result<Self, ApiError> {
         let (limit, from) = (policy.max_logprobs as usize, fields.count(ROUTING_START)?.unwrap_or(0));
         let invalid = |problem: &str| Err(ApiError::field("prompt_logprobs", format!("`prompt_logprobs` {problem}")));
         match fields.count("prompt_logprobs")? {
@@ -206,7 +206,7 @@ impl TokenDetails {
     ) -> impl Serialize + use<'a> {
         let prompt = self.prompts.get(choice / self.n).map(Vec::as_slice);
         let scored = prompt.zip(logprobs).zip(self.options.prompt_logprobs).map(|((prompt, logprobs), count)| {
-            Array(move || {
+            LazyArray(move || {
                 let positions = prompt.iter().skip(1).zip(logprobs).map(move |(id, it)| position(*id, it, count, text));
                 // The first token has no context, so it has no logprobs.
                 [None].into_iter().chain(positions.map(Some))

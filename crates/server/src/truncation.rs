@@ -7,12 +7,12 @@ use super::fields::Fields;
 pub(crate) struct Truncation {
     /// The most tokens of a prompt or an input.
     pub keep: usize,
-    pub side: Option<Side>,
+    pub side: Option<TruncationSide>,
 }
 
 /// The end that truncation removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum TruncationSide {
     Left,
     Right,
 }
@@ -22,8 +22,8 @@ impl Truncation {
     pub fn read(fields: &Fields, default: Option<i64>, room: usize, limit: usize) -> Result<Option<Self>, ApiError> {
         let side = match fields.string("truncation_side")? {
             None => None,
-            Some("left") => Some(Side::Left),
-            Some("right") => Some(Side::Right),
+            Some("left") => Some(TruncationSide::Left),
+            Some("right") => Some(TruncationSide::Right),
             Some(_) => {
                 return Err(ApiError::field("truncation_side", "`truncation_side` must be \"left\" or \"right\""));
             }
@@ -40,7 +40,7 @@ impl Truncation {
     }
 }
 
-impl Side {
+impl TruncationSide {
     /// Returns the number of tokens that it has removed from the beginning.
     pub fn cut(self, tokens: &mut Vec<u32>, keep: usize) -> usize {
         let removed = if self == Self::Left { tokens.drain(..tokens.len().saturating_sub(keep)).len() } else { 0 };

@@ -20,13 +20,13 @@ use distkv_node::catalog::{self, Ask};
 use distkv_node::keys::Caller;
 use distkv_node::updates::{UpdateApi, UpdateRoutes};
 use serde_json::{Value, json};
-use subject::Subject;
+use subject::UpdatedModel;
 
 use super::cache;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::state::ServerState;
-use super::upload::Upload;
+use super::upload::BodyUpload;
 
 type Parameters = Query<HashMap<String, String>>;
 type Reply = Result<Json<Value>, ApiError>;
@@ -113,7 +113,7 @@ fn required(fields: &Fields, name: &str) -> Result<String, ApiError> {
     value.map(String::from).ok_or_else(|| ApiError::field(name, format!("`{name}` is required")))
 }
 
-async fn load(subject: &Subject, fields: &Fields, replaces: bool) -> Result<String, ApiError> {
+async fn load(subject: &UpdatedModel, fields: &Fields, replaces: bool) -> Result<String, ApiError> {
     let (name, given) = (required(fields, "lora_name")?, PathBuf::from(required(fields, "lora_path")?));
     Updates::check_adapter_name(&name)?;
     if subject.check_adapter_name(&name).await? && !replaces && !subject.is_loaded() {
@@ -133,19 +133,19 @@ async fn load(subject: &Subject, fields: &Fields, replaces: bool) -> Result<Stri
     subject.operate(load).await
 }
 
-async fn load_adapter(subject: Subject, body: Upload) -> Result<String, ApiError> {
+async fn load_adapter(subject: UpdatedModel, body: BodyUpload) -> Result<String, ApiError> {
     let fields = Fields::from_body(body).await?;
     let name = load(&subject, &fields, fields.bool("load_inplace")?.unwrap_or(false)).await?;
     Ok(format!("Success: LoRA adapter '{name}' added successfully."))
 }
 
 /// prime-rl's and SkyRL's form.
-async fn replace_adapter(subject: Subject, body: Upload) -> Reply {
+async fn replace_adapter(subject: UpdatedModel, body: BodyUpload) -> Reply {
     let name = load(&subject, &Fields::from_body(body).await?, true).await?;
     Ok(Json(json!({"status": "ok", "lora_name": name})))
 }
 
-async fn unload_adapter(subject: Subject, body: Upload) -> Result<String, ApiError> {
+async fn unload_adapter(subject: UpdatedModel, body: BodyUpload) -> Result<String, ApiError> {
     let name = required(&Fields::from_body(body).await?, "lora_name")?;
     if !subject.is_loaded() && !subject.has_adapter(&*catalog::refresh(&subject.state, Ask::Adapters).await, &name) {
         return Err(UpdateError::no_adapter(&name).into());
@@ -167,7 +167,7 @@ fn flag(parameters: &HashMap<String, String>, name: &str) -> Result<Option<bool>
     }
 }
 
-async fn set_pause(subject: &Subject, mode: Option<PauseMode>) -> Result<(), ApiError> {
+async fn set_pause(subject: &UpdatedModel, mode: Option<PauseMode>) -> Result<(), ApiError> {
     match subject.is_asleep() {
         true => subject.set_while_asleep(Key::Pause, |_| mode.map_or(state::Value::None, state::Value::Pause)).await,
         false => subject.operate(move |api| api.updates.pause(mode)).await,
@@ -177,13 +177,13 @@ async fn set_pause(subject: &Subject, mode: Option<PauseMode>) -> Result<(), Api
 /// Resumes the cluster if `model` is paused.
 pub(super) async fn end_pause(state: &Arc<ServerState>, model: usize) -> Result<(), ApiError> {
     if state.host.desired(model).pause().is_some() {
-        set_pause(&Subject::of(state, model), None).await?;
+        set_pause(&UpdatedModel::of(state, model), None).await?;
         tracing::info!("resumed the cluster");
     }
     Ok(())
 }
 
-async fn pause(subject: Subject, Query(parameters): Parameters) -> Reply {
+async fn pause(subject: UpdatedModel, Query(parameters): Parameters) -> Reply {
     let mode = match parameters.get("mode").map(String::as_str) {
         // vLLM's earlier form.
         None if flag(&parameters, "wait_for_inflight_requests")? == Some(true) => PauseMode::Wait,
@@ -202,18 +202,18 @@ async fn pause(subject: Subject, Query(parameters): Parameters) -> Reply {
     Ok(Json(json!({"status": "paused"})))
 }
 
-async fn resume(subject: Subject) -> Reply {
+async fn resume(subject: UpdatedModel) -> Reply {
     set_pause(&subject, None).await?;
     tracing::info!("resumed the cluster");
     Ok(Json(json!({"status": "resumed"})))
 }
 
 /// As in vLLM, a node that sleeps counts as paused.
-async fn is_paused(subject: Subject) -> Reply {
+async fn is_paused(subject: UpdatedModel) -> Reply {
     Ok(Json(json!({"is_paused": subject.is_asleep() || subject.enter().await?.instance.is_paused()})))
 }
 
-async fn weight_info(subject: Subject) -> Reply {
+async fn weight_info(subject: UpdatedModel) -> Reply {
     let version = match subject.is_asleep().then(|| subject.state.host.desired(subject.index)) {
         Some(desired) => desired.version_of(&desired.get(&Key::Weights).confirmed),
         None => subject.enter().await?.api().updates.snapshot().version.clone(),
@@ -221,14 +221,14 @@ async fn weight_info(subject: Subject) -> Reply {
     Ok(Json(json!({"weight_version": version})))
 }
 
-async fn world_size(subject: Subject, Query(parameters): Parameters) -> Reply {
+async fn world_size(subject: UpdatedModel, Query(parameters): Parameters) -> Reply {
     let (with_others, own) = (flag(&parameters, "include_dp")?.unwrap_or(true), subject.setup().await?.ranks);
     let others = subject.other_instances(|row| row.profile.layout.tensor.saturating_mul(row.profile.layout.pipeline));
     Ok(Json(json!({"world_size": others.into_iter().filter(|_| with_others).fold(own, u32::saturating_add)})))
 }
 
 /// The part of vLLM's configuration that trainers read.
-async fn server_info(subject: Subject, Query(parameters): Parameters) -> Reply {
+async fn server_info(subject: UpdatedModel, Query(parameters): Parameters) -> Reply {
     let is_text = match parameters.get("config_format").map(String::as_str) {
         None | Some("text") => true,
         Some("json") => false,
@@ -253,7 +253,7 @@ async fn server_info(subject: Subject, Query(parameters): Parameters) -> Reply {
     Ok(Json(json!({"vllm_config": config, "vllm_env": {}, "system_env": {}})))
 }
 
-async fn rename_version(subject: Subject, body: Upload) -> Reply {
+async fn rename_version(subject: UpdatedModel, body: BodyUpload) -> Reply {
     let version = required(&Fields::from_body(body).await?, "new_version")?;
     let name = version.clone();
     if subject.is_asleep() {
@@ -266,7 +266,7 @@ async fn rename_version(subject: Subject, body: Upload) -> Reply {
     Ok(Json(json!({"success": true, "new_version": version})))
 }
 
-async fn reload(subject: &Subject, fields: &Fields, path: Option<String>) -> Result<(String, u32), ApiError> {
+async fn reload(subject: &UpdatedModel, fields: &Fields, path: Option<String>) -> Result<(String, u32), ApiError> {
     let version = fields.string("weight_version")?.map(String::from);
     if let Some(path) = path.as_ref().map(PathBuf::from) {
         subject.check_path(move || Ok(path)).await?;
@@ -281,7 +281,7 @@ async fn reload(subject: &Subject, fields: &Fields, path: Option<String>) -> Res
 }
 
 /// prime-rl's form.
-async fn update_weights(subject: Subject, body: Upload) -> Reply {
+async fn update_weights(subject: UpdatedModel, body: BodyUpload) -> Reply {
     let fields = Fields::from_body(body).await?;
     if fields.get("update_info").is_some() {
         return Err(ApiError::unsupported("update_info", NO_TRANSFER));
@@ -290,7 +290,7 @@ async fn update_weights(subject: Subject, body: Upload) -> Reply {
     Ok(Json(json!({"status": "ok", "weight_version": version})))
 }
 
-async fn collective_rpc(subject: Subject, body: Upload) -> Reply {
+async fn collective_rpc(subject: UpdatedModel, body: BodyUpload) -> Reply {
     let fields = Fields::from_body(body).await?;
     if required(&fields, "method")? != "reload_weights" {
         return Err(ApiError::unsupported("method", "`reload_weights` is the only one"));

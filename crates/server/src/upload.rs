@@ -16,12 +16,12 @@ use super::state::ServerState;
 const PATIENCE: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: f64 = 16384.0;
 
-pub(super) struct Upload {
+pub(super) struct BodyUpload {
     pub bytes: Vec<u8>,
     pub reservation: Arc<Reservation>,
 }
 
-impl FromRequest<Arc<ServerState>> for Upload {
+impl FromRequest<Arc<ServerState>> for BodyUpload {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &Arc<ServerState>) -> Result<Self, ApiError> {
@@ -29,7 +29,7 @@ impl FromRequest<Arc<ServerState>> for Upload {
     }
 }
 
-impl Upload {
+impl BodyUpload {
     async fn read(body: Body, limit: usize, state: &ServerState) -> Result<Self, ApiError> {
         // It is 0 for a body that is compressed or sent in chunks.
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);

@@ -30,7 +30,7 @@ pub enum State {
     TooLong,
 }
 
-pub struct Request {
+pub struct ClientRequest {
     pub state: State,
     model: usize,
     /// `Duration::MAX` until the turn that it follows has ended.
@@ -51,7 +51,7 @@ pub struct Request {
     pub expected: Option<(Vec<u32>, Chain)>,
 }
 
-impl Request {
+impl ClientRequest {
     /// The client has discarded its output, and will try again.
     pub fn reset(&mut self) {
         (self.state, self.tokens, self.weights) = (State::Unassigned, 0, None);
@@ -59,7 +59,7 @@ impl Request {
 }
 
 pub struct Clients {
-    pub requests: Vec<Request>,
+    pub requests: Vec<ClientRequest>,
     /// Requests that are neither done nor too long.
     pub open: usize,
     /// The part of `open` that has yet to arrive.
@@ -87,7 +87,7 @@ impl Clients {
     /// The workload begins at `start`. The jobs of the warm-up are left out of the latencies.
     pub fn new(config: &Config, start: Duration) -> Self {
         let (jobs, warm_up) = (&config.jobs, config.warm_up);
-        let request = |(index, job): (usize, &Job)| Request {
+        let request = |(index, job): (usize, &Job)| ClientRequest {
             state: State::Unassigned,
             model: config.class_of(index),
             arrived: if job.pause.is_some() { Duration::MAX } else { start + job.at },
@@ -193,8 +193,8 @@ impl Clients {
 
     /// True once more than a tenth of the first model's requests are certain to miss one of the objectives.
     pub fn have_missed(&self, now: Duration, objectives: Objectives) -> bool {
-        let is_late = |request: &&Request| request.first_token.unwrap_or(now) - request.arrived > objectives.ttft;
-        let is_first = |request: &&Request| request.model == 0;
+        let is_late = |request: &&ClientRequest| request.first_token.unwrap_or(now) - request.arrived > objectives.ttft;
+        let is_first = |request: &&ClientRequest| request.model == 0;
         let arrived = self.requests.iter().skip(self.warm_up).filter(is_first).filter(|request| request.arrived <= now);
         let late = arrived.filter(|request| request.state != State::TooLong).filter(is_late).count();
         let limit = u64::try_from(objectives.inter_token.as_micros()).unwrap_or(u64::MAX);
@@ -224,7 +224,7 @@ impl Clients {
 
     pub fn steady_state(&self, config: &Config) -> SteadyState {
         let ceiling = Ceiling::of(config);
-        let done_ns = |(index, request): (usize, &Request)| {
+        let done_ns = |(index, request): (usize, &ClientRequest)| {
             let [before, after] = request.computed.map(|tokens| ceiling.work_ns(index, tokens));
             after - before
         };

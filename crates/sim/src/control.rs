@@ -15,7 +15,7 @@ use distkv_kv::tiers::DiskIndex;
 use distkv_schedule::interface::Lendable;
 
 use super::disk::Disk;
-use super::instance::{Payload, SimAction};
+use super::instance::{SimAction, SimPayload};
 use super::network::{Arrival, Port, Slot};
 use super::updates::GROUP;
 
@@ -186,7 +186,7 @@ impl Control {
     }
 
     /// Handles a datagram or an event on a control connection.
-    pub fn arrived(&mut self, now: Duration, arrival: Arrival<Payload>) {
+    pub fn arrived(&mut self, now: Duration, arrival: Arrival<SimPayload>) {
         match arrival {
             Arrival::Connected { conn, ask } => {
                 if let Some(address) = self.asks.remove(&ask) {
@@ -199,7 +199,7 @@ impl Control {
                 }
             }
             Arrival::Accepted { conn, .. } => self.feed(now, Input::PeerAccepted { conn }),
-            Arrival::Message { conn, message: Payload::Control(bytes) } => {
+            Arrival::Message { conn, message: SimPayload::Control(bytes) } => {
                 self.feed(now, Input::PeerMessage { conn, bytes: &bytes });
             }
             Arrival::Message { .. } => unreachable!("a control connection carries only control messages"),
@@ -242,7 +242,7 @@ impl Control {
                 self.asks.insert(self.next_ask, address);
             }
             ControlAction::Send { conn, bytes } => {
-                let (bytes, payload) = (bytes.len() as u64, Payload::Control(bytes));
+                let (bytes, payload) = (bytes.len() as u64, SimPayload::Control(bytes));
                 self.actions.push(SimAction::Send { conn, bytes, since: None, payload });
             }
             ControlAction::Disconnect { conn } => self.actions.push(SimAction::Close { conn }),

@@ -16,7 +16,7 @@ use distkv_kv::rblock::{InstanceId, KvShape};
 
 use super::control::slot_of;
 use super::cost::CostModel;
-use super::instance::{Payload, SimAction};
+use super::instance::{SimAction, SimPayload};
 use super::network::{Port, Slot};
 use super::packet::Packet;
 use super::toy::{Memory, Partial};
@@ -45,7 +45,7 @@ impl DebtorEnd {
     /// Sends a packet, or queues it until the connection is established.
     fn send(&mut self, actions: &mut Vec<SimAction>, bytes: u64, since: Option<Duration>, packet: Packet) {
         match self.conn {
-            Some(conn) => actions.push(SimAction::Send { conn, bytes, since, payload: Payload::Lane(packet) }),
+            Some(conn) => actions.push(SimAction::Send { conn, bytes, since, payload: SimPayload::Lane(packet) }),
             None => self.held.push((bytes, since, packet)),
         }
     }

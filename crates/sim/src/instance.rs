@@ -50,7 +50,7 @@ use super::packet::Packet;
 use super::toy;
 use super::transfers::{self, Driver, TRANSFER_ASK, Token};
 
-pub use self::actions::{Payload, SimAction, Wake};
+pub use self::actions::{SimAction, SimPayload, Wake};
 
 const NEVER_ENDS: &str = "a simulated device is never lost";
 
@@ -349,7 +349,7 @@ impl Instance {
     }
 
     /// Handles a network event.
-    pub fn arrived(&mut self, now: Duration, arrival: Arrival<Payload>) {
+    pub fn arrived(&mut self, now: Duration, arrival: Arrival<SimPayload>) {
         self.worker.debtor.now = now;
         match arrival {
             Arrival::Connected { conn, ask } if ask & LANE_ASK != 0 => self.worker.debtor.connected(ask, conn),
@@ -359,7 +359,7 @@ impl Instance {
             }
             Arrival::ConnectFailed { ask } if ask & TRANSFER_ASK != 0 => self.worker.driver.dialed(now, ask, None),
             Arrival::Accepted { conn, port: Port::Transfer } => self.worker.driver.accepted(conn),
-            Arrival::Message { conn, message: Payload::Transfer(packet) } => {
+            Arrival::Message { conn, message: SimPayload::Transfer(packet) } => {
                 self.worker.driver.arrived(now, conn, packet)
             }
             Arrival::Closed { conn } if self.worker.driver.has(conn) => self.worker.driver.closed(now, conn),
@@ -367,7 +367,7 @@ impl Instance {
             Arrival::Accepted { conn, port: Port::HostLane } => {
                 self.host_lender.iter_mut().for_each(|it| it.accepted(conn))
             }
-            Arrival::Message { conn, message: Payload::Lane(message) } => self.lane(now, conn, message),
+            Arrival::Message { conn, message: SimPayload::Lane(message) } => self.lane(now, conn, message),
             Arrival::Closed { conn } if self.lender.has(conn) => self.lender.closed(conn),
             Arrival::Closed { conn } if self.is_host_lane(conn) => {
                 self.host_lender.iter_mut().for_each(|it| it.closed(conn))

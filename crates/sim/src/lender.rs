@@ -16,7 +16,7 @@ use distkv_kv::rblock::KvRun;
 
 use super::config::Config;
 use super::cost::CostModel;
-use super::instance::{Payload, SimAction, slot_of_instance};
+use super::instance::{SimAction, SimPayload, slot_of_instance};
 use super::launches::Query;
 use super::network::Slot;
 use super::packet::Packet;
@@ -282,7 +282,7 @@ impl Lender {
     }
 
     fn send(&mut self, conn: u64, bytes: u64, packet: Packet) {
-        self.actions.push(SimAction::Send { conn, bytes, since: None, payload: Payload::Lane(packet) });
+        self.actions.push(SimAction::Send { conn, bytes, since: None, payload: SimPayload::Lane(packet) });
     }
 }
 

@@ -22,7 +22,7 @@ use distkv_schedule::cooperative;
 use super::control::slot_of;
 use super::cost::CostModel;
 use super::disk::Disk;
-use super::instance::{Payload, SimAction, Wake};
+use super::instance::{SimAction, SimPayload, Wake};
 use super::network::Port;
 use super::toy::{Block, Memory};
 
@@ -242,7 +242,7 @@ impl Driver {
     }
 
     fn send(&mut self, link: LinkId, packet: Packet) {
-        let payload = Payload::Transfer(packet);
+        let payload = SimPayload::Transfer(packet);
         self.actions.extend(self.conn(link).map(|conn| SimAction::Send { conn, bytes: 0, since: None, payload }));
     }
 
@@ -277,7 +277,7 @@ impl Driver {
                     let blocks = sources.iter().flat_map(read).filter_map(|(at, block)| Some((at, block?)));
                     let blocks: Vec<_> = blocks.collect();
                     let bytes = (self.whole_blocks(blocks.len(), &shape, layer) * self.block_bytes as f64) as u64;
-                    let payload = Payload::Transfer(Packet::Write(key.0[0].into(), blocks));
+                    let payload = SimPayload::Transfer(Packet::Write(key.0[0].into(), blocks));
                     let then = Wake::Transfer(Timer::Written(id));
                     self.actions.extend(self.conn(link).map(|conn| SimAction::Write { conn, bytes, payload, then }));
                 }

@@ -35,7 +35,7 @@ use super::config::{Routing, Setup};
 use super::disk::Disk;
 use super::fault::{Fault, Timed};
 use super::groups::Device;
-use super::instance::{Instance, Payload, Wake};
+use super::instance::{Instance, SimPayload, Wake};
 use super::liveness::Liveness;
 use super::network::{Arrival, Network, NetworkConfig, Slot};
 use super::oracle::Oracle;
@@ -78,7 +78,7 @@ enum Event {
         id: RequestId,
         is_full: bool,
     },
-    Net(Slot, Arrival<Payload>),
+    Net(Slot, Arrival<SimPayload>),
     Wake(Slot, u64, Wake),
     /// An instance detects the loss of a pipeline stage. Ignored if the node has restarted since.
     StageLost {
@@ -130,7 +130,7 @@ pub struct World {
     now: Duration,
     rng: ChaCha8Rng,
     nodes: Vec<Node>,
-    network: Network<Payload>,
+    network: Network<SimPayload>,
     events: BTreeMap<(Duration, u64), Event>,
     queued: u64,
     done: u64,
@@ -467,7 +467,8 @@ impl World {
                 self.drive_path(slot, Path::on_timer)
             }
             Event::Client { ingress, id, is_full } => {
-                let event = if is_full { dispatcher::Event::Full(id) } else { dispatcher::Event::Drained(id) };
+                let event =
+                    if is_full { dispatcher::DispatchEvent::Full(id) } else { dispatcher::DispatchEvent::Drained(id) };
                 self.drive_path(ingress, |path, cx| path.dispatch(cx, event))
             }
             Event::Net(slot, arrival) => match self.network.admits(&arrival) {

@@ -34,7 +34,7 @@ use crate::tokenizer::Tokenizer;
 pub use self::bounds::{Bound, MAX_GRAMMAR, MAX_MASK_TIME, MAX_PARENTHESES, excerpt};
 pub use self::compile::compilations;
 pub use self::extent::{Extent, RegexMeter};
-pub use self::matcher::{GrammarMatcher, Interrupt, TokenMask};
+pub use self::matcher::{GrammarMatcher, MaskInterrupt, TokenMask};
 
 /// The `x-guidance` option of a JSON schema that allows all escapes in its strings.
 pub const ALL_JSON_ESCAPES: &str = "json_allow_general_unicode_escapes";

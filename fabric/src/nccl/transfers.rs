@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::aborts::{Aborts, wait_until};
 use super::library::{Communicator, Id, Lib};
-use crate::fields::Fields;
+use crate::fields::WireFields;
 use crate::key::Token;
 use crate::regions::Regions;
 use crate::tcp::TcpTransport;
@@ -498,7 +498,7 @@ impl Peer {
 
     /// Parses the first message of an incoming connection: the control message token and the communicator ids.
     fn handle_greeting(&mut self, greeting: &[u8]) -> Result<()> {
-        let mut fields = Fields(greeting);
+        let mut fields = WireFields(greeting);
         let mut take = || -> std::result::Result<_, Violation> {
             let token = Token(fields.take()?);
             // The first id is the peer's outgoing communicator, which is the local incoming one.
@@ -530,7 +530,7 @@ impl Peer {
         }
         let (mut copies, mut notified) = (Vec::new(), Vec::new());
         for announcement in bytes.as_chunks::<ANNOUNCEMENT_BYTES>().0 {
-            let mut fields = Fields(announcement);
+            let mut fields = WireFields(announcement);
             let mut take = || -> std::result::Result<_, Violation> {
                 let (region, token) = (fields.u32()?, Token(fields.take()?));
                 Ok((region, token, fields.u64()?, fields.u64()?, fields.u8()? != 0, fields.u32()?))

@@ -24,7 +24,7 @@
 //! | 80.. | frames, as on tcp; a frame header is never split |
 
 use crate::Violation;
-use crate::fields::Fields;
+use crate::fields::WireFields;
 use crate::frame::WRITE_HEADER;
 use crate::key::Token;
 use crate::link::ControlMessage;
@@ -101,7 +101,7 @@ impl EndpointInfo {
         out.extend(self.vnis.iter().flat_map(|vni| vni.to_le_bytes()));
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
+    fn read(fields: &mut WireFields<'_>) -> Result<Self, Violation> {
         if fields.u8()? != VERSION {
             return Err(Violation("unsupported version of the ofi protocol"));
         }
@@ -148,7 +148,7 @@ impl ControlMessage for Control {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Violation> {
-        let mut fields = Fields(bytes);
+        let mut fields = WireFields(bytes);
         let word = match fields.u8()? {
             OFFER => Self::Offer { end: EndpointInfo::read(&mut fields)?, hello: fields.rest().to_vec() },
             REPLY => Self::Reply(EndpointInfo::read(&mut fields)?),
@@ -188,7 +188,7 @@ impl Header {
     /// Splits a message into its header and its frames.
     pub fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), Violation> {
         let (mut fields, rest) =
-            (Fields(bytes.get(..HEADER).ok_or(Violation("truncated message header"))?), &bytes[HEADER..]);
+            (WireFields(bytes.get(..HEADER).ok_or(Violation("truncated message header"))?), &bytes[HEADER..]);
         let (name, token) = (fields.u64()?, Token(fields.take()?));
         let number = Some(fields.u64()?).filter(|number| *number != CREDITS_ONLY);
         Ok((Self { name, token, number, returned: fields.u16()? }, rest))

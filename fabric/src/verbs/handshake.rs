@@ -10,13 +10,13 @@
 //! 7. *Ready-ack*: the connecting side emits `Connected` and starts posting.
 //!
 //! Connecting a RoCE queue pair resolves the peer's MAC address, for which the kernel waits up to a second, so that
-//! step is a [`Job`].
+//! step is a [`VerbsJob`].
 
 use std::time::{Duration, Instant};
 
 use super::connection::{failure_reason, unexpected_message};
 use super::early::EarlyPosts;
-use super::job::Job;
+use super::job::VerbsJob;
 use super::pairing::{self, AFTER_FAILED_TRIAL, History, MAX_TRIALS, OfferedPort, Pair};
 use super::ports::Ports;
 use super::rail::{Connected, Rail};
@@ -46,7 +46,7 @@ enum Stage {
     /// The port may still be registering memory. The accepting side has the peer's queue pair already.
     Opening(Option<Endpoint>),
     AwaitingReply(Sender),
-    Connecting(Job<Connected>),
+    Connecting(VerbsJob<Connected>),
     Probing(Sender),
     AwaitingReady(Sender),
     AwaitingAck(Sender),

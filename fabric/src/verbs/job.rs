@@ -7,12 +7,12 @@ use std::thread::JoinHandle;
 use crate::{Error, Result, Waker};
 
 /// Dropping a job does not wait for it; its thread then drops the outcome.
-pub struct Job<T> {
+pub struct VerbsJob<T> {
     outcome: Arc<Mutex<Option<Result<T>>>>,
     thread: JoinHandle<()>,
 }
 
-impl<T: Send + 'static> Job<T> {
+impl<T: Send + 'static> VerbsJob<T> {
     /// `waker` fires once the outcome can be [taken](Self::take).
     pub fn start(name: &str, waker: Waker, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<Self> {
         let outcome = Arc::new(Mutex::new(None));

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use arrayvec::ArrayVec;
 
 use super::device::{Context, Mr, Pd, check, mtu_number};
-use super::request::Request;
+use super::request::WorkRequest;
 use super::sys::*;
 use super::wire::Endpoint;
 use crate::{Error, Result};
@@ -419,7 +419,7 @@ impl Qp {
 
     /// Posts up to [`CHAIN`] work requests in one call. The caller ensures that the send queue has space and that all
     /// ranges are inside their memory regions.
-    pub fn post(&self, requests: &[Request<'_>]) -> Result<()> {
+    pub fn post(&self, requests: &[WorkRequest<'_>]) -> Result<()> {
         debug_assert!(requests.len() <= CHAIN);
         if requests.is_empty() {
             return Ok(());
@@ -440,7 +440,7 @@ impl Qp {
 
     /// Like [`post`](Self::post), for a single work request.
     #[inline(always)]
-    pub fn post_one(&self, request: &Request<'_>) -> Result<()> {
+    pub fn post_one(&self, request: &WorkRequest<'_>) -> Result<()> {
         let mut sge = MaybeUninit::<ibv_sge>::uninit();
         let mut first = MaybeUninit::<ibv_send_wr>::uninit();
         // SAFETY: both locals are writable, and are accessed only through these pointers until the post returns.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use arrayvec::ArrayVec;
 
 use super::objects::{CHAIN, Channel, Cq, Path, Qp, Srq};
-use super::request::{LocalData, Request, Work};
+use super::request::{LocalData, Work, WorkRequest};
 use super::sys::{IBV_WC_SUCCESS, IBV_WC_WR_FLUSH_ERR, ibv_wc};
 use super::wire::Endpoint;
 use crate::Result;
@@ -51,7 +51,7 @@ pub struct SendQueue {
 
 /// Work requests that are posted in one call.
 pub struct Batch<'a> {
-    requests: ArrayVec<Request<'a>, CHAIN>,
+    requests: ArrayVec<WorkRequest<'a>, CHAIN>,
     holds: ArrayVec<Holds, CHAIN>,
 }
 
@@ -62,7 +62,7 @@ impl<'a> Batch<'a> {
 
     /// A batch holds at most [`CHAIN`] work requests.
     pub fn push(&mut self, work: Work<'a>, source: LocalData<'a>, holds: Holds) {
-        self.requests.push(Request { id: 0, work, source, signaled: false });
+        self.requests.push(WorkRequest { id: 0, work, source, signaled: false });
         self.holds.push(holds);
     }
 
@@ -151,7 +151,7 @@ impl SendQueue {
     pub fn post_one(&mut self, work: Work<'_>, source: LocalData<'_>, holds: Holds) -> Result<()> {
         debug_assert!(self.free_entries() > 0);
         let (id, signaled) = self.hold(holds);
-        self.qp.post_one(&Request { id, work, source, signaled })
+        self.qp.post_one(&WorkRequest { id, work, source, signaled })
     }
 
     /// Records the resources of the next work request. Returns its `wr_id` and whether to signal it.

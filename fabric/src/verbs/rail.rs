@@ -8,7 +8,7 @@ use arrayvec::ArrayVec;
 
 use super::Config;
 use super::device::{self, Context, LinkLayer, Mr, MrAccess, Pd, VerbsConfig};
-use super::job::Job;
+use super::job::VerbsJob;
 use super::objects::{CHAIN, Channel, Cq, Path, Srq};
 use super::queue::SendQueue;
 use super::receives::{PER_CONNECTION, Receives};
@@ -79,7 +79,7 @@ pub struct Rail {
     /// Receive completions that were polled but are not handled yet.
     backlog: Vec<ibv_wc>,
     /// Queue pairs that are still being connected, although their handshakes have ended.
-    abandoned: Vec<Job<Connected>>,
+    abandoned: Vec<VerbsJob<Connected>>,
 }
 
 /// A queue pair, and the result of connecting it.
@@ -266,7 +266,13 @@ impl Rail {
     }
 
     /// Starts connecting a queue pair to the peer's. After an error, the queue pair is released.
-    pub fn connect(&mut self, mut sender: Sender, peer: Endpoint, psn: u32, waker: Waker) -> Result<Job<Connected>> {
+    pub fn connect(
+        &mut self,
+        mut sender: Sender,
+        peer: Endpoint,
+        psn: u32,
+        waker: Waker,
+    ) -> Result<VerbsJob<Connected>> {
         if peer.ethernet != (self.port.link == LinkLayer::Ethernet) {
             self.release(sender);
             return Err(Error::Protocol("an InfiniBand port cannot connect to an Ethernet port".into()));
@@ -277,11 +283,11 @@ impl Rail {
             let result = sender.queue.connect(&path, &peer, psn);
             Ok((sender, result))
         };
-        Job::start("rdma-connect", waker, connect).inspect_err(|_| drop(self.receives.remove_connection()))
+        VerbsJob::start("rdma-connect", waker, connect).inspect_err(|_| drop(self.receives.remove_connection()))
     }
 
     /// Returns the queue pair of a job that is done, or releases it if it could not be connected.
-    pub fn finish_connecting(&mut self, job: &Job<Connected>) -> Result<Sender> {
+    pub fn finish_connecting(&mut self, job: &VerbsJob<Connected>) -> Result<Sender> {
         let outcome = job.take().expect("the job is done");
         match outcome.inspect_err(|_| drop(self.receives.remove_connection()))? {
             (sender, Ok(())) => Ok(sender),
@@ -293,7 +299,7 @@ impl Rail {
     }
 
     /// Keeps a job whose connection has ended, to release its queue pair later.
-    pub fn abandon(&mut self, job: Job<Connected>) {
+    pub fn abandon(&mut self, job: VerbsJob<Connected>) {
         self.abandoned.push(job);
     }
 
@@ -357,7 +363,7 @@ impl Rail {
 
 impl Drop for Rail {
     fn drop(&mut self) {
-        self.abandoned.drain(..).for_each(Job::join);
+        self.abandoned.drain(..).for_each(VerbsJob::join);
     }
 }
 

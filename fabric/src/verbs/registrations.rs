@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::device::{self, Mr, MrAccess, Pd};
-use super::job::Job;
+use super::job::VerbsJob;
 use crate::regions::Bytes;
 use crate::{RegionId, Result, Waker};
 
@@ -22,7 +22,7 @@ pub struct Registrations {
     mrs: Vec<Option<Arc<Mr>>>,
     pending: Pending,
     /// The background thread, which registers the regions that were pending when it started.
-    thread: Option<Job<Registered>>,
+    thread: Option<VerbsJob<Registered>>,
 }
 
 impl Registrations {
@@ -54,7 +54,7 @@ impl Registrations {
 
     /// Returns true if no background memory registration is running.
     pub fn are_complete(&self) -> bool {
-        self.thread.as_ref().is_none_or(Job::is_done)
+        self.thread.as_ref().is_none_or(VerbsJob::is_done)
     }
 
     /// Starts registering the existing regions on a background thread, which fires `waker` when it is done.
@@ -65,13 +65,13 @@ impl Registrations {
             let each = |(region, (bytes, access))| Ok((region, register(&pd, &bytes, access)?));
             pending.into_iter().map(each).collect()
         };
-        self.thread = Some(Job::start("rdma-register", waker, register_all)?);
+        self.thread = Some(VerbsJob::start("rdma-register", waker, register_all)?);
         Ok(())
     }
 
     /// Collects the background thread's results if it has finished. Returns true if all regions are registered.
     pub fn try_finish(&mut self) -> Result<bool> {
-        let Some(mrs) = self.thread.as_ref().and_then(Job::take) else { return Ok(self.thread.is_none()) };
+        let Some(mrs) = self.thread.as_ref().and_then(VerbsJob::take) else { return Ok(self.thread.is_none()) };
         self.thread = None;
         for (region, registered) in mrs? {
             // Skip regions that were deregistered in the meantime.

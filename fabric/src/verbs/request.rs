@@ -45,7 +45,7 @@ pub enum LocalData<'a> {
 
 /// A send queue work request.
 #[derive(Clone, Copy)]
-pub struct Request<'a> {
+pub struct WorkRequest<'a> {
     /// The `wr_id`, returned in the completion.
     pub id: u64,
     pub work: Work<'a>,
@@ -54,7 +54,7 @@ pub struct Request<'a> {
     pub signaled: bool,
 }
 
-impl Request<'_> {
+impl WorkRequest<'_> {
     /// Writes the `ibv_send_wr` to `to` and its scatter/gather entry to `run`.
     ///
     /// # Safety

@@ -33,7 +33,7 @@ pub use super::pairing::OfferedPort;
 
 use super::device::routes::{MAX_SUBNETS, Subnet};
 use crate::Violation;
-use crate::fields::Fields;
+use crate::fields::WireFields;
 use crate::link::ControlMessage;
 use crate::secure::Purpose;
 
@@ -139,7 +139,7 @@ impl Endpoint {
         out.extend(self.buffer.to_le_bytes());
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
+    fn read(fields: &mut WireFields<'_>) -> Result<Self, Violation> {
         let ethernet = fields.u8()?;
         if ethernet > 1 {
             return Err(Violation("the peer's queue pair description sets unknown flags"));
@@ -179,7 +179,7 @@ impl OfferedPort {
         }
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
+    fn read(fields: &mut WireFields<'_>) -> Result<Self, Violation> {
         let (name, ethernet, gid, count) = (read_text(fields)?, fields.u8()?, fields.take()?, fields.u8()?);
         if ethernet > 1 || usize::from(count) > MAX_SUBNETS {
             return Err(Violation("the description of a port is malformed"));
@@ -200,7 +200,7 @@ fn put_text(text: &str, out: &mut Vec<u8>) {
     out.extend(text.bytes().take(255).map(printable));
 }
 
-fn read_text(fields: &mut Fields<'_>) -> Result<String, Violation> {
+fn read_text(fields: &mut WireFields<'_>) -> Result<String, Violation> {
     let text = fields.text()?;
     match text.iter().all(|byte| byte.is_ascii_graphic() || *byte == b' ') {
         true => Ok(text.iter().copied().map(char::from).collect()),
@@ -227,7 +227,7 @@ impl Target {
         }
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
+    fn read(fields: &mut WireFields<'_>) -> Result<Self, Violation> {
         let kind = fields.u8()?;
         let (address, rkey) = (fields.u64()?, fields.u32()?);
         let target = match kind {
@@ -317,7 +317,7 @@ impl Control {
 
     /// The error describes how the message is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, Violation> {
-        let mut fields = Fields(bytes);
+        let mut fields = WireFields(bytes);
         let message = match fields.u8()? {
             HELLO => {
                 if fields.u8()? != VERSION {
@@ -469,7 +469,7 @@ impl StagedWrite {
 
     /// The decoded region, offset and length are untrusted; the caller must validate them.
     pub fn decode(bytes: &[u8]) -> Result<Self, Violation> {
-        let mut fields = Fields(bytes);
+        let mut fields = WireFields(bytes);
         let (region, len, offset) = (fields.u32()?, fields.u32()?, fields.u64()?);
         let (notifies, notify) = (fields.u32()?, fields.u32()?);
         if !fields.rest().is_empty() || notifies > 1 || (notifies == 0 && notify != 0) {

@@ -9,8 +9,8 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::{self, StatusCode};
 use distkv_engine::node::{ClusterView, host};
-use distkv_node::lifecycle::{Duty, Interrupt, Role};
-use distkv_server::{Serving, local_router};
+use distkv_node::lifecycle::{Duty, Interrupt, ProcessRole};
+use distkv_server::{ServingNode, local_router};
 use distkv_support::error_line;
 use distkv_support::log::status_line;
 use distkv_tools::batch::driver::{self, Backend, Failure, Reply, Settings};
@@ -29,12 +29,12 @@ const REQUESTS_PER_SEQUENCE: usize = 2;
 /// Ranks whose output one of the server's threads detokenizes.
 const RANKS_PER_THREAD: usize = 2;
 
-pub fn run_alone(args: &Args, role: &mut Role, plan: BatchPlan) -> anyhow::Result<ExitCode> {
+pub fn run_alone(args: &Args, role: &mut ProcessRole, plan: BatchPlan) -> anyhow::Result<ExitCode> {
     run(args, role, async { Ok(plan) })
 }
 
 /// Runs rank 0 of a job with several ranks.
-pub fn lead(args: &Args, role: &mut Role) -> anyhow::Result<ExitCode> {
+pub fn lead(args: &Args, role: &mut ProcessRole) -> anyhow::Result<ExitCode> {
     // The files are read while the model loads. Rank 0 joins the cluster even if that fails or leaves nothing to do,
     // because `srun` would not stop the other ranks.
     let (options, (sender, planned)) = (args.plan_options(), oneshot::channel());
@@ -48,7 +48,7 @@ pub fn lead(args: &Args, role: &mut Role) -> anyhow::Result<ExitCode> {
 
 fn run(
     args: &Args,
-    role: &mut Role,
+    role: &mut ProcessRole,
     planned: impl Future<Output = anyhow::Result<BatchPlan>>,
 ) -> anyhow::Result<ExitCode> {
     ensure!(!args.node.no_model, "--no-model is only for the ranks other than 0");
@@ -57,7 +57,7 @@ fn run(
     let runtime =
         distkv_node::lifecycle::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
     let runtime = runtime.context("cannot start the server's threads")?;
-    let mut serving = Serving::start(std::slice::from_ref(&args.node), &runtime, role, Duty::Batch)?;
+    let mut serving = ServingNode::start(std::slice::from_ref(&args.node), &runtime, role, Duty::Batch)?;
     let (state, view) = (serving.state.clone(), serving.running.control.view().clone());
 
     let mut started = None;

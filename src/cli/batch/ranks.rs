@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use distkv_cluster::control::message::Service;
 use distkv_engine::node::ClusterView;
-use distkv_node::lifecycle::{Duty, Role};
-use distkv_server::Serving;
+use distkv_node::lifecycle::{Duty, ProcessRole};
+use distkv_server::ServingNode;
 use distkv_support::log::status_line;
 
 use super::Args;
@@ -19,9 +19,9 @@ const RANK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a rank other than 0. It fails only if it loses rank 0 or its device, so rank 0 determines the job's exit code.
-pub fn follow(args: &Args, role: &mut Role, rank: u32) -> anyhow::Result<ExitCode> {
+pub fn follow(args: &Args, role: &mut ProcessRole, rank: u32) -> anyhow::Result<ExitCode> {
     let runtime = distkv_node::lifecycle::runtime(2).build().context("cannot start the server's threads")?;
-    let mut serving = Serving::start(std::slice::from_ref(&args.node), &runtime, role, Duty::BatchRunner)?;
+    let mut serving = ServingNode::start(std::slice::from_ref(&args.node), &runtime, role, Duty::BatchRunner)?;
     let (view, advice) = (serving.running.control.view().clone(), serving.running.control.key_advice().to_owned());
     let outcome = runtime.block_on(serving.running.run(wait_for_end(&view, args.wait_limit(), &advice)))?;
     status_line(format_args!("rank {rank} generated {} tokens", serving.state.stats().generated_tokens));

@@ -12,7 +12,7 @@ use super::Env;
 use super::models::{self, Entry};
 use super::table::{self, Rule};
 use super::words::{self, Given};
-use super::yaml::{self, Mapping, Node};
+use super::yaml::{self, Mapping, YamlNode};
 
 /// A key with this prefix only holds anchors.
 const EXTENSION_PREFIX: &str = "x-";
@@ -48,8 +48,8 @@ impl Reader<'_> {
 
     fn parse(self, text: &str) -> Result<File, String> {
         let mut entries = match yaml::parse(text)? {
-            Node::Map(entries) => entries,
-            Node::Scalar(Value::Null) => Mapping::new(),
+            YamlNode::Map(entries) => entries,
+            YamlNode::Scalar(Value::Null) => Mapping::new(),
             _ => return Err("the file must be a mapping from options to their values".into()),
         };
         entries.retain(|(key, _)| !key.starts_with(EXTENSION_PREFIX));
@@ -73,18 +73,20 @@ impl Reader<'_> {
             let is_switch = words::max_values(&name, own) == 0;
             // vLLM reads YAML 1.1, which has more names for booleans.
             let node = match node {
-                Node::Scalar(text) if is_switch && (text == "yes" || text == "on") => Node::Scalar(true.into()),
-                Node::Scalar(text) if is_switch && (text == "no" || text == "off") => Node::Scalar(false.into()),
+                YamlNode::Scalar(text) if is_switch && (text == "yes" || text == "on") => YamlNode::Scalar(true.into()),
+                YamlNode::Scalar(text) if is_switch && (text == "no" || text == "off") => {
+                    YamlNode::Scalar(false.into())
+                }
                 node => node,
             };
             match node {
-                Node::Scalar(Value::Null) => {}
-                Node::Scalar(Value::Bool(true)) if keys.is_none() => given.push(Given::switch(&name)),
-                Node::Scalar(Value::Bool(false)) if keys.is_none() => {
+                YamlNode::Scalar(Value::Null) => {}
+                YamlNode::Scalar(Value::Bool(true)) if keys.is_none() => given.push(Given::switch(&name)),
+                YamlNode::Scalar(Value::Bool(false)) if keys.is_none() => {
                     let negated = name.replacen("--", "--no-", 1);
                     given.extend(words::find(own, &negated).filter(|_| is_switch).map(|_| Given::switch(&negated)));
                 }
-                Node::List(items) if keys.is_none() && arg.is_some() => {
+                YamlNode::List(items) if keys.is_none() && arg.is_some() => {
                     if items.len() > 1 && arg.is_some_and(|arg| !matches!(arg.get_action(), ArgAction::Append)) {
                         return Err(format!("`{key}` takes one value"));
                     }
@@ -99,12 +101,12 @@ impl Reader<'_> {
     }
 
     /// The value of the option `name`. A name or a path is taken as it is spelled, but with `~` expanded as in a shell.
-    pub(super) fn word(self, name: &str, node: Node) -> OsString {
+    pub(super) fn word(self, name: &str, node: YamlNode) -> OsString {
         let name = if let Some(Rule::Renamed(ours)) = table::rule(name) { ours } else { name };
         let has_type = |id| words::find(self.own, name).map(Arg::get_value_parser).is_some_and(|it| it.type_id() == id);
         let is_path = has_type(TypeId::of::<PathBuf>()) || OTHER_PATHS.contains(&name);
         let text = match node {
-            Node::Number(_, spelling) if is_path || has_type(TypeId::of::<String>()) => spelling,
+            YamlNode::Number(_, spelling) if is_path || has_type(TypeId::of::<String>()) => spelling,
             node => text_of(node),
         };
         let start = text.find('=').filter(|_| name == "--lora-modules").map_or(0, |at| at + 1);
@@ -115,7 +117,7 @@ impl Reader<'_> {
     }
 }
 
-fn text_of(node: Node) -> String {
+fn text_of(node: YamlNode) -> String {
     match node.into_json() {
         Value::String(text) => text,
         other => other.to_string(),

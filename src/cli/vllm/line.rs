@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Arg;
-use distkv_command::serve::{ModelWords, Source};
+use distkv_command::serve::{ModelWords, OptionsSource};
 
 use super::models::PER_MODEL;
 use super::words::Words;
@@ -13,14 +13,17 @@ const ALWAYS_RESIDENT: &str = "--always-resident";
 
 pub struct Line {
     pub words: Vec<OsString>,
-    pub source: Source,
+    pub source: OptionsSource,
 }
 
 impl Line {
     /// The line for another `model` of the node that has this `source`.
-    pub fn for_model(source: &Source, model: ModelWords) -> Self {
+    pub fn for_model(source: &OptionsSource, model: ModelWords) -> Self {
         let node = Words { options: source.node.clone(), ..Words::default() }.join();
-        Self { words: [&source.head[..], &model.words, &node].concat(), source: Source { model, ..source.clone() } }
+        Self {
+            words: [&source.head[..], &model.words, &node].concat(),
+            source: OptionsSource { model, ..source.clone() },
+        }
     }
 
     pub(super) fn new(head: Vec<OsString>, words: Words, mut overridden: Vec<String>, origin: Option<String>) -> Self {
@@ -34,7 +37,7 @@ impl Line {
         };
         Self {
             words: [head.clone(), words.join()].concat(),
-            source: Source { origin, model, head, node, reread: None },
+            source: OptionsSource { origin, model, head, node, reread: None },
         }
     }
 

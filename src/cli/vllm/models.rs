@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::config::{Options, Reader};
 use super::words::{self, Given};
-use super::yaml::Node;
+use super::yaml::YamlNode;
 
 /// The options that may differ between the models of a node. All others belong to the node.
 pub(super) const PER_MODEL: [&str; 50] = [
@@ -108,16 +108,16 @@ impl Entry {
 }
 
 /// Each item of `list` is a path or name, or a mapping with `model` and further options.
-pub(super) fn entries(list: Node, reader: Reader<'_>) -> Result<Vec<Entry>, String> {
-    let entry = |(item, number): (Node, usize)| {
+pub(super) fn entries(list: YamlNode, reader: Reader<'_>) -> Result<Vec<Entry>, String> {
+    let entry = |(item, number): (YamlNode, usize)| {
         let (model, options) = match item {
-            Node::Map(mut options) => {
+            YamlNode::Map(mut options) => {
                 let model = options.extract_if(.., |(key, _)| key == "model").next();
                 (model.map(|(_, model)| model), options)
             }
             model => (Some(model), Vec::new()),
         };
-        let Some(model @ (Node::Scalar(Value::String(_)) | Node::Number(..))) = model else {
+        let Some(model @ (YamlNode::Scalar(Value::String(_)) | YamlNode::Number(..))) = model else {
             return Err(format!("entry {number} of `models` needs a `model`"));
         };
         let model = reader.word("--model", model);
@@ -126,7 +126,7 @@ pub(super) fn entries(list: Node, reader: Reader<'_>) -> Result<Vec<Entry>, Stri
         Ok(Entry { model, options, origin: Some(format!("--config {}: {place}", reader.path)) })
     };
     match list {
-        Node::List(items) if !items.is_empty() => items.into_iter().zip(1..).map(entry).collect(),
+        YamlNode::List(items) if !items.is_empty() => items.into_iter().zip(1..).map(entry).collect(),
         _ => Err("`models` must be a list of at least one model".into()),
     }
 }

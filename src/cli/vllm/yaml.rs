@@ -8,26 +8,26 @@ use serde_json::Value;
 const MERGE_KEY: &str = "<<";
 
 /// In the order of the file.
-pub(super) type Mapping = Vec<(String, Node)>;
+pub(super) type Mapping = Vec<(String, YamlNode)>;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Node {
+pub(super) enum YamlNode {
     /// A string, a boolean or null.
     Scalar(Value),
     /// With its spelling, because a name such as `3.10` is not the number 3.1.
     Number(Value, String),
-    List(Vec<Node>),
+    List(Vec<YamlNode>),
     Map(Mapping),
 }
 
 /// The parser yields either the value of a scalar or its spelling, so the text is read twice.
-pub(super) fn parse(text: &str) -> Result<Node, String> {
+pub(super) fn parse(text: &str) -> Result<YamlNode, String> {
     let read = |earlier| Reader(earlier).deserialize(serde_norway::Deserializer::from_str(text));
     let values = read(None).map_err(|error| error.to_string())?;
     read(Some(&values)).map_err(|error| error.to_string())?.merged()
 }
 
-impl Node {
+impl YamlNode {
     pub(super) fn into_json(self) -> Value {
         match self {
             Self::Scalar(value) | Self::Number(value, _) => value,
@@ -63,93 +63,93 @@ impl Node {
 
 /// Reads a node. In the second pass, it has the node from the first.
 #[derive(Clone, Copy)]
-struct Reader<'a>(Option<&'a Node>);
+struct Reader<'a>(Option<&'a YamlNode>);
 
 impl Reader<'_> {
     fn child(self, index: usize) -> Self {
         Self(match self.0 {
-            Some(Node::List(items)) => items.get(index),
-            Some(Node::Map(entries)) => entries.get(index).map(|(_, node)| node),
+            Some(YamlNode::List(items)) => items.get(index),
+            Some(YamlNode::Map(entries)) => entries.get(index).map(|(_, node)| node),
             _ => None,
         })
     }
 }
 
 impl<'de> DeserializeSeed<'de> for Reader<'_> {
-    type Value = Node;
+    type Value = YamlNode;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<YamlNode, D::Error> {
         match self.0 {
-            Some(Node::Number(..)) => deserializer.deserialize_str(self),
+            Some(YamlNode::Number(..)) => deserializer.deserialize_str(self),
             _ => deserializer.deserialize_any(self),
         }
     }
 }
 
-fn number<E>(value: impl Into<Value>) -> Result<Node, E> {
-    Ok(Node::Number(value.into(), String::new()))
+fn number<E>(value: impl Into<Value>) -> Result<YamlNode, E> {
+    Ok(YamlNode::Number(value.into(), String::new()))
 }
 
 impl<'de> Visitor<'de> for Reader<'_> {
-    type Value = Node;
+    type Value = YamlNode;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value without a tag")
     }
 
-    fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::Null))
+    fn visit_unit<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::Null))
     }
 
-    fn visit_none<E>(self) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::Null))
+    fn visit_none<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::Null))
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Node, E> {
-        Ok(Node::Scalar(value.into()))
+    fn visit_bool<E>(self, value: bool) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(value.into()))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Node, E> {
+    fn visit_i64<E>(self, value: i64) -> Result<YamlNode, E> {
         number(value)
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
+    fn visit_u64<E>(self, value: u64) -> Result<YamlNode, E> {
         number(value)
     }
 
-    fn visit_i128<E>(self, value: i128) -> Result<Node, E> {
+    fn visit_i128<E>(self, value: i128) -> Result<YamlNode, E> {
         number(value as f64)
     }
 
-    fn visit_u128<E>(self, value: u128) -> Result<Node, E> {
+    fn visit_u128<E>(self, value: u128) -> Result<YamlNode, E> {
         number(value as f64)
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
+    fn visit_f64<E>(self, value: f64) -> Result<YamlNode, E> {
         number(value)
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<Node, E> {
+    fn visit_str<E>(self, text: &str) -> Result<YamlNode, E> {
         Ok(match self.0 {
-            Some(Node::Number(value, _)) => Node::Number(value.clone(), text.into()),
-            _ => Node::Scalar(text.into()),
+            Some(YamlNode::Number(value, _)) => YamlNode::Number(value.clone(), text.into()),
+            _ => YamlNode::Scalar(text.into()),
         })
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Node, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<YamlNode, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = list.next_element_seed(self.child(items.len()))? {
             items.push(item);
         }
-        Ok(Node::List(items))
+        Ok(YamlNode::List(items))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Node, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<YamlNode, A::Error> {
         let mut entries = Mapping::new();
         while let Some(key) = map.next_key_seed(NewKey(&entries))? {
             entries.push((key, map.next_value_seed(self.child(entries.len()))?));
         }
-        Ok(Node::Map(entries))
+        Ok(YamlNode::Map(entries))
     }
 }
 

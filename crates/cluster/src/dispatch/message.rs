@@ -1,4 +1,4 @@
-//! What travels on a link: [`Message`]s to the runner, and [`Frame`]s back. `R` is the content of a request, and `D` is
+//! What travels on a link: [`IngressMessage`]s to the runner, and [`RunnerFrame`]s back. `R` is the content of a request, and `D` is
 //! what its output has besides tokens. A change to these types needs a new version of the protocol that carries them.
 
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub struct OfferId {
 
 /// What computes a request. A request's first token pins it to its source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct WeightsSource {
     /// The same on all devices and for all KV types. Weights that a trainer replaces keep theirs.
     pub weights: Hash,
     pub adapter: Option<AdapterId>,
@@ -41,23 +41,23 @@ pub struct Source {
     pub updates: Option<(u64, Mark)>,
 }
 
-impl Source {
+impl WeightsSource {
     /// Fails unless this source may continue what `pin` has begun.
-    pub fn continues(&self, pin: &Self) -> std::result::Result<(), Refusal> {
+    pub fn continues(&self, pin: &Self) -> std::result::Result<(), OfferRefusal> {
         if self.weights != pin.weights {
-            Err(Refusal::OtherWeights)
+            Err(OfferRefusal::OtherWeights)
         } else if self.adapter != pin.adapter {
-            Err(Refusal::NoAdapter)
+            Err(OfferRefusal::NoAdapter)
         } else {
             self.knows(pin.updates)
         }
     }
 
     /// Fails if a member of the same update group knows of more `updates`.
-    pub fn knows(&self, updates: Option<(u64, Mark)>) -> std::result::Result<(), Refusal> {
+    pub fn knows(&self, updates: Option<(u64, Mark)>) -> std::result::Result<(), OfferRefusal> {
         match self.updates.zip(updates) {
             Some(((group, own), (other, mark))) if group == other && own.is_behind(&mark) => {
-                Err(Refusal::NotReady("this instance has not caught up with the cluster's updates".into()))
+                Err(OfferRefusal::NotReady("this instance has not caught up with the cluster's updates".into()))
             }
             _ => Ok(()),
         }
@@ -65,11 +65,11 @@ impl Source {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Offer<R> {
+pub struct RequestOffer<R> {
     pub id: OfferId,
     /// One of the runner's models.
     pub model: ModelId,
-    pub pin: Option<Source>,
+    pub pin: Option<WeightsSource>,
     /// The request has had a place in a queue before, so it is exempt from the limits on queues.
     pub has_place: bool,
     /// The ingress has an instance of the model, so a runner that shuts down gives the request back at once. It finishes
@@ -86,9 +86,9 @@ pub struct Offer<R> {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Message<R> {
-    Offer(Box<Offer<R>>),
-    /// Asks for [`Reply::Withdrawn`]. Unless it `is_forced`, it has no effect on a request that has started.
+pub enum IngressMessage<R> {
+    Offer(Box<RequestOffer<R>>),
+    /// Asks for [`OfferReply::Withdrawn`]. Unless it `is_forced`, it has no effect on a request that has started.
     Withdraw {
         id: OfferId,
         is_forced: bool,
@@ -102,17 +102,19 @@ pub enum Message<R> {
     Probe,
 }
 
-impl<R> Message<R> {
-    pub fn map<S>(self, convert: impl FnOnce(R) -> S) -> Message<S> {
+impl<R> IngressMessage<R> {
+    pub fn map<S>(self, convert: impl FnOnce(R) -> S) -> IngressMessage<S> {
         match self {
             Self::Offer(offer) => {
-                let Offer { id, model, pin, has_place, can_return, age, resume, max_tokens, request } = *offer;
+                let RequestOffer { id, model, pin, has_place, can_return, age, resume, max_tokens, request } = *offer;
                 let request = convert(request);
-                Message::Offer(Offer { id, model, pin, has_place, can_return, age, resume, max_tokens, request }.into())
+                IngressMessage::Offer(
+                    RequestOffer { id, model, pin, has_place, can_return, age, resume, max_tokens, request }.into(),
+                )
             }
-            Self::Withdraw { id, is_forced } => Message::Withdraw { id, is_forced },
-            Self::Cancel { id, reason } => Message::Cancel { id, reason },
-            Self::Probe => Message::Probe,
+            Self::Withdraw { id, is_forced } => IngressMessage::Withdraw { id, is_forced },
+            Self::Cancel { id, reason } => IngressMessage::Cancel { id, reason },
+            Self::Probe => IngressMessage::Probe,
         }
     }
 
@@ -125,7 +127,7 @@ impl<R> Message<R> {
 
 /// Why a node does not take an offer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum OfferRefusal {
     /// The requests that wait for loads have reached their limit.
     LoadQueueFull,
     Engine(Rejected),
@@ -147,7 +149,7 @@ pub enum Refusal {
     OtherModel,
 }
 
-impl Refusal {
+impl OfferRefusal {
     /// For a request that cannot wait for a load. `name` gives the name of one of the node's models.
     pub fn of_load(refusal: residency::Refusal, name: impl FnOnce(usize) -> String) -> Self {
         match refusal {
@@ -171,7 +173,7 @@ impl Refusal {
 
 /// What an engine yields for a request, in order: `Started`, tokens and details, and then `Finished` or `Failed`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Output<D> {
+pub enum RunnerOutput<D> {
     /// The request's first step has begun.
     Started {
         cached_tokens: usize,
@@ -187,30 +189,30 @@ pub enum Output<D> {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Reply<D> {
+pub enum OfferReply<D> {
     /// The request waits for its model to be loaded.
     Waiting,
     /// The engine has queued the request. This is repeated when the source's updates change.
-    Accepted(Box<Source>),
+    Accepted(Box<WeightsSource>),
     /// `position` is the number of the request's tokens before this output.
     Output {
         position: u32,
-        output: Output<D>,
+        output: RunnerOutput<D>,
     },
-    Refused(Refusal),
+    Refused(OfferRefusal),
     Withdrawn,
     /// The runner is shutting down or falling asleep, and hands the request back.
-    Leaving(Refusal),
+    Leaving(OfferRefusal),
     /// The memory that the runner can reach cannot hold another token, but another instance's may.
     Exhausted,
 }
 
-impl<D> Reply<D> {
+impl<D> OfferReply<D> {
     /// True if no further reply to the offer follows.
     pub fn is_last(&self) -> bool {
         match self {
             Self::Waiting | Self::Accepted(_) => false,
-            Self::Output { output, .. } => matches!(output, Output::Finished(_) | Output::Failed(_)),
+            Self::Output { output, .. } => matches!(output, RunnerOutput::Finished(_) | RunnerOutput::Failed(_)),
             Self::Refused(_) | Self::Withdrawn | Self::Leaving(_) | Self::Exhausted => true,
         }
     }
@@ -228,16 +230,16 @@ pub struct Status {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(bound(deserialize = "D: Deserialize<'de>"))]
-pub struct Frame<D> {
+pub struct RunnerFrame<D> {
     /// The number of messages that have arrived on the link.
     pub received: u64,
     /// It reflects all of `replies`.
     pub status: Option<Box<Status>>,
     #[serde(deserialize_with = "at_most::<MAX_REPLIES, _, _>")]
-    pub replies: Vec<(OfferId, Reply<D>)>,
+    pub replies: Vec<(OfferId, OfferReply<D>)>,
 }
 
-impl<D> Frame<D> {
+impl<D> RunnerFrame<D> {
     /// Checks the values of a received frame. The dispatcher checks each reply against its request.
     pub fn check(&self) -> Result<()> {
         self.status.iter().flat_map(|status| &status.residency).try_for_each(ResidencyRow::check)

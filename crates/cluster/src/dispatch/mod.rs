@@ -15,5 +15,8 @@ mod runner;
 #[cfg(test)]
 mod tests;
 
-pub use dispatcher::{Action, Cluster, Dispatcher, Event, Failure, Holder, Job, Loss, Move, Note, Payload, RequestId};
-pub use runner::{Circumstances, Progress, Runner, RunnerAction};
+pub use dispatcher::{
+    Cluster, DispatchAction, DispatchEvent, DispatchFailure, DispatchJob, DispatchNote, Dispatcher, Holder, Loss,
+    MoveCause, Payload, RequestId,
+};
+pub use runner::{Circumstances, RunProgress, Runner, RunnerAction};

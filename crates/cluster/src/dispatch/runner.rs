@@ -6,7 +6,8 @@ use std::time::Duration;
 use distkv_schedule::failure::{FinishReason, Rejected};
 
 use super::message::{
-    Frame, HEARTBEAT_INTERVAL, MAX_REPLIES, Message, Offer, OfferId, Output, Refusal, Reply, Source, Status,
+    HEARTBEAT_INTERVAL, IngressMessage, MAX_REPLIES, OfferId, OfferRefusal, OfferReply, RequestOffer, RunnerFrame,
+    RunnerOutput, Status, WeightsSource,
 };
 
 /// The time for which the ledger may lack the ingress before its requests are canceled; a node behind a partition cannot
@@ -19,19 +20,19 @@ const SETTLING: Duration = Duration::from_millis(20);
 
 /// What becomes of a request on its way into and through the engine.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Progress<D> {
+pub enum RunProgress<D> {
     Waiting,
-    Accepted(Source),
-    Refused(Refusal),
-    Output(Output<D>),
+    Accepted(WeightsSource),
+    Refused(OfferRefusal),
+    Output(RunnerOutput<D>),
     /// The node has taken the request out of its engine, for this reason.
-    Evicted(Refusal),
+    Evicted(OfferRefusal),
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum RunnerAction<R> {
-    /// Checks the request, waits for its model and submits it. Results in [`Progress`].
-    Start(Box<Offer<R>>),
+    /// Checks the request, waits for its model and submits it. Results in [`RunProgress`].
+    Start(Box<RequestOffer<R>>),
     /// Takes a request out of its queue or its engine. There is a reason if the request has ended, rather than moved.
     Stop(OfferId, Option<FinishReason>),
     /// Closes the link and stops all of its requests.
@@ -60,7 +61,7 @@ pub struct Runner<R, D> {
     is_local: bool,
     runs: BTreeMap<OfferId, Run>,
     received: u64,
-    replies: VecDeque<(OfferId, Reply<D>)>,
+    replies: VecDeque<(OfferId, OfferReply<D>)>,
     owes_status: bool,
     next_tick: Duration,
     /// When the ingress was last in the ledger, and when it last had a request here.
@@ -89,48 +90,50 @@ impl<R, D> Runner<R, D> {
         self.runs.keys().copied()
     }
 
-    pub fn handle_message(&mut self, now: Duration, message: Message<R>) {
+    pub fn handle_message(&mut self, now: Duration, message: IngressMessage<R>) {
         self.received += 1;
         if self.runs.is_empty() {
             self.seen = now;
         }
         self.changed(now);
         match message {
-            Message::Offer(offer) if self.runs.contains_key(&offer.id) => self.close("an offer was repeated"),
-            Message::Offer(offer) => {
-                let (position, Offer { max_tokens, can_return, .. }) = (offer.resume.len() as u32, &*offer);
+            IngressMessage::Offer(offer) if self.runs.contains_key(&offer.id) => self.close("an offer was repeated"),
+            IngressMessage::Offer(offer) => {
+                let (position, RequestOffer { max_tokens, can_return, .. }) = (offer.resume.len() as u32, &*offer);
                 let run = Run { position, max_tokens: *max_tokens, has_started: false, can_return: *can_return };
                 self.runs.insert(offer.id, run);
                 self.actions.push_back(RunnerAction::Start(offer));
             }
-            Message::Withdraw { id, is_forced } => {
+            IngressMessage::Withdraw { id, is_forced } => {
                 if self.runs.get(&id).is_some_and(|run| is_forced || !run.has_started) {
                     self.actions.push_back(RunnerAction::Stop(id, None));
-                    self.reply(now, id, Reply::Withdrawn);
+                    self.reply(now, id, OfferReply::Withdrawn);
                 }
             }
-            Message::Probe => self.owes_status = true,
-            Message::Cancel { id, reason } => {
+            IngressMessage::Probe => self.owes_status = true,
+            IngressMessage::Cancel { id, reason } => {
                 self.actions.extend(self.runs.remove(&id).map(|_| RunnerAction::Stop(id, Some(reason))));
             }
         }
     }
 
-    pub fn handle_progress(&mut self, now: Duration, id: OfferId, progress: Progress<D>) {
+    pub fn handle_progress(&mut self, now: Duration, id: OfferId, progress: RunProgress<D>) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         let position = run.position;
         let reply = match progress {
-            Progress::Waiting => Reply::Waiting,
-            Progress::Accepted(source) => Reply::Accepted(source.into()),
-            Progress::Refused(refusal) => Reply::Refused(refusal),
-            Progress::Evicted(cause) => Reply::Leaving(cause),
-            Progress::Output(Output::Finished(FinishReason::Length)) if (position as usize) < run.max_tokens => {
-                Reply::Exhausted
+            RunProgress::Waiting => OfferReply::Waiting,
+            RunProgress::Accepted(source) => OfferReply::Accepted(source.into()),
+            RunProgress::Refused(refusal) => OfferReply::Refused(refusal),
+            RunProgress::Evicted(cause) => OfferReply::Leaving(cause),
+            RunProgress::Output(RunnerOutput::Finished(FinishReason::Length))
+                if (position as usize) < run.max_tokens =>
+            {
+                OfferReply::Exhausted
             }
-            Progress::Output(output) => {
-                run.has_started |= matches!(output, Output::Started { .. });
-                run.position += u32::from(matches!(output, Output::Token { .. }));
-                Reply::Output { position, output }
+            RunProgress::Output(output) => {
+                run.has_started |= matches!(output, RunnerOutput::Started { .. });
+                run.position += u32::from(matches!(output, RunnerOutput::Token { .. }));
+                OfferReply::Output { position, output }
             }
         };
         self.reply(now, id, reply);
@@ -160,7 +163,7 @@ impl<R, D> Runner<R, D> {
         } else if circumstances.is_leaving {
             for id in Vec::from_iter(self.offers().filter(|id| self.runs[id].can_return)) {
                 self.actions.push_back(RunnerAction::Stop(id, None));
-                self.reply(now, id, Reply::Leaving(Refusal::Engine(Rejected::Draining)));
+                self.reply(now, id, OfferReply::Leaving(OfferRefusal::Engine(Rejected::Draining)));
             }
         }
     }
@@ -175,18 +178,18 @@ impl<R, D> Runner<R, D> {
     }
 
     /// `status` is called if the frame needs one.
-    pub fn poll_frame(&mut self, status: impl FnOnce() -> Status) -> Option<Frame<D>> {
+    pub fn poll_frame(&mut self, status: impl FnOnce() -> Status) -> Option<RunnerFrame<D>> {
         let replies = Vec::from_iter(self.replies.drain(..self.replies.len().min(MAX_REPLIES)));
         let has_status = self.replies.is_empty() && std::mem::take(&mut self.owes_status) && !self.is_local;
         let status = has_status.then(|| Box::new(status()));
-        (has_status || !replies.is_empty()).then_some(Frame { received: self.received, status, replies })
+        (has_status || !replies.is_empty()).then_some(RunnerFrame { received: self.received, status, replies })
     }
 
-    fn reply(&mut self, now: Duration, id: OfferId, reply: Reply<D>) {
+    fn reply(&mut self, now: Duration, id: OfferId, reply: OfferReply<D>) {
         if reply.is_last() {
             self.runs.remove(&id);
         }
-        if !matches!(reply, Reply::Output { output: Output::Token { .. } | Output::Detail(_), .. }) {
+        if !matches!(reply, OfferReply::Output { output: RunnerOutput::Token { .. } | RunnerOutput::Detail(_), .. }) {
             self.owes_status = true;
             self.changed(now);
         }

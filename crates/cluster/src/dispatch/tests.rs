@@ -7,7 +7,10 @@ use std::time::Duration;
 use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 
-use super::message::{Frame, HEARTBEAT_TIMEOUT, Message, Offer, OfferId, Output, Refusal, Reply, Source, Status};
+use super::message::{
+    HEARTBEAT_TIMEOUT, IngressMessage, OfferId, OfferRefusal, OfferReply, RequestOffer, RunnerFrame, RunnerOutput,
+    Status, WeightsSource,
+};
 use super::*;
 use crate::control::cost::Sizes;
 use crate::control::directory::Directory;
@@ -28,7 +31,7 @@ struct Text;
 impl Payload for Text {
     type Detail = ();
 
-    fn allows(&self, _: &Output<()>) -> bool {
+    fn allows(&self, _: &RunnerOutput<()>) -> bool {
         true
     }
 
@@ -80,29 +83,41 @@ struct Ingress {
     queues: BTreeMap<NodeId, u32>,
 }
 
-fn source(weights: u8) -> Source {
-    Source { weights: [weights; 32], ..Source::default() }
+fn source(weights: u8) -> WeightsSource {
+    WeightsSource { weights: [weights; 32], ..WeightsSource::default() }
 }
 
 fn offer_id(attempt: u32) -> OfferId {
     OfferId { request: ID, attempt }
 }
 
-fn new_offer() -> Offer<Text> {
+fn new_offer() -> RequestOffer<Text> {
     let (id, model, age, resume) = (offer_id(1), ModelId([0; 6]), Duration::ZERO, Vec::new());
-    Offer { id, model, pin: None, has_place: false, can_return: false, age, resume, max_tokens: 3, request: Text }
+    RequestOffer {
+        id,
+        model,
+        pin: None,
+        has_place: false,
+        can_return: false,
+        age,
+        resume,
+        max_tokens: 3,
+        request: Text,
+    }
 }
 
-fn token(position: u32, id: u32) -> Reply<()> {
-    Reply::Output { position, output: Output::Token { id, detail: None } }
+fn token(position: u32, id: u32) -> OfferReply<()> {
+    OfferReply::Output { position, output: RunnerOutput::Token { id, detail: None } }
 }
 
-fn started(position: u32) -> Reply<()> {
-    Reply::Output { position, output: Output::Started { cached_tokens: 0 } }
+fn started(position: u32) -> OfferReply<()> {
+    OfferReply::Output { position, output: RunnerOutput::Started { cached_tokens: 0 } }
 }
 
-fn offers(actions: Vec<Action<Text>>) -> Vec<(NodeId, Offer<Text>)> {
-    let offer = |action| if let Action::Send(node, Message::Offer(it)) = action { Some((node, *it)) } else { None };
+fn offers(actions: Vec<DispatchAction<Text>>) -> Vec<(NodeId, RequestOffer<Text>)> {
+    let offer = |action| {
+        if let DispatchAction::Send(node, IngressMessage::Offer(it)) = action { Some((node, *it)) } else { None }
+    };
     actions.into_iter().filter_map(offer).collect()
 }
 
@@ -114,8 +129,8 @@ impl Ingress {
         let (dispatcher, nodes) =
             (Dispatcher::new(directory), Nodes { holders: vec![(A, Some(1))], ..Nodes::default() });
         let mut ingress = Self { dispatcher, nodes, now: Duration::ZERO, queues: BTreeMap::new() };
-        let job = Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
-        assert_eq!(offers(ingress.feed(Event::Submit(ID, job)))[0].0, A);
+        let job = DispatchJob { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+        assert_eq!(offers(ingress.feed(DispatchEvent::Submit(ID, job)))[0].0, A);
         ingress.nodes.holders.push((B, weights_of_b));
         ingress
     }
@@ -124,41 +139,46 @@ impl Ingress {
     fn running(weights_of_b: Option<u8>, tokens: &[u32]) -> Self {
         let mut ingress = Self::new(weights_of_b);
         let tokens = (0..).zip(tokens).map(|(position, id)| token(position, *id));
-        ingress.reply(A, 1, [Reply::Accepted(source(1).into()), started(0)].into_iter().chain(tokens));
+        ingress.reply(A, 1, [OfferReply::Accepted(source(1).into()), started(0)].into_iter().chain(tokens));
         ingress
     }
 
     /// With a request that is being withdrawn from a long queue.
     fn moving() -> Self {
         let mut ingress = Self { queues: [(A, 50)].into(), ..Self::new(Some(1)) };
-        ingress.reply(A, 1, [Reply::Accepted(source(1).into())]);
-        assert_eq!(ingress.wait(2 * TICK), [Action::Send(B, Message::Probe)]);
+        ingress.reply(A, 1, [OfferReply::Accepted(source(1).into())]);
+        assert_eq!(ingress.wait(2 * TICK), [DispatchAction::Send(B, IngressMessage::Probe)]);
         ingress.reply(B, 1, []);
-        let withdraw = Message::Withdraw { id: offer_id(1), is_forced: false };
-        assert_eq!(ingress.feed(Event::Timeout), [Action::Send(A, withdraw)]);
+        let withdraw = IngressMessage::Withdraw { id: offer_id(1), is_forced: false };
+        assert_eq!(ingress.feed(DispatchEvent::Timeout), [DispatchAction::Send(A, withdraw)]);
         ingress
     }
 
-    fn feed(&mut self, event: Event<Text>) -> Vec<Action<Text>> {
+    fn feed(&mut self, event: DispatchEvent<Text>) -> Vec<DispatchAction<Text>> {
         self.dispatcher.handle(self.now, event, &self.nodes);
         self.dispatcher.check().unwrap();
         std::iter::from_fn(|| self.dispatcher.poll_action()).collect()
     }
 
-    fn reply(&mut self, node: NodeId, attempt: u32, replies: impl IntoIterator<Item = Reply<()>>) -> Vec<Action<Text>> {
+    fn reply(
+        &mut self,
+        node: NodeId,
+        attempt: u32,
+        replies: impl IntoIterator<Item = OfferReply<()>>,
+    ) -> Vec<DispatchAction<Text>> {
         let (idle, waiting) = (Load::of(&row(node.0)), self.queues.get(&node).copied().unwrap_or(0));
         let load = if waiting > 0 { Load { running: 5, waiting, free: 0, ..idle } } else { idle };
         let status = Some(Box::new(Status { instances: vec![(node.first_instance(), load)], residency: None }));
         let replies = replies.into_iter().map(|reply| (offer_id(attempt), reply)).collect();
-        self.feed(Event::Frame(node, Frame { received: u64::MAX, status, replies }))
+        self.feed(DispatchEvent::Frame(node, RunnerFrame { received: u64::MAX, status, replies }))
     }
 
     /// Stops at the first timeout that has actions.
-    fn wait(&mut self, time: Duration) -> Vec<Action<Text>> {
+    fn wait(&mut self, time: Duration) -> Vec<DispatchAction<Text>> {
         let (end, mut actions) = (self.now + time, Vec::new());
         while let Some(due) = self.dispatcher.poll_timeout().filter(|due| *due <= end && actions.is_empty()) {
             self.now = self.now.max(due);
-            actions = self.feed(Event::Timeout);
+            actions = self.feed(DispatchEvent::Timeout);
         }
         actions
     }
@@ -168,7 +188,7 @@ impl Ingress {
 fn a_request_is_offered_again_only_when_its_withdrawal_is_acknowledged_and_keeps_its_place() {
     let mut ingress = Ingress::moving();
     assert_eq!(ingress.wait(4 * TICK), []);
-    let [(node, offer)] = &offers(ingress.reply(A, 1, [Reply::Withdrawn]))[..] else { panic!() };
+    let [(node, offer)] = &offers(ingress.reply(A, 1, [OfferReply::Withdrawn]))[..] else { panic!() };
     assert_eq!((*node, offer.id, offer.has_place, offer.age, offer.pin), (B, offer_id(2), true, ingress.now, None));
     assert_eq!(ingress.reply(A, 1, [started(0), token(0, 5)]), [], "the earlier offer is over");
 }
@@ -177,18 +197,18 @@ fn a_request_is_offered_again_only_when_its_withdrawal_is_acknowledged_and_keeps
 fn a_request_that_starts_during_its_withdrawal_stays() {
     let mut ingress = Ingress::moving();
     let actions = ingress.reply(A, 1, [started(0), token(0, 5)]);
-    assert_eq!(actions.last(), Some(&Action::Deliver(ID, Output::Token { id: 5, detail: None })));
+    assert_eq!(actions.last(), Some(&DispatchAction::Deliver(ID, RunnerOutput::Token { id: 5, detail: None })));
     assert_eq!((ingress.wait(4 * TICK), ingress.dispatcher.offer_of(ID)), (vec![], Some((A, offer_id(1)))));
 }
 
 #[test]
 fn a_request_stays_where_moving_gains_nothing() {
     let mut ingress = Ingress::new(Some(1));
-    ingress.reply(A, 1, [Reply::Accepted(source(1).into())]);
+    ingress.reply(A, 1, [OfferReply::Accepted(source(1).into())]);
     // A request that has not started as early as its price has said makes the ingress look at the other node.
-    assert_eq!(ingress.wait(2 * TICK), [Action::Send(B, Message::Probe)]);
+    assert_eq!(ingress.wait(2 * TICK), [DispatchAction::Send(B, IngressMessage::Probe)]);
     ingress.queues = [(B, 5000)].into();
-    assert_eq!([ingress.reply(B, 1, []), ingress.feed(Event::Timeout), ingress.wait(4 * TICK)].concat(), []);
+    assert_eq!([ingress.reply(B, 1, []), ingress.feed(DispatchEvent::Timeout), ingress.wait(4 * TICK)].concat(), []);
     assert_eq!(ingress.dispatcher.offer_of(ID), Some((A, offer_id(1))));
 }
 
@@ -196,17 +216,17 @@ fn a_request_stays_where_moving_gains_nothing() {
 fn a_node_that_was_late_with_a_request_that_is_too_long_is_not_avoided() {
     let mut ingress = Ingress::new(Some(1));
     ingress.nodes.holders.pop();
-    let job = || Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+    let job = || DispatchJob { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
     // A second request keeps the link busy, and its client gives up when the node is long overdue.
-    ingress.feed(Event::Submit(ID + 1, job()));
+    ingress.feed(DispatchEvent::Submit(ID + 1, job()));
     for _ in 0..20 {
         ingress.reply(A, 1, []);
         ingress.wait(4 * TICK);
     }
-    ingress.feed(Event::Cancel(ID + 1, FinishReason::Abort));
-    ingress.reply(A, 1, [Reply::Refused(Refusal::Engine(Rejected::TooLong { tokens: 100, limit: 50 }))]);
+    ingress.feed(DispatchEvent::Cancel(ID + 1, FinishReason::Abort));
+    ingress.reply(A, 1, [OfferReply::Refused(OfferRefusal::Engine(Rejected::TooLong { tokens: 100, limit: 50 }))]);
     ingress.nodes.holders.push((B, Some(1)));
-    let nodes = [2, 3].map(|n| offers(ingress.feed(Event::Submit(ID + n, job())))[0].0);
+    let nodes = [2, 3].map(|n| offers(ingress.feed(DispatchEvent::Submit(ID + n, job())))[0].0);
     assert!(nodes.contains(&A), "{nodes:?}");
 }
 
@@ -214,22 +234,22 @@ fn a_node_that_was_late_with_a_request_that_is_too_long_is_not_avoided() {
 fn a_request_resumes_with_its_tokens_when_its_runner_is_silent() {
     let mut ingress = Ingress::running(Some(1), &[5, 6]);
     let actions = ingress.wait(2 * HEARTBEAT_TIMEOUT);
-    assert!(ingress.now > HEARTBEAT_TIMEOUT && actions[0] == Action::Disconnect(A));
+    assert!(ingress.now > HEARTBEAT_TIMEOUT && actions[0] == DispatchAction::Disconnect(A));
     let [(B, offer)] = &offers(actions)[..] else { panic!() };
     assert_eq!((&offer.resume[..], offer.pin), (&[5, 6][..], Some(source(1))));
-    let actions = ingress.reply(B, 2, [Reply::Accepted(source(1).into()), started(2), token(2, 7)]);
-    let token = Action::Deliver(ID, Output::Token { id: 7, detail: None });
-    assert_eq!(actions, [Action::Note(Note::Forwarded(B)), token], "the client sees one start");
+    let actions = ingress.reply(B, 2, [OfferReply::Accepted(source(1).into()), started(2), token(2, 7)]);
+    let token = DispatchAction::Deliver(ID, RunnerOutput::Token { id: 7, detail: None });
+    assert_eq!(actions, [DispatchAction::Note(DispatchNote::Forwarded(B)), token], "the client sees one start");
 }
 
 #[test]
 fn a_request_that_has_lost_its_runner_waits_for_the_models_of_a_node_that_has_just_joined() {
-    let draining = Refusal::Engine(Rejected::Draining);
+    let draining = OfferRefusal::Engine(Rejected::Draining);
     let interrupted = || {
         let mut ingress = Ingress::running(Some(1), &[5]);
         ingress.nodes = Nodes { holders: vec![(A, Some(1))], is_incomplete: true, ..Nodes::default() };
-        let actions = ingress.reply(A, 1, [Reply::Leaving(draining.clone())]);
-        assert!(matches!(actions[..], [Action::Note(Note::Interrupted(A, ..))]), "{actions:?}");
+        let actions = ingress.reply(A, 1, [OfferReply::Leaving(draining.clone())]);
+        assert!(matches!(actions[..], [DispatchAction::Note(DispatchNote::Interrupted(A, ..))]), "{actions:?}");
         assert_eq!(ingress.wait(10 * TICK), []);
         ingress
     };
@@ -242,64 +262,70 @@ fn a_request_that_has_lost_its_runner_waits_for_the_models_of_a_node_that_has_ju
     for (is_incomplete, time) in [(false, 2 * TICK), (true, Duration::from_secs(10))] {
         let mut ingress = interrupted();
         ingress.nodes.is_incomplete = is_incomplete;
-        assert_eq!(ingress.wait(time).last(), Some(&Action::Fail(ID, Failure::Leaving(draining.clone()))));
+        assert_eq!(
+            ingress.wait(time).last(),
+            Some(&DispatchAction::Fail(ID, DispatchFailure::Leaving(draining.clone())))
+        );
     }
 }
 
 #[test]
 fn other_weights_may_start_a_request_but_never_continue_one() {
-    let leave = || [Reply::Leaving(Refusal::Asleep)];
+    let leave = || [OfferReply::Leaving(OfferRefusal::Asleep)];
     assert_eq!(offers(Ingress::running(Some(2), &[]).reply(A, 1, leave()))[0].0, B);
     let actions = Ingress::running(Some(2), &[5]).reply(A, 1, leave());
-    assert_eq!(actions.last(), Some(&Action::Fail(ID, Failure::Leaving(Refusal::Asleep))));
+    assert_eq!(actions.last(), Some(&DispatchAction::Fail(ID, DispatchFailure::Leaving(OfferRefusal::Asleep))));
     // Weights that are not known until they are loaded are checked by the runner, and once more by the ingress.
     let mut ingress = Ingress::running(None, &[5]);
     assert_eq!(offers(ingress.reply(A, 1, leave()))[0].0, B);
-    assert_eq!(ingress.reply(B, 2, [Reply::Accepted(source(2).into())])[0], Action::Disconnect(B));
+    assert_eq!(ingress.reply(B, 2, [OfferReply::Accepted(source(2).into())])[0], DispatchAction::Disconnect(B));
 }
 
 #[test]
 fn a_request_that_loses_its_runner_after_its_last_token_is_finished() {
     for (tokens, reason) in [(&[5, 6, 7][..], FinishReason::Length), (&[STOP], FinishReason::Stop)] {
-        let actions = Ingress::running(Some(1), tokens).feed(Event::Closed(A, Loss::Down));
-        assert_eq!(actions.last(), Some(&Action::Deliver(ID, Output::Finished(reason))));
+        let actions = Ingress::running(Some(1), tokens).feed(DispatchEvent::Closed(A, Loss::Down));
+        assert_eq!(actions.last(), Some(&DispatchAction::Deliver(ID, RunnerOutput::Finished(reason))));
     }
 }
 
 #[test]
 fn a_slow_clients_request_holds_no_runner_until_the_client_has_read() {
     let mut ingress = Ingress::running(Some(1), &[5]);
-    let withdraw = Message::Withdraw { id: offer_id(1), is_forced: true };
-    assert_eq!(ingress.feed(Event::Full(ID)), [Action::Send(A, withdraw)]);
-    assert_eq!(offers(ingress.reply(A, 1, [token(1, 6), Reply::Withdrawn])), []);
-    assert_eq!(ingress.wait(Duration::from_secs(3600)), [Action::Disconnect(A)], "the link is idle");
+    let withdraw = IngressMessage::Withdraw { id: offer_id(1), is_forced: true };
+    assert_eq!(ingress.feed(DispatchEvent::Full(ID)), [DispatchAction::Send(A, withdraw)]);
+    assert_eq!(offers(ingress.reply(A, 1, [token(1, 6), OfferReply::Withdrawn])), []);
+    assert_eq!(ingress.wait(Duration::from_secs(3600)), [DispatchAction::Disconnect(A)], "the link is idle");
     assert_eq!((ingress.dispatcher.held(), ingress.dispatcher.offer_of(ID)), (1, None));
-    assert_eq!(offers(ingress.feed(Event::Drained(ID)))[0].1.resume, [5, 6]);
+    assert_eq!(offers(ingress.feed(DispatchEvent::Drained(ID)))[0].1.resume, [5, 6]);
 }
 
 #[test]
 fn a_full_queue_is_reported_only_if_every_node_has_one() {
-    let (mut ingress, full) = (Ingress::new(Some(1)), Refusal::Engine(Rejected::Overloaded { waiting: 9 }));
-    assert_eq!(offers(ingress.reply(A, 1, [Reply::Refused(full.clone())]))[0].0, B);
-    let actions = ingress.reply(B, 2, [Reply::Refused(Refusal::Unauthorized)]);
-    assert_eq!(actions.last(), Some(&Action::Fail(ID, Failure::Refused(full))));
+    let (mut ingress, full) = (Ingress::new(Some(1)), OfferRefusal::Engine(Rejected::Overloaded { waiting: 9 }));
+    assert_eq!(offers(ingress.reply(A, 1, [OfferReply::Refused(full.clone())]))[0].0, B);
+    let actions = ingress.reply(B, 2, [OfferReply::Refused(OfferRefusal::Unauthorized)]);
+    assert_eq!(actions.last(), Some(&DispatchAction::Fail(ID, DispatchFailure::Refused(full))));
 }
 
 #[test]
 fn a_request_that_waits_for_a_load_moves_to_a_node_that_was_full() {
     let mut ingress = Ingress::new(Some(1));
-    ingress.reply(A, 1, [Reply::Refused(Refusal::Engine(Rejected::Overloaded { waiting: 9 }))]);
+    ingress.reply(A, 1, [OfferReply::Refused(OfferRefusal::Engine(Rejected::Overloaded { waiting: 9 }))]);
     ingress.queues = [(B, 50)].into();
-    ingress.reply(B, 2, [Reply::Waiting]);
-    assert_eq!(ingress.wait(4 * TICK), [Action::Send(B, Message::Withdraw { id: offer_id(2), is_forced: false })]);
+    ingress.reply(B, 2, [OfferReply::Waiting]);
+    assert_eq!(
+        ingress.wait(4 * TICK),
+        [DispatchAction::Send(B, IngressMessage::Withdraw { id: offer_id(2), is_forced: false })]
+    );
 }
 
 #[test]
 fn two_nodes_that_queue_a_request_and_then_refuse_it_do_not_pass_it_back_and_forth_forever() {
     let (mut ingress, mut node) = (Ingress::new(Some(1)), A);
     for attempt in 1..20 {
-        let actions = ingress.reply(node, attempt, [Reply::Waiting, Reply::Refused(Refusal::Asleep)]);
-        if actions.last() == Some(&Action::Fail(ID, Failure::Refused(Refusal::Asleep))) {
+        let actions = ingress.reply(node, attempt, [OfferReply::Waiting, OfferReply::Refused(OfferRefusal::Asleep)]);
+        if actions.last() == Some(&DispatchAction::Fail(ID, DispatchFailure::Refused(OfferRefusal::Asleep))) {
             return;
         }
         node = offers(actions)[0].0;
@@ -311,60 +337,77 @@ fn two_nodes_that_queue_a_request_and_then_refuse_it_do_not_pass_it_back_and_for
 fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
     let (mut ingress, own) = (Ingress::new(Some(1)), NodeId(0));
     ingress.nodes.holders = vec![(own, Some(1))];
-    assert_eq!(offers(ingress.reply(A, 1, [Reply::Refused(Refusal::Asleep)]))[0].0, own);
+    assert_eq!(offers(ingress.reply(A, 1, [OfferReply::Refused(OfferRefusal::Asleep)]))[0].0, own);
     ingress.nodes.holders.push((B, Some(1)));
-    assert_eq!(ingress.feed(Event::Closed(own, Loss::Down)), [Action::Fail(ID, Failure::Lost(Loss::Down))]);
+    assert_eq!(
+        ingress.feed(DispatchEvent::Closed(own, Loss::Down)),
+        [DispatchAction::Fail(ID, DispatchFailure::Lost(Loss::Down))]
+    );
 }
 
 #[test]
 fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete() {
     let (mut ingress, away) =
-        (Ingress::running(Some(1), &[5]), || Refusal::Engine(Rejected::MemoryAway("away".into())));
+        (Ingress::running(Some(1), &[5]), || OfferRefusal::Engine(Rejected::MemoryAway("away".into())));
     ingress.nodes.holders.pop();
-    let failed = Reply::Output { position: 1, output: Output::Failed(RequestError::MemoryAway("away".into())) };
+    let failed =
+        OfferReply::Output { position: 1, output: RunnerOutput::Failed(RequestError::MemoryAway("away".into())) };
     let mut actions = ingress.reply(A, 1, [failed]);
-    while !matches!(actions.last(), Some(Action::Fail(..))) {
+    while !matches!(actions.last(), Some(DispatchAction::Fail(..))) {
         let [(A, offer)] = &offers(ingress.wait(4 * TICK))[..] else { panic!("{actions:?}") };
         assert_eq!(offer.resume, [5]);
-        actions = ingress.reply(A, offer.id.attempt, [Reply::Refused(away())]);
+        actions = ingress.reply(A, offer.id.attempt, [OfferReply::Refused(away())]);
     }
-    assert_eq!((actions.last(), ingress.now.as_secs()), (Some(&Action::Fail(ID, Failure::Refused(away()))), 120));
+    assert_eq!(
+        (actions.last(), ingress.now.as_secs()),
+        (Some(&DispatchAction::Fail(ID, DispatchFailure::Refused(away()))), 120)
+    );
 }
 
 #[test]
 fn a_request_that_has_lost_too_many_runners_names_the_loss_after_a_wait_for_memory() {
     let mut ingress = Ingress::running(Some(1), &[5]);
-    let failed = Reply::Output { position: 1, output: Output::Failed(RequestError::MemoryAway("away".into())) };
+    let failed =
+        OfferReply::Output { position: 1, output: RunnerOutput::Failed(RequestError::MemoryAway("away".into())) };
     let mut actions = ingress.reply(A, 1, [failed]);
     for _ in 0..4 {
         let [(B, _)] = offers(actions)[..] else { panic!("it is not offered to B") };
-        actions = ingress.feed(Event::Closed(B, Loss::Down));
+        actions = ingress.feed(DispatchEvent::Closed(B, Loss::Down));
     }
     actions.extend(ingress.wait(4 * TICK));
-    assert!(actions.contains(&Action::Fail(ID, Failure::Lost(Loss::Down))), "{actions:?}");
+    assert!(actions.contains(&DispatchAction::Fail(ID, DispatchFailure::Lost(Loss::Down))), "{actions:?}");
 }
 
 #[test]
 fn a_request_that_has_exhausted_the_memory_fails_if_its_other_node_goes() {
     let mut ingress = Ingress::running(Some(1), &[5]);
-    let [(B, offer)] = &offers(ingress.reply(A, 1, [Reply::Exhausted]))[..] else { panic!("it is not offered to B") };
-    ingress.reply(B, offer.id.attempt, [Reply::Refused(Refusal::Engine(Rejected::MemoryAway("away".into())))]);
+    let [(B, offer)] = &offers(ingress.reply(A, 1, [OfferReply::Exhausted]))[..] else {
+        panic!("it is not offered to B")
+    };
+    ingress.reply(
+        B,
+        offer.id.attempt,
+        [OfferReply::Refused(OfferRefusal::Engine(Rejected::MemoryAway("away".into())))],
+    );
     ingress.nodes.holders.pop();
-    assert_eq!(ingress.wait(4 * TICK).last(), Some(&Action::Fail(ID, Failure::Failed(RequestError::memory_lost()))));
+    assert_eq!(
+        ingress.wait(4 * TICK).last(),
+        Some(&DispatchAction::Fail(ID, DispatchFailure::Failed(RequestError::memory_lost())))
+    );
 }
 
 #[test]
 fn a_request_that_fits_no_other_node_ends_with_length_only_if_nothing_has_failed() {
-    let lost = Action::Fail(ID, Failure::Failed(RequestError::memory_lost()));
+    let lost = DispatchAction::Fail(ID, DispatchFailure::Failed(RequestError::memory_lost()));
     for (end, expected) in [
-        (Reply::Exhausted, Action::Deliver(ID, Output::Finished(FinishReason::Length))),
-        (Reply::Output { position: 1, output: Output::Failed(RequestError::memory_lost()) }, lost.clone()),
-        (Reply::Output { position: 1, output: Output::Failed(RequestError::node_ends("")) }, lost.clone()),
-        (Reply::Leaving(Refusal::Engine(Rejected::Draining)), lost),
+        (OfferReply::Exhausted, DispatchAction::Deliver(ID, RunnerOutput::Finished(FinishReason::Length))),
+        (OfferReply::Output { position: 1, output: RunnerOutput::Failed(RequestError::memory_lost()) }, lost.clone()),
+        (OfferReply::Output { position: 1, output: RunnerOutput::Failed(RequestError::node_ends("")) }, lost.clone()),
+        (OfferReply::Leaving(OfferRefusal::Engine(Rejected::Draining)), lost),
     ] {
         let mut ingress = Ingress::running(Some(1), &[5]);
         let [(B, offer)] = &offers(ingress.reply(A, 1, [end]))[..] else { panic!("it is not offered to B") };
-        let too_long = Reply::Refused(Refusal::Engine(Rejected::TooLong { tokens: 102, limit: 50 }));
+        let too_long = OfferReply::Refused(OfferRefusal::Engine(Rejected::TooLong { tokens: 102, limit: 50 }));
         assert_eq!(ingress.reply(B, offer.id.attempt, [too_long]).last(), Some(&expected));
     }
 }
@@ -373,20 +416,20 @@ fn a_request_that_fits_no_other_node_ends_with_length_only_if_nothing_has_failed
 fn a_queue_is_no_longer_taken_to_be_full_once_a_request_has_left_it() {
     let mut ingress = Ingress::new(Some(1));
     ingress.nodes.holders.pop();
-    let job = || Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
-    ingress.feed(Event::Submit(ID + 1, job()));
-    let replies = vec![(OfferId { request: ID + 1, attempt: 1 }, Reply::Refused(Refusal::LoadQueueFull))];
-    ingress.feed(Event::Frame(A, Frame { received: 2, status: None, replies }));
-    assert_eq!(offers(ingress.feed(Event::Submit(ID + 2, job()))), []);
-    ingress.reply(A, 1, [Reply::Accepted(source(1).into()), started(0)]);
-    assert_eq!(offers(ingress.feed(Event::Submit(ID + 3, job())))[0].0, A);
+    let job = || DispatchJob { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+    ingress.feed(DispatchEvent::Submit(ID + 1, job()));
+    let replies = vec![(OfferId { request: ID + 1, attempt: 1 }, OfferReply::Refused(OfferRefusal::LoadQueueFull))];
+    ingress.feed(DispatchEvent::Frame(A, RunnerFrame { received: 2, status: None, replies }));
+    assert_eq!(offers(ingress.feed(DispatchEvent::Submit(ID + 2, job()))), []);
+    ingress.reply(A, 1, [OfferReply::Accepted(source(1).into()), started(0)]);
+    assert_eq!(offers(ingress.feed(DispatchEvent::Submit(ID + 3, job())))[0].0, A);
 }
 
 #[test]
 fn a_runner_that_shuts_down_keeps_the_requests_that_their_ingress_cannot_run() {
     let mut runner = Runner::<Text, ()>::new(Duration::ZERO, false);
-    for offer in [new_offer(), Offer { id: offer_id(2), can_return: true, ..new_offer() }] {
-        runner.handle_message(Duration::ZERO, Message::Offer(offer.into()));
+    for offer in [new_offer(), RequestOffer { id: offer_id(2), can_return: true, ..new_offer() }] {
+        runner.handle_message(Duration::ZERO, IngressMessage::Offer(offer.into()));
     }
     runner.handle_timeout(TICK, Circumstances { is_ingress_up: true, is_leaving: true });
     assert_eq!(Vec::from_iter(runner.offers()), [offer_id(1)]);
@@ -395,15 +438,15 @@ fn a_runner_that_shuts_down_keeps_the_requests_that_their_ingress_cannot_run() {
 #[test]
 fn a_runner_withdraws_a_request_that_has_started_only_by_force() {
     let (mut runner, now, id) = (Runner::<Text, ()>::new(Duration::ZERO, false), Duration::ZERO, offer_id(1));
-    let offer = Offer { resume: vec![5], ..new_offer() };
-    runner.handle_message(now, Message::Offer(offer.clone().into()));
+    let offer = RequestOffer { resume: vec![5], ..new_offer() };
+    runner.handle_message(now, IngressMessage::Offer(offer.clone().into()));
     assert_eq!(runner.poll_action(), Some(RunnerAction::Start(offer.into())));
-    runner.handle_progress(now, id, Progress::Output(Output::Started { cached_tokens: 0 }));
-    runner.handle_message(now, Message::Withdraw { id, is_forced: false });
+    runner.handle_progress(now, id, RunProgress::Output(RunnerOutput::Started { cached_tokens: 0 }));
+    runner.handle_message(now, IngressMessage::Withdraw { id, is_forced: false });
     assert_eq!(runner.poll_action(), None);
-    runner.handle_message(now, Message::Withdraw { id, is_forced: true });
+    runner.handle_message(now, IngressMessage::Withdraw { id, is_forced: true });
     assert_eq!(runner.poll_action(), Some(RunnerAction::Stop(id, None)));
-    runner.handle_progress(now, id, Progress::Output(Output::Token { id: 6, detail: None }));
+    runner.handle_progress(now, id, RunProgress::Output(RunnerOutput::Token { id: 6, detail: None }));
     let frame = runner.poll_frame(Status::default).unwrap();
-    assert_eq!((frame.received, frame.replies), (3, vec![(id, started(1)), (id, Reply::Withdrawn)]));
+    assert_eq!((frame.received, frame.replies), (3, vec![(id, started(1)), (id, OfferReply::Withdrawn)]));
 }

@@ -72,7 +72,7 @@ impl Grant {
 
 /// A request for a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct ModelRequest {
     pub model: usize,
     pub tenant: u64,
     /// It has had a place in a queue before, so it is exempt from the limit.
@@ -84,7 +84,7 @@ pub struct Request {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Input {
     /// Ends with [`ResidencyAction::Admit`] or [`ResidencyAction::Refuse`].
-    Request(Ticket, Request),
+    Request(Ticket, ModelRequest),
     /// The same for an operator's update of this model, which needs only its weights. No limit applies to it.
     Update(Ticket, usize),
     /// The request was canceled, or the engine has it now.

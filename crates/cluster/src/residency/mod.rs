@@ -38,7 +38,7 @@ use self::group::{Group, Pinned};
 use self::readings::Readings;
 use crate::control::residency_row::LendableRow;
 
-pub use self::interface::{Grant, Input, Listed, Outlook, Refusal, Request, ResidencyAction, SeatOutlook, Ticket};
+pub use self::interface::{Grant, Input, Listed, ModelRequest, Outlook, Refusal, ResidencyAction, SeatOutlook, Ticket};
 pub use self::loans::{LoanWait, lends_to_neighbor};
 pub use crate::control::residency_row::{Footprint, Kind, Room};
 
@@ -350,7 +350,9 @@ impl Residency {
     pub fn handle(&mut self, now: Duration, input: Input) {
         match input {
             Input::Request(ticket, request) => self.request(now, ticket, request),
-            Input::Update(ticket, model) => self.enqueue(now, ticket, Request { model, tenant: 0, has_place: true }),
+            Input::Update(ticket, model) => {
+                self.enqueue(now, ticket, ModelRequest { model, tenant: 0, has_place: true })
+            }
             Input::Release(ticket) => {
                 self.admitted.remove(&ticket);
                 self.turns.iter_mut().for_each(|turn| _ = turn.tickets.remove(&ticket));
@@ -437,7 +439,7 @@ impl Residency {
         self.standing().into_iter().for_each(|model| self.preload(now, model));
     }
 
-    fn request(&mut self, now: Duration, ticket: Ticket, request: Request) {
+    fn request(&mut self, now: Duration, ticket: Ticket, request: ModelRequest) {
         self.models[request.model].rate += 1.0 / MEMORY.as_secs_f64();
         if self.is_half_awake {
             self.wake(now);
@@ -454,7 +456,7 @@ impl Residency {
         })
     }
 
-    fn enqueue(&mut self, now: Duration, ticket: Ticket, Request { model, tenant, has_place }: Request) {
+    fn enqueue(&mut self, now: Duration, ticket: Ticket, ModelRequest { model, tenant, has_place }: ModelRequest) {
         if self.admits(model) {
             self.admitted.insert(ticket, model);
             return self.outputs.push_back(ResidencyAction::Admit(ticket));

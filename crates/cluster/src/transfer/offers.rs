@@ -17,7 +17,7 @@ use super::locations::Locations;
 use super::receiver::Origin;
 use super::wire::{Lent, MAX_GETS, Message, Offer, Reason, Selection};
 use crate::control::message::Role;
-use crate::transfer::write_back::{Accepted, Demotion, Intake, Job, Outcome, WriteBack};
+use crate::transfer::write_back::{Accepted, Demotion, Intake, Outcome, WriteBack, WriteBackJob};
 
 /// The most offers that are pulled at once. This leaves slots for loads, and bounds the blocks that offers allocate.
 const MAX_ACCEPTED: usize = 2;
@@ -37,7 +37,7 @@ pub(super) struct Pull {
 
 /// An offer of this node that awaits its reply.
 enum Sent<T> {
-    WriteBack(Job),
+    WriteBack(WriteBackJob),
     Migration { token: T, blocks: usize },
 }
 
@@ -89,12 +89,12 @@ impl<T> Offers<T> {
         }
         while let Some((job, pools)) = self.next_job(now, locations) {
             match job {
-                Job::Demote(blocks) => {
+                WriteBackJob::Demote(blocks) => {
                     let (from, to): (Vec<_>, Vec<_>) = blocks.iter().map(|block| (block.from, block.to)).unzip();
                     let origin = Origin::Local(Place::Pool(pools[0].clone(), from));
                     return Some(Pull { origin, pool: pools[1].clone(), to, task: Task::Demotion(blocks) });
                 }
-                Job::Offer(ref offer) => {
+                WriteBackJob::Offer(ref offer) => {
                     let reason = if offer.draining { Reason::Drain } else { Reason::WriteBack };
                     self.send(now, offer.peer, offer.names.clone(), reason, Sent::WriteBack(job), locations, links);
                 }
@@ -108,7 +108,7 @@ impl<T> Offers<T> {
         match task {
             Task::Demotion(blocks) => {
                 let outcome = if found.contains(&false) { Outcome::Failed } else { Outcome::Copied };
-                self.finish_job(now, Job::Demote(blocks), outcome);
+                self.finish_job(now, WriteBackJob::Demote(blocks), outcome);
             }
             Task::Accepted { link, offer, accepted } => {
                 self.accepted -= 1;
@@ -153,7 +153,7 @@ impl<T> Offers<T> {
         (self.is_stopped, self.is_due) = (true, true);
     }
 
-    fn next_job(&mut self, now: Duration, locations: &Locations) -> Option<(Job, Vec<Arc<KvPool>>)> {
+    fn next_job(&mut self, now: Duration, locations: &Locations) -> Option<(WriteBackJob, Vec<Arc<KvPool>>)> {
         if !std::mem::take(&mut self.is_due) {
             return None;
         }
@@ -180,7 +180,7 @@ impl<T> Offers<T> {
         Some((job, pools))
     }
 
-    fn finish_job(&mut self, now: Duration, job: Job, outcome: Outcome) {
+    fn finish_job(&mut self, now: Duration, job: WriteBackJob, outcome: Outcome) {
         let (policy, _) = self.write_back.as_mut().expect("a policy outlives its jobs");
         policy.finished(now, job, outcome);
         (self.is_due, self.jobs) = (true, self.jobs - 1);

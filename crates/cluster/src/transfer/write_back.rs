@@ -43,7 +43,7 @@ const EPOCH: Duration = Duration::from_secs(30);
 
 /// At most one job of each kind is in progress.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Job {
+pub enum WriteBackJob {
     /// Copy blocks from the main pool to the host tier.
     Demote(Vec<Demotion>),
     /// Ask a peer to fetch blocks from this node.
@@ -67,9 +67,9 @@ pub struct Offer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All bytes of a [`Job::Demote`] were copied.
+    /// All bytes of a [`WriteBackJob::Demote`] were copied.
     Copied,
-    /// For each name of a [`Job::Offer`], whether the peer has the block now.
+    /// For each name of a [`WriteBackJob::Offer`], whether the peer has the block now.
     Stored(Vec<bool>),
     Failed,
 }
@@ -118,16 +118,16 @@ impl WriteBack {
         }
     }
 
-    pub fn next(&mut self, now: Duration, directory: &Directory) -> Option<Job> {
+    pub fn next(&mut self, now: Duration, directory: &Directory) -> Option<WriteBackJob> {
         self.retry_at = None;
         if self.drain.is_some() {
-            return self.next_drain_offer(now, directory).map(Job::Offer);
+            return self.next_drain_offer(now, directory).map(WriteBackJob::Offer);
         }
-        let demotion = self.next_demotion(now).map(Job::Demote);
+        let demotion = self.next_demotion(now).map(WriteBackJob::Demote);
         if let Some(is_flushed) = &mut self.is_flushed {
             *is_flushed = !self.demoting;
         }
-        demotion.or_else(|| self.next_offer(now, directory).map(Job::Offer))
+        demotion.or_else(|| self.next_offer(now, directory).map(WriteBackJob::Offer))
     }
 
     /// When to call [`next`](Self::next) again even if no pool changes. Valid after `next` has returned `None`.
@@ -136,10 +136,10 @@ impl WriteBack {
     }
 
     /// Ends a job. Nothing may write to a demotion's destination blocks afterwards.
-    pub fn finished(&mut self, now: Duration, job: Job, outcome: Outcome) {
+    pub fn finished(&mut self, now: Duration, job: WriteBackJob, outcome: Outcome) {
         match job {
-            Job::Demote(blocks) => self.finish_demotion(now, &blocks, outcome == Outcome::Copied),
-            Job::Offer(offer) => match outcome {
+            WriteBackJob::Demote(blocks) => self.finish_demotion(now, &blocks, outcome == Outcome::Copied),
+            WriteBackJob::Offer(offer) => match outcome {
                 Outcome::Stored(stored) if stored.len() == offer.names.len() => self.finish_offer(now, &offer, &stored),
                 _ => self.finish_offer(now, &offer, &[]),
             },

@@ -49,14 +49,14 @@ impl GpuOptions {
     }
 
     /// `choices` has the features that other options turn on or off.
-    pub fn request(&self, choices: &[(Feature, Option<bool>)]) -> qualify::Request {
+    pub fn request(&self, choices: &[(Feature, Option<bool>)]) -> qualify::FeatureRequest {
         let own = [
             (Feature::ReservedSms, self.reserve_sms.map(|sms| sms > 0)),
             (Feature::OverlappedTransfers, self.overlap_kv_transfers.then_some(true)),
         ];
         let chosen = |on| choices.iter().chain(&own).filter(|choice| choice.1 == Some(on)).map(|it| it.0).collect();
         let preferred = SOLO_FEATURES.with(Feature::SharedPrefixes);
-        qualify::Request {
+        qualify::FeatureRequest {
             mode: self.gpu_self_test,
             time_limit: Duration::from_secs(self.gpu_check_seconds.into()),
             wanted: (Features::ALL - chosen(false) - self.disable_gpu_features.iter().copied().collect())

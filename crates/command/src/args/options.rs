@@ -253,7 +253,7 @@ impl EngineOptions {
         }
     }
 
-    fn gpu_request(&self) -> qualify::Request {
+    fn gpu_request(&self) -> qualify::FeatureRequest {
         let shares_prompts = self.share_prompts.map(|mode| mode != SharePrompts::Off);
         self.gpu.request(&[
             (Feature::Speculation, self.speculation.choice()),

@@ -26,8 +26,8 @@ pub use self::media::MediaOptions;
 pub use self::parallel::{ParallelOptions, rank_parts, refuse_unsupported};
 pub use self::pooling::PoolingOptions;
 pub use self::residency::ResidencyOptions;
-pub use self::source::{Given, ModelWords, Reread, Source};
-pub use self::updates::{Module, UpdateOptions};
+pub use self::source::{Given, ModelWords, OptionsSource, Reread};
+pub use self::updates::{LoraModule, UpdateOptions};
 pub use self::vllm::VllmOptions;
 use crate::args::model::ModelArg;
 use crate::args::options::{EngineOptions, FabricOptions};
@@ -99,7 +99,7 @@ pub struct ServeOptions {
     pub clients: ClientOptions,
     /// Request routing policy. With `local`, this node also accepts no requests forwarded by other nodes.
     #[arg(long, env = "DISTKV_PLACE", value_enum, default_value_t, help_heading = "Requests")]
-    pub place: Placement,
+    pub place: RequestPlacement,
     /// Number of other nodes to wait for before reporting ready [default: all ranks of a launched job; 1 with --join].
     #[arg(long, env = "DISTKV_MIN_MEMBERS", help_heading = "Cluster")]
     pub min_members: Option<usize>,
@@ -126,7 +126,7 @@ pub struct ServeOptions {
     #[arg(skip)]
     pub is_one_of_several: bool,
     #[arg(skip)]
-    pub source: Source,
+    pub source: OptionsSource,
 }
 
 impl ServeOptions {
@@ -151,7 +151,7 @@ impl ServeOptions {
 
     /// The requests for the node's own models run only here.
     pub fn places_locally(&self) -> bool {
-        self.place == Placement::Local
+        self.place == RequestPlacement::Local
     }
 
     pub fn drain_limit(&self) -> Duration {
@@ -179,7 +179,7 @@ impl ServeOptions {
 
 /// Request routing policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Placement {
+pub enum RequestPlacement {
     /// Route to an instance with free capacity, preferring this one.
     #[default]
     Ledger,

@@ -50,7 +50,7 @@ impl ModelWords {
 }
 
 #[derive(Clone, Default)]
-pub struct Source {
+pub struct OptionsSource {
     /// The model's entry in a `--config` file.
     pub origin: Option<String>,
     pub model: ModelWords,
@@ -61,7 +61,7 @@ pub struct Source {
     pub reread: Option<Reread>,
 }
 
-impl Source {
+impl OptionsSource {
     /// An option of the whole node that differs between the two.
     pub fn changed_option<'a>(&'a self, other: &'a Self) -> Option<&'a str> {
         let lacks = |source: &Self, option| !source.node.contains(option);
@@ -74,7 +74,7 @@ impl Source {
 #[derive(Clone, Copy)]
 pub struct Reread {
     /// Parses the options of the same node for another model.
-    pub entry: fn(&Source, ModelWords) -> Result<ServeOptions>,
+    pub entry: fn(&OptionsSource, ModelWords) -> Result<ServeOptions>,
     /// Parses the options of each model that the list has now.
     pub list: fn() -> Result<Vec<ServeOptions>>,
 }

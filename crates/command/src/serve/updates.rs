@@ -18,7 +18,7 @@ pub struct UpdateOptions {
     /// Adapters to load at startup. PATH is a PEFT directory, a GGUF file, or org/name on the Hub.
     #[arg(long, env = "DISTKV_LORA_MODULES", num_args = 1.., value_name = "NAME=PATH", value_parser = module)]
     #[arg(requires = "enable_lora")]
-    pub lora_modules: Vec<Module>,
+    pub lora_modules: Vec<LoraModule>,
     /// Most adapters in one batch. More can be loaded; their requests take turns.
     #[arg(long, env = "DISTKV_MAX_LORAS", default_value_t = 8, value_name = "N", value_parser = within(1, 1024))]
     pub max_loras: usize,
@@ -52,18 +52,18 @@ fn within(least: usize, most: usize) -> RangedU64ValueParser<usize> {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub struct Module {
+pub struct LoraModule {
     pub name: String,
     pub path: PathBuf,
 }
 
 /// vLLM also takes a JSON object.
-fn module(text: &str) -> Result<Module, String> {
+fn module(text: &str) -> Result<LoraModule, String> {
     let module = match text.split_once('=') {
-        Some((name, path)) if !text.starts_with('{') => Some(Module { name: name.into(), path: path.into() }),
+        Some((name, path)) if !text.starts_with('{') => Some(LoraModule { name: name.into(), path: path.into() }),
         _ => serde_json::from_str(text).ok(),
     };
-    let is_whole = |module: &Module| !module.name.is_empty() && !module.path.as_os_str().is_empty();
+    let is_whole = |module: &LoraModule| !module.name.is_empty() && !module.path.as_os_str().is_empty();
     module.filter(is_whole).ok_or_else(|| "expected NAME=PATH, or a JSON object with `name` and `path`".into())
 }
 

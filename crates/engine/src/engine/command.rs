@@ -15,7 +15,7 @@ use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::{Action, Event, Lendable};
 use distkv_schedule::sequence::SeqId;
 
-use super::handle::{Output, Submission};
+use super::handle::{EngineOutput, Submission};
 use crate::parallel::reload::{Outcome, Task};
 use crate::updates::{self, PauseMode};
 
@@ -119,7 +119,7 @@ pub(super) fn serve_lost_inbox(inbox: Receiver<Command>, mut control: Box<dyn Co
             Command::Stop => return,
             Command::Submit(submission) => {
                 // The client may have gone.
-                let _ = submission.outputs.send(Output::Failed(RequestError::node_ends(reason)));
+                let _ = submission.outputs.send(EngineOutput::Failed(RequestError::node_ends(reason)));
             }
             Command::Granted { loans, .. } => {
                 for GrantedLoan { loan, .. } in loans {
@@ -136,7 +136,7 @@ mod tests {
     use std::sync::mpsc::{Sender, channel};
 
     use super::*;
-    use crate::engine::handle::Request;
+    use crate::engine::handle::EngineRequest;
 
     impl ControlPlane for Sender<Action> {
         fn execute(&mut self, action: Action) {
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_request_that_was_accepted_as_the_device_was_lost_gets_the_cause() {
-        let request = Request {
+        let request = EngineRequest {
             prompt: vec![1].into(),
             inputs: Vec::new(),
             images: Vec::new(),
@@ -191,6 +191,6 @@ mod tests {
         commands.send(Command::Submit(submission)).unwrap();
         commands.send(Command::Stop).unwrap();
         serve_lost_inbox(inbox, Box::new(control), "rank 1 is lost");
-        assert_eq!(stream.blocking_next(), Some(Output::Failed(RequestError::node_ends("rank 1 is lost"))));
+        assert_eq!(stream.blocking_next(), Some(EngineOutput::Failed(RequestError::node_ends("rank 1 is lost"))));
     }
 }

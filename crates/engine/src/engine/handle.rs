@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 
 /// A tokenized request. Detokenization, stop strings and templates are up to the caller.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Request {
+pub struct EngineRequest {
     /// Prompt, at least one token.
     pub prompt: PromptTokens,
     /// For an encoder: divides the prompt into inputs. Without any, the prompt is one text.
@@ -66,7 +66,7 @@ impl InputSpan {
     }
 }
 
-impl Request {
+impl EngineRequest {
     /// `None` unless the inputs cover the prompt exactly.
     pub(super) fn encoder_inputs(&self) -> Option<Vec<Input>> {
         if self.inputs.is_empty() {
@@ -95,7 +95,7 @@ impl Request {
 /// What a request yields, in order: `Started`, `Token`s, then `Finished` or
 /// `Failed`.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Output {
+pub enum EngineOutput {
     /// The request's first step has begun.
     Started {
         /// Prompt tokens whose KV was found in the prefix cache.
@@ -129,18 +129,18 @@ pub enum Output {
 
 /// One accepted request's outputs. Dropping it cancels the request.
 pub struct Stream {
-    outputs: mpsc::UnboundedReceiver<Output>,
+    outputs: mpsc::UnboundedReceiver<EngineOutput>,
     cancelled: Arc<AtomicBool>,
 }
 
 impl Stream {
     /// The next output; `None` after the last.
-    pub async fn next(&mut self) -> Option<Output> {
+    pub async fn next(&mut self) -> Option<EngineOutput> {
         self.outputs.recv().await
     }
 
     /// As [`next`](Self::next), for callers without a runtime.
-    pub fn blocking_next(&mut self) -> Option<Output> {
+    pub fn blocking_next(&mut self) -> Option<EngineOutput> {
         self.outputs.blocking_recv()
     }
 }
@@ -154,14 +154,14 @@ impl Drop for Stream {
 /// A request with the engine's end of its [`Stream`].
 #[derive(Clone)]
 pub struct Submission {
-    pub request: Request,
-    pub outputs: mpsc::UnboundedSender<Output>,
+    pub request: EngineRequest,
+    pub outputs: mpsc::UnboundedSender<EngineOutput>,
     /// Set when the client has disconnected.
     pub cancelled: Arc<AtomicBool>,
 }
 
 impl Submission {
-    pub fn new(request: Request) -> (Self, Stream) {
+    pub fn new(request: EngineRequest) -> (Self, Stream) {
         let (sender, outputs) = mpsc::unbounded_channel();
         let cancelled = Arc::new(AtomicBool::new(false));
         (Self { request, outputs: sender, cancelled: cancelled.clone() }, Stream { outputs, cancelled })
@@ -285,14 +285,14 @@ impl EngineHandle {
     }
 
     /// Queues a request.
-    pub fn submit(&self, request: Request) -> Result<Stream, Rejected> {
+    pub fn submit(&self, request: EngineRequest) -> Result<Stream, Rejected> {
         let (submission, stream) = Submission::new(request);
         self.inner.submit(submission)?;
         Ok(stream)
     }
 
     /// See [`Submit::resume`].
-    pub fn resume(&self, request: Request) -> Result<Stream, Rejected> {
+    pub fn resume(&self, request: EngineRequest) -> Result<Stream, Rejected> {
         let (submission, stream) = Submission::new(request);
         self.inner.resume(submission)?;
         Ok(stream)

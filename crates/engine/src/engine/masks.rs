@@ -18,7 +18,7 @@ use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::{SeqId, Sequence};
 use distkv_text::structured_output::{Constraint, GrammarMatcher, TokenMask};
 
-use self::pool::{Job, Task};
+use self::pool::{MaskJob, Task};
 
 pub(super) use self::pool::Masks;
 
@@ -69,7 +69,7 @@ pub(super) struct SequenceMasks {
     states: VecDeque<Result<GrammarState, Problem>>,
     proposal: VecDeque<u32>,
     /// Computes further `states`.
-    job: Option<Job>,
+    job: Option<MaskJob>,
     cost: RecentCost,
 }
 
@@ -137,7 +137,7 @@ pub(super) fn before_step<'a>(
 ) {
     let mut awaited = Vec::new();
     for (seq, masks) in sequences.filter(|(_, masks)| masks.cost.is_slow(is_alone)) {
-        masks.job.iter().for_each(Job::wake_when_done);
+        masks.job.iter().for_each(MaskJob::wake_when_done);
         // While a device samples a token, the work on the mask that follows it has not even begun.
         if !masks.receive(Instant::now()) || scheduler.get(seq).is_some_and(Sequence::awaits_token) {
             awaited.push(seq);

@@ -29,7 +29,9 @@ pub use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 pub use distkv_schedule::fairness::Flow;
 pub use distkv_schedule::interface::Counters;
 pub use distkv_schedule::tokens::PromptTokens;
-pub use handle::{BlockStats, EngineHandle, EngineStats, InputSpan, Output, Request, Stream, Submission, Submit};
+pub use handle::{
+    BlockStats, EngineHandle, EngineOutput, EngineRequest, EngineStats, InputSpan, Stream, Submission, Submit,
+};
 pub use head_steps::DraftTap;
 pub use images::ImageParts;
 pub use lost::Lost;

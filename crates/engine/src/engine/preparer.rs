@@ -11,7 +11,7 @@ use distkv_schedule::naming::BlockNaming;
 use distkv_schedule::tokens::PromptTokens;
 
 use super::command::Command;
-use super::{Flow, Output, Request, RequestError, Submission};
+use super::{EngineOutput, EngineRequest, Flow, RequestError, Submission};
 
 /// A shorter prompt takes the engine no longer than the detour would, about 30 µs.
 const LONG_PROMPT: usize = 1024;
@@ -90,7 +90,7 @@ impl Preparation {
             }
             if let Err(SendError(Command::Submit(submission))) = inbox.send(Command::Submit(submission)) {
                 // The client may have gone.
-                _ = submission.outputs.send(Output::Failed(RequestError::node_ends("the node was stopped")));
+                _ = submission.outputs.send(EngineOutput::Failed(RequestError::node_ends("the node was stopped")));
             }
             backlog.fetch_sub(1, Ordering::AcqRel);
         }
@@ -104,7 +104,7 @@ impl Preparation {
         jobs.recv().ok()
     }
 
-    fn prepare(&mut self, request: &mut Request, weights: Option<[u8; 32]>) {
+    fn prepare(&mut self, request: &mut EngineRequest, weights: Option<[u8; 32]>) {
         match self.recent.iter().find(|(flow, prompt)| *flow == request.flow && *prompt == request.prompt) {
             Some((_, prompt)) => request.prompt = prompt.clone(),
             None => {
@@ -133,7 +133,7 @@ mod tests {
         let sent = [(1, 0..2000), (1, 0..2000), (2, 0..10), (3, 0..2000), (1, 1..2001), (1, 0..2000)];
         // The streams stay, or their requests would be cancelled.
         let _streams = sent.clone().map(|(tenant, tokens)| {
-            let request = Request {
+            let request = EngineRequest {
                 prompt: tokens.collect(),
                 inputs: Vec::new(),
                 images: Vec::new(),

@@ -17,7 +17,7 @@ use distkv_schedule::sequence::{SeqId, Sequence};
 use distkv_schedule::tokens::SequenceTokens;
 use tokio::sync::mpsc;
 
-use super::handle::{Output, Request};
+use super::handle::{EngineOutput, EngineRequest};
 use super::masks::{self, Masks, SequenceMasks};
 use super::routing::{Recording, RoutingCache};
 use super::scores::{self, Collected};
@@ -26,7 +26,7 @@ use super::scores::{self, Collected};
 pub type LogitTap = Box<dyn FnMut(SeqId, usize, &[f32]) + Send>;
 
 pub(super) struct Client {
-    outputs: mpsc::UnboundedSender<Output>,
+    outputs: mpsc::UnboundedSender<EngineOutput>,
     cancelled: Arc<AtomicBool>,
     sampler: Sampler,
     /// The allowed next tokens, if the output is constrained by a grammar.
@@ -42,7 +42,7 @@ pub(super) struct Client {
     keeps_stop_token: bool,
     routing: Option<Recording>,
     /// If the engine may suspend the request: what resumes it after the tokens that have been sent.
-    request: Option<Box<Request>>,
+    request: Option<Box<EngineRequest>>,
 }
 
 /// A step's result for one sequence.
@@ -86,7 +86,7 @@ impl Clients {
     pub(super) fn begin_routing(
         &mut self,
         seq: SeqId,
-        request: &Request,
+        request: &EngineRequest,
         weights: Option<[u8; 32]>,
     ) -> Result<Option<usize>, RequestError> {
         let Some((from, client)) = request.sampling.routing_from.zip(self.by_seq.get_mut(&seq)) else {
@@ -117,11 +117,11 @@ impl Clients {
     pub(super) fn add(
         &mut self,
         seq: SeqId,
-        request: &Request,
-        outputs: mpsc::UnboundedSender<Output>,
+        request: &EngineRequest,
+        outputs: mpsc::UnboundedSender<EngineOutput>,
         cancelled: Arc<AtomicBool>,
     ) {
-        let (Request { sampling, resume, stop_tokens, .. }, prompt) = (request, request.penalized());
+        let (EngineRequest { sampling, resume, stop_tokens, .. }, prompt) = (request, request.penalized());
         let constraint = sampling.constraint.clone();
         let client = Client {
             outputs,
@@ -141,28 +141,28 @@ impl Clients {
         self.by_seq.insert(seq, client);
     }
 
-    pub(super) fn retain_request(&mut self, seq: SeqId, request: Request) {
+    pub(super) fn retain_request(&mut self, seq: SeqId, request: EngineRequest) {
         self.by_seq.entry(seq).and_modify(|client| client.request = Some(Box::new(request)));
     }
 
     /// `None` once the request has ended.
-    pub(super) fn retained(&self, seq: SeqId) -> Option<&Request> {
+    pub(super) fn retained(&self, seq: SeqId) -> Option<&EngineRequest> {
         self.by_seq.get(&seq)?.request.as_deref()
     }
 
     /// Returns a retained request for the scheduler, and tells its client the `version` of the weights.
-    pub(super) fn release(&mut self, seq: SeqId, version: Option<&str>) -> Request {
+    pub(super) fn release(&mut self, seq: SeqId, version: Option<&str>) -> EngineRequest {
         self.announce_version([seq].into_iter(), version);
         let Client { request, prompt_logprobs, .. } = &self.by_seq[&seq];
         let request = request.as_deref().expect("the request is retained").clone();
-        Request { prompt_logprobs: prompt_logprobs.is_some(), ..request }
+        EngineRequest { prompt_logprobs: prompt_logprobs.is_some(), ..request }
     }
 
     pub(super) fn announce_version(&self, sequences: impl Iterator<Item = SeqId>, version: Option<&str>) {
         let Some(version) = version else { return };
         sequences
             .filter_map(|seq| self.by_seq.get(&seq))
-            .for_each(|client| client.send(Output::Version(version.into())));
+            .for_each(|client| client.send(EngineOutput::Version(version.into())));
     }
 
     pub(super) fn rename(&mut self, old: SeqId, new: SeqId) {
@@ -173,7 +173,7 @@ impl Clients {
     /// Finishes a request that may not have started.
     pub(super) fn end_early(&mut self, seq: SeqId, reason: FinishReason) {
         if let Some(client) = self.by_seq.get(&seq).filter(|client| !client.started) {
-            client.send(Output::Started { cached_tokens: 0 });
+            client.send(EngineOutput::Started { cached_tokens: 0 });
         }
         self.finish(seq, reason);
     }
@@ -185,7 +185,7 @@ impl Clients {
             && let Some(sequence) = sequence()
         {
             client.started = true;
-            client.send(Output::Started { cached_tokens: sequence.lookup.cached_tokens() });
+            client.send(EngineOutput::Started { cached_tokens: sequence.lookup.cached_tokens() });
         }
     }
 
@@ -214,7 +214,7 @@ impl Clients {
     pub(super) fn fail(&mut self, seq: SeqId, error: RequestError) {
         if let Some(client) = self.by_seq.remove(&seq) {
             // The client may have disconnected.
-            let _ = client.outputs.send(Output::Failed(error));
+            let _ = client.outputs.send(EngineOutput::Failed(error));
         }
     }
 
@@ -308,7 +308,7 @@ impl Clients {
             if end >= sequence.params.prompt_len
                 && let Some(collected) = client.prompt_logprobs.take()
             {
-                client.send(Output::PromptLogprobs(collected.finish(sequence.params.prompt_len)));
+                client.send(EngineOutput::PromptLogprobs(collected.finish(sequence.params.prompt_len)));
             }
         }
         for row in (0..=item.proposal.len()).filter(|_| item.ends) {
@@ -365,14 +365,14 @@ impl Clients {
         };
         if client.stop_tokens.contains(&id) {
             if client.keeps_stop_token {
-                client.send(Output::Token { id, logprobs });
+                client.send(EngineOutput::Token { id, logprobs });
             }
             return ControlFlow::Break(self.finish(seq, FinishReason::Stop));
         }
         if let Some(masks) = &mut client.masks {
             masks.accept(id, &mut self.masks);
         }
-        client.send(Output::Token { id, logprobs });
+        client.send(EngineOutput::Token { id, logprobs });
         client.generated += 1;
         if let Some(request) = &mut client.request {
             request.resume.push(id);
@@ -391,14 +391,14 @@ impl Clients {
     /// Ends a request with the `vector` of its prompt's last row.
     pub(super) fn embedded(&mut self, seq: SeqId, vector: Vec<f32>) -> Verdict {
         if let Some(client) = self.by_seq.get(&seq) {
-            client.send(Output::Embedding(vector));
+            client.send(EngineOutput::Embedding(vector));
         }
         self.finish(seq, FinishReason::Stop)
     }
 
     fn finish(&mut self, seq: SeqId, reason: FinishReason) -> Verdict {
         if let Some(client) = self.by_seq.remove(&seq) {
-            client.send(Output::Finished { reason });
+            client.send(EngineOutput::Finished { reason });
         }
         Verdict::Over
     }
@@ -428,7 +428,7 @@ impl Client {
         })
     }
 
-    fn send(&self, output: Output) {
+    fn send(&self, output: EngineOutput) {
         // The step loop detects a disconnected client by its flag.
         let _ = self.outputs.send(output);
     }

@@ -8,7 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use distkv_kv::name::{BlockHash, Chain};
 use distkv_schedule::tokens::SequenceTokens;
 
-use super::handle::{Output, Request};
+use super::handle::{EngineOutput, EngineRequest};
 
 const CACHE_BYTES: usize = 256 << 20;
 
@@ -27,8 +27,8 @@ impl RoutingCache {
     }
 
     /// Begins with what is known of the tokens that `request` wants, from position `from` on. `weights` are the engine's.
-    pub fn begin(&self, request: &Request, from: usize, weights: Option<[u8; 32]>) -> Recording {
-        let Request { prompt, resume, images, salt, .. } = request;
+    pub fn begin(&self, request: &EngineRequest, from: usize, weights: Option<[u8; 32]>) -> Recording {
+        let EngineRequest { prompt, resume, images, salt, .. } = request;
         let root = BlockHash::root(&[], salt.for_variant(request.variant(weights)));
         let chain = Chain::new(root, self.block_tokens).with_images(images.iter().map(|it| it.span.clone()).collect());
         // A row is reported before the token that follows it.
@@ -80,10 +80,10 @@ impl Recording {
     }
 
     /// Returns the rows that the client lacks, and caches those of the whole blocks of `tokens`.
-    pub fn report(&mut self, tokens: &SequenceTokens, cache: &mut RoutingCache) -> Output {
+    pub fn report(&mut self, tokens: &SequenceTokens, cache: &mut RoutingCache) -> EngineOutput {
         let (end, width, size, first) = (self.end(cache), cache.width, cache.block_tokens, self.first);
         let at = |position: usize| (position - first) * width;
-        let output = Output::Routing {
+        let output = EngineOutput::Routing {
             offset: (self.reported - self.from) * width,
             experts: self.rows[at(self.reported)..].to_vec(),
         };

@@ -12,7 +12,7 @@ use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::Lendable;
 
 use super::command::Command;
-use super::handle::{EngineStats, Request, Submission, Submit};
+use super::handle::{EngineRequest, EngineStats, Submission, Submit};
 use super::lost::Lost;
 use super::preparer::Preparer;
 use super::queue_limit::QueueLimit;
@@ -69,7 +69,7 @@ impl Shared {
         Capacity { local, lendable: Some(self.lock_lendable().cap), groups: self.local_groups, block_tokens }
     }
 
-    fn check_fits(&self, request: &Request) -> Result<(), Rejected> {
+    fn check_fits(&self, request: &EngineRequest) -> Result<(), Rejected> {
         let (tokens, is_new) = (request.prompt.len() + request.resume.len() + 1, request.resume.is_empty());
         // An embedding has no output, so its prompt may fill the context.
         let max_len = self.max_model_len.saturating_add((request.max_tokens == 0).into());

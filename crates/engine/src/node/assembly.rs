@@ -26,7 +26,7 @@ use super::identity::machine_tag;
 use super::measure::PathProber;
 use super::running::ModelInfo;
 use super::sockets::Sockets;
-use super::start::NodeError;
+use super::start::StartError;
 use super::transports::Transports;
 use super::{Instance, NodeControl, Snapshot};
 use crate::attention::creditor::{Creditor, CreditorStats};
@@ -113,7 +113,7 @@ impl Assembly {
         sockets: Sockets,
         source: PoolSource,
         role: Role,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, StartError> {
         let Sockets { node, instance, creditors, .. } = sockets;
         let (mut control_config, (link, inbox)) = (node.control_config(instance, role)?, node.new_link());
         control_config.profile.creditor = addresses(&creditors);
@@ -150,7 +150,7 @@ impl Assembly {
         holders: Vec<Box<dyn HolderKernel>>,
         exchange: Arc<ExchangeStats>,
         describe: String,
-    ) -> Result<Instance, NodeError> {
+    ) -> Result<Instance, StartError> {
         let mut threads = self.threads;
         let rmanager_pool = self.rmanager.lent_pool().clone();
         let tuning = |spin| Tuning { spin, ..config.tuning };

@@ -8,7 +8,7 @@ use distkv_kv::tiers::DiskIndex;
 
 use super::assembly::Assembly;
 use super::config::NodeConfig;
-use super::start::NodeError;
+use super::start::StartError;
 use super::transports::Transports;
 use crate::transfer::disk::{DiskTier, Pools};
 use crate::transfer::{ServiceParts, TransferService};
@@ -27,7 +27,7 @@ impl Cache {
         assembly: &mut Assembly,
         engine: Option<Arc<KvPool>>,
         transports: Transports,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, StartError> {
         let lent = assembly.rmanager.lent_pool().clone();
         let host_loans = assembly.host_tier.as_ref().map(|host| host.rmanager.lent_pool().clone());
         let loans = std::iter::once(lent.clone()).chain(host_loans).collect();

@@ -53,7 +53,7 @@ impl Default for Tuning {
 
 /// A launched job whose ranks locate rank 0 by scanning a port range on its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Job {
+pub struct LaunchedJob {
     /// Only join requests with this job ID are accepted.
     pub id: u64,
     /// Size of the port range starting at [`NodeConfig::fabric_listen`]; rank 0 binds the first free port.
@@ -135,7 +135,7 @@ pub struct NodeConfig {
     /// Control addresses (`tcp://ip:port`) to join at.
     pub join: Vec<String>,
     /// Set if this node is a rank of a launched job, whose port range other jobs may share.
-    pub job: Option<Job>,
+    pub job: Option<LaunchedJob>,
     /// Listen address of the control plane and of TCP connections for remote attention.
     pub fabric_listen: SocketAddr,
     /// Port range for listeners without an explicit port; `None` allows any port.

@@ -15,7 +15,7 @@ use distkv_model::vision::Tower;
 use super::ModelParts;
 use super::config::NodeConfig;
 use super::rank::{self, Rank};
-use super::start::NodeError;
+use super::start::StartError;
 
 /// A device: `cpu`, `cuda:N`, `cuda` for this rank's GPU, or `auto` for that GPU if one is usable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -126,7 +126,7 @@ where
     Self::Buffer: 'static,
 {
     /// Creates the device; `pin` pins its threads to cores.
-    fn create(pin: bool, model: &ModelParts) -> Result<Self, NodeError>;
+    fn create(pin: bool, model: &ModelParts) -> Result<Self, StartError>;
 
     /// Whether the device itself may signal creditors' devices and write to their memory.
     fn exchanges_directly(&self) -> bool {
@@ -134,12 +134,12 @@ where
     }
 
     /// Creates the kernel that computes attention over lent rBlocks; called once per transport.
-    fn holder(&self, config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
+    fn holder(&self, config: &NodeConfig) -> Result<Box<dyn HolderKernel>, StartError> {
         cpu_holder(config)
     }
 
     /// Like [`holder`](Self::holder), for the host tier of the engine with the given id.
-    fn host_holder(config: &NodeConfig, _: &ModelParts, _: InstanceId) -> Result<Box<dyn HolderKernel>, NodeError> {
+    fn host_holder(config: &NodeConfig, _: &ModelParts, _: InstanceId) -> Result<Box<dyn HolderKernel>, StartError> {
         cpu_holder(config)
     }
 
@@ -159,7 +159,7 @@ where
     }
 
     /// Allocates a KV pool of `blocks` rBlocks after the weights are loaded.
-    fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, NodeError>;
+    fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, StartError>;
 
     /// Allocates the KV pool for `transformer`, and prepares the device for steps on it. The pool has `bytes`, or else
     /// all memory that steps leave free. The ranks of an instance call this
@@ -170,13 +170,13 @@ where
         _: &ModelParts,
         shape: KvShape,
         bytes: Option<usize>,
-    ) -> Result<KvPool, NodeError> {
+    ) -> Result<KvPool, StartError> {
         self.pool(shape, transformer.min_over_ranks(blocks(&shape, bytes.unwrap_or(0))? as usize)?)
     }
 }
 
 /// Creates the CPU kernel for attention over lent rBlocks in host memory.
-pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
+pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, StartError> {
     let options = CpuOptions { threads: config.creditor_threads, pin: config.pin, ..CpuOptions::default() };
     Ok(Box::new(match config.shares_threads {
         true => CpuHolder::shared(options)?,
@@ -187,17 +187,17 @@ pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeErro
 /// Minimum KV pool size, in blocks.
 pub(super) const MIN_BLOCKS: usize = 4;
 
-pub(super) fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
+pub(super) fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, StartError> {
     let (block, minimum) = (shape.block_bytes(), MIN_BLOCKS * shape.block_bytes());
     match u32::try_from(bytes / block) {
-        Ok(u32::MAX) | Err(_) => Err(NodeError::TooManyBlocks(bytes)),
+        Ok(u32::MAX) | Err(_) => Err(StartError::TooManyBlocks(bytes)),
         Ok(blocks) if blocks as usize >= MIN_BLOCKS => Ok(blocks),
-        Ok(blocks) => Err(NodeError::Memory { given: bytes, blocks: blocks as usize, block, minimum }),
+        Ok(blocks) => Err(StartError::Memory { given: bytes, blocks: blocks as usize, block, minimum }),
     }
 }
 
 impl EngineDevice for CpuDevice {
-    fn create(pin: bool, model: &ModelParts) -> Result<Self, NodeError> {
+    fn create(pin: bool, model: &ModelParts) -> Result<Self, StartError> {
         let options = CpuOptions {
             threads: model.threads,
             pin,
@@ -209,13 +209,13 @@ impl EngineDevice for CpuDevice {
         Ok(if model.shares_device { Self::shared(options)? } else { Self::new(options)? })
     }
 
-    fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, NodeError> {
+    fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, StartError> {
         Ok(KvPool::new(shape, blocks as u32)?)
     }
 }
 
 impl EngineDevice for CudaDevice {
-    fn create(_: bool, model: &ModelParts) -> Result<Self, NodeError> {
+    fn create(_: bool, model: &ModelParts) -> Result<Self, StartError> {
         let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
         let options = CudaOptions {
             host_experts: model.memory.host_experts,
@@ -237,7 +237,7 @@ impl EngineDevice for CudaDevice {
         self.options().features.has(Feature::DirectExchanges)
     }
 
-    fn holder(&self, _: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
+    fn holder(&self, _: &NodeConfig) -> Result<Box<dyn HolderKernel>, StartError> {
         Ok(Box::new(CudaDevice::holder(self)?))
     }
 
@@ -250,7 +250,7 @@ impl EngineDevice for CudaDevice {
         config: &NodeConfig,
         model: &ModelParts,
         engine: InstanceId,
-    ) -> Result<Box<dyn HolderKernel>, NodeError> {
+    ) -> Result<Box<dyn HolderKernel>, StartError> {
         let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
         Ok(Box::new(TierHolder::new(ordinal, engine, Element::for_kv(model.kv_dtype)?, cpu_holder(config)?)?))
     }
@@ -266,7 +266,7 @@ impl EngineDevice for CudaDevice {
         self.stream().context().free_memory().map(Some)
     }
 
-    fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, NodeError> {
+    fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, StartError> {
         self.finish_loading()?;
         Ok(CudaDevice::pool(self, shape, blocks)?)
     }
@@ -277,7 +277,7 @@ impl EngineDevice for CudaDevice {
         model: &ModelParts,
         shape: KvShape,
         bytes: Option<usize>,
-    ) -> Result<KvPool, NodeError> {
+    ) -> Result<KvPool, StartError> {
         self.finish_loading()?;
         super::warm_up::WarmUp { device: self, transformer, model, shape }.pool(bytes)
     }
@@ -294,7 +294,7 @@ mod tests {
         let of = |count: usize| blocks(&shape, count * shape.block_bytes());
         assert_eq!(of(u32::MAX as usize - 1).unwrap(), u32::MAX - 1);
         for count in [u32::MAX as usize, 1 << 40] {
-            assert!(matches!(of(count), Err(NodeError::TooManyBlocks(_))), "{count}");
+            assert!(matches!(of(count), Err(StartError::TooManyBlocks(_))), "{count}");
         }
     }
 

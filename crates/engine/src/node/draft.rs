@@ -6,7 +6,7 @@ use distkv_model::config::ModelConfig;
 use distkv_model::transformer::Transformer;
 
 use super::device::EngineDevice;
-use super::{ModelParts, NodeError};
+use super::{ModelParts, StartError};
 use crate::engine::speculation::{DRAFT_CONTEXT, DRAFT_SEQUENCES, DraftModel, Drafter};
 
 /// The limits of a draft model's steps and context, and the bytes of its pool.
@@ -38,7 +38,7 @@ fn with_all_kv(config: &ModelConfig) -> ModelConfig {
 }
 
 /// Call this before the KV pool of `model` takes the device's remaining memory.
-pub(super) fn load<D: EngineDevice>(pin: bool, model: &mut ModelParts) -> Result<Option<Box<dyn Drafter>>, NodeError> {
+pub(super) fn load<D: EngineDevice>(pin: bool, model: &mut ModelParts) -> Result<Option<Box<dyn Drafter>>, StartError> {
     let Some(mut draft) = model.draft.take() else { return Ok(None) };
     draft.config = with_all_kv(&draft.config);
     let (shape, DraftSizes { rows, logits, context, pool }) = (draft.kv_shape(), DraftSizes::of(&draft));

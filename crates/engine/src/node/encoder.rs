@@ -17,7 +17,7 @@ use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice};
 use super::running::ModelInfo;
 use super::sockets::Sockets;
-use super::{Instance, ModelParts, NodeConfig, NodeControl, NodeError, clear, identity};
+use super::{Instance, ModelParts, NodeConfig, NodeControl, StartError, clear, identity};
 use crate::engine::encoder::{Encode, Encoded, EncoderConfig, EncoderEngine};
 use crate::qualify::Mode;
 
@@ -40,7 +40,7 @@ impl EncoderParts {
 
 impl Instance {
     /// Loads an encoder, and starts its thread. Of `model`, only the device, its settings and the limits are used.
-    pub fn encoder(config: &NodeConfig, mut model: ModelParts, encoder: EncoderParts) -> Result<Self, NodeError> {
+    pub fn encoder(config: &NodeConfig, mut model: ModelParts, encoder: EncoderParts) -> Result<Self, StartError> {
         let node = config.node.clone().map_or_else(|| NodeControl::bind(config), Ok)?;
         let (encode, describe, hash) = {
             let _watched = crate::watchdog::watching("loading the weights");
@@ -74,7 +74,7 @@ impl Instance {
 }
 
 /// Also returns the description of the device.
-fn load(config: &NodeConfig, model: &mut ModelParts, encoder: &EncoderParts) -> Result<(Encode, String), NodeError> {
+fn load(config: &NodeConfig, model: &mut ModelParts, encoder: &EncoderParts) -> Result<(Encode, String), StartError> {
     let batch = encoder.batch(model.max_model_len);
     let layers = model.config.layers;
     model.schedule = model.schedule.sized(batch.rows, 1);

@@ -5,13 +5,13 @@ use distkv_model::share::Layout;
 use distkv_schedule::interface::{SharePrompts, SplitSteps};
 
 use super::device::DeviceName;
-use super::{ModelParts, NodeConfig, NodeError};
+use super::{ModelParts, NodeConfig, StartError};
 use crate::parallel::Group;
 use crate::qualify::{self, KERNEL_FEATURES, Subject};
 
 impl ModelParts {
     /// Decides which features a rank of `layout` uses, also for the draft model. Call it before anything opens the GPU.
-    pub fn qualify(&mut self, layout: Layout) -> Result<(), NodeError> {
+    pub fn qualify(&mut self, layout: Layout) -> Result<(), StartError> {
         let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
         self.gpu.qualified = qualify::run(ordinal, &self.subject(layout)?, &self.gpu.request)?;
         let Some(draft) = &mut self.draft else { return Ok(()) };
@@ -20,7 +20,7 @@ impl ModelParts {
     }
 
     /// Qualifies this rank's GPU and NCCL, and applies the features that are on for all ranks, which call this together.
-    pub(super) fn qualify_ranks(&mut self, config: &mut NodeConfig, group: &Group) -> Result<(), NodeError> {
+    pub(super) fn qualify_ranks(&mut self, config: &mut NodeConfig, group: &Group) -> Result<(), StartError> {
         let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
         if !group.is_leader() {
             self.draft = None;
@@ -32,7 +32,7 @@ impl ModelParts {
         self.apply_features(config)
     }
 
-    fn subject(&self, layout: Layout) -> Result<Subject, NodeError> {
+    fn subject(&self, layout: Layout) -> Result<Subject, StartError> {
         Ok(Subject {
             tower: self.vision.as_ref().map(|vision| vision.config.clone()),
             kv_dtype: self.kv_dtype,
@@ -57,7 +57,7 @@ impl ModelParts {
     }
 
     /// Takes the fallback of each feature that is off.
-    pub(super) fn apply_features(&mut self, config: &mut NodeConfig) -> Result<(), NodeError> {
+    pub(super) fn apply_features(&mut self, config: &mut NodeConfig) -> Result<(), StartError> {
         let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
         let on = self.gpu.qualified.on;
         tracing::info!(features = %on, "the GPU's features are decided");

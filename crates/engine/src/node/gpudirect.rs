@@ -4,7 +4,7 @@ use distkv_compute::device::inbox::InboxAllocator;
 use distkv_fabric::{Access, Error};
 use distkv_kv::pool::KvPool;
 
-use super::start::NodeError;
+use super::start::StartError;
 use super::transports::Transports;
 
 /// Size of the buffer that stands for a lane's.
@@ -16,7 +16,7 @@ pub(super) fn verify(
     transports: &mut Transports,
     pool: &KvPool,
     buffers: &dyn InboxAllocator,
-) -> Result<(), NodeError> {
+) -> Result<(), StartError> {
     let unavailable = |reason: &str| Error::Unavailable { transport: "verbs", reason: reason.into() };
     let mut register = || {
         let verbs = transports.iter_mut().find(|transport| transport.name() == "verbs");
@@ -29,5 +29,5 @@ pub(super) fn verify(
             verbs.deregister(region)
         })
     };
-    register().map_err(NodeError::GpuDirect)
+    register().map_err(StartError::GpuDirect)
 }

@@ -12,7 +12,7 @@ use super::device::{EngineDevice, blocks, cpu_holder};
 use super::memory_plan::MAX_DEFAULT_TIER_POOLS;
 use super::start::spin;
 use super::transports::Transports;
-use super::{ModelParts, NodeConfig, NodeError, Tuning};
+use super::{ModelParts, NodeConfig, StartError, Tuning};
 
 /// Allocates and pins the tier for rBlocks of `shape` next to this rank's `main` pool, with an attention kernel for each
 /// of its `listeners`. The device of the `engine` may attend to it too, unless that has several ranks.
@@ -23,7 +23,7 @@ pub(super) fn create<D: EngineDevice>(
     shape: KvShape,
     engine: Option<InstanceId>,
     listeners: Option<Transports>,
-) -> Result<Option<HostTierParts>, NodeError> {
+) -> Result<Option<HostTierParts>, StartError> {
     if model.memory.host_kv_bytes == 0 {
         return Ok(None);
     }
@@ -32,7 +32,7 @@ pub(super) fn create<D: EngineDevice>(
             pool.cache().mark_segments_changed();
             Ok(pool.clone())
         }
-        None => Ok::<_, NodeError>(Arc::new(KvPool::new(shape, blocks(&shape, bytes)?)?)),
+        None => Ok::<_, StartError>(Arc::new(KvPool::new(shape, blocks(&shape, bytes)?)?)),
     };
     // An unpinned tier still works, with slower copies.
     let pin =
@@ -42,7 +42,7 @@ pub(super) fn create<D: EngineDevice>(
             model.memory.host_kv_bytes.min(MAX_DEFAULT_TIER_POOLS * main.blocks() as usize * shape.block_bytes());
         let pinned = allocate(bytes).and_then(|pool| Ok(pin(&pool).map(|()| pool)?));
         let warn =
-            |error: &NodeError| tracing::warn!(%error, "this node has no host tier; --host-kv-memory sets its size");
+            |error: &StartError| tracing::warn!(%error, "this node has no host tier; --host-kv-memory sets its size");
         let Ok(pool) = pinned.inspect_err(warn) else { return Ok(None) };
         pool
     } else {

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use distkv_fabric::secure::Security;
 use distkv_fabric::tcp::{TcpConfig, TcpTransport};
 
-use super::start::NodeError;
+use super::start::StartError;
 
 #[derive(Debug, thiserror::Error)]
 enum ListenError {
@@ -24,7 +24,7 @@ pub(super) fn listen(
     address: SocketAddr,
     ports: u16,
     security: &Security,
-) -> Result<(TcpTransport, UdpSocket), NodeError> {
+) -> Result<(TcpTransport, UdpSocket), StartError> {
     let first = address.port();
     let tries = if first == 0 { TRIES } else { ports.max(1) };
     let mut cause = String::new();
@@ -35,7 +35,7 @@ pub(super) fn listen(
             Err(_) => {}
         }
     }
-    Err(NodeError::Listen { address, ports: tries, cause })
+    Err(StartError::Listen { address, ports: tries, cause })
 }
 
 fn listen_at(address: SocketAddr, security: &Security) -> Result<(TcpTransport, UdpSocket), ListenError> {
@@ -46,9 +46,9 @@ fn listen_at(address: SocketAddr, security: &Security) -> Result<(TcpTransport, 
 }
 
 /// Parses `tcp://ip:port`; the scheme is optional.
-pub(super) fn parse(address: &str) -> Result<SocketAddr, NodeError> {
+pub(super) fn parse(address: &str) -> Result<SocketAddr, StartError> {
     let bare = address.strip_prefix("tcp://").unwrap_or(address);
-    bare.parse().map_err(|_| NodeError::Address(address.to_owned()))
+    bare.parse().map_err(|_| StartError::Address(address.to_owned()))
 }
 
 #[cfg(test)]

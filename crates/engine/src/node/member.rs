@@ -23,7 +23,7 @@ use super::identity::{host_id, new_node};
 use super::listen::{listen, parse};
 use super::measure::NodePaths;
 use super::transports::Ports;
-use super::{ClusterView, NodeConfig, NodeError};
+use super::{ClusterView, NodeConfig, StartError};
 
 /// Clones are handles to the same node.
 #[derive(Clone)]
@@ -63,11 +63,11 @@ impl fmt::Debug for NodeControl {
 
 impl NodeControl {
     /// Takes the node's port. It appears in the cluster with its first instance, or when it is [vacated](Self::vacate).
-    pub fn bind(config: &NodeConfig) -> Result<Self, NodeError> {
+    pub fn bind(config: &NodeConfig) -> Result<Self, StartError> {
         Self::bind_seat(config, None)
     }
 
-    fn bind_seat(config: &NodeConfig, of: Option<&Self>) -> Result<Self, NodeError> {
+    fn bind_seat(config: &NodeConfig, of: Option<&Self>) -> Result<Self, StartError> {
         let security = config.security();
         let (control, gossip) = match config.ports {
             Some(Ports(first, last)) if config.fabric_listen.port() == 0 => {
@@ -93,10 +93,10 @@ impl NodeControl {
     }
 
     /// Starts the control plane of a further [seat](SeatRow) of this node. It has no instance yet.
-    pub fn add_seat(&self) -> Result<Self, NodeError> {
+    pub fn add_seat(&self) -> Result<Self, StartError> {
         let config = NodeConfig {
             join: Vec::new(),
-            job: self.0.config.job.map(|job| super::Job { ports: 1, ..job }),
+            job: self.0.config.job.map(|job| super::LaunchedJob { ports: 1, ..job }),
             fabric_listen: SocketAddr::new(self.0.config.fabric_listen.ip(), 0),
             peers: None,
             ..self.0.config.clone()
@@ -166,7 +166,7 @@ impl NodeControl {
     }
 
     /// Tells the cluster that the node has no instance. The engine of the latest one must have stopped.
-    pub fn vacate(&self) -> Result<(), NodeError> {
+    pub fn vacate(&self) -> Result<(), StartError> {
         if matches!(*self.phase(), Phase::Member { is_vacant: true, .. }) {
             return Ok(());
         }
@@ -217,7 +217,7 @@ impl NodeControl {
     }
 
     /// The configuration of the control plane for an `instance` that has no pool yet.
-    pub(super) fn control_config(&self, instance: InstanceId, role: Role) -> Result<Config, NodeError> {
+    pub(super) fn control_config(&self, instance: InstanceId, role: Role) -> Result<Config, StartError> {
         let Shared { config, control_address, gossip_address, host, directory, seat_of, .. } = &*self.0;
         let (cluster, key) = config.credentials();
         let profile = Profile {
@@ -252,20 +252,20 @@ impl NodeControl {
     }
 
     /// The [view](Self::view) has the instance's row when this returns.
-    pub(super) fn attach(&self, instance: Occupant) -> Result<(), NodeError> {
+    pub(super) fn attach(&self, instance: Occupant) -> Result<(), StartError> {
         self.replace_occupant(instance, false)
     }
 
-    fn replace_occupant(&self, occupant: Occupant, is_vacant: bool) -> Result<(), NodeError> {
+    fn replace_occupant(&self, occupant: Occupant, is_vacant: bool) -> Result<(), StartError> {
         let mut phase = self.phase();
         if let Phase::Member { is_vacant: present, .. } = &mut *phase {
             let (reply, replaced) = mpsc::channel();
             self.0.link.send(NodeCommand::Replace { occupant: occupant.into(), reply });
-            replaced.recv().or(Err(NodeError::Left))??;
+            replaced.recv().or(Err(StartError::Left))??;
             *present = is_vacant;
             return Ok(());
         }
-        let Phase::Bound(bound) = std::mem::replace(&mut *phase, Phase::Left) else { return Err(NodeError::Left) };
+        let Phase::Bound(bound) = std::mem::replace(&mut *phase, Phase::Left) else { return Err(StartError::Left) };
         let ((control, gossip, inbox), mut threads) = (*bound, Threads::default());
         let (datagrams, receiving) = Datagrams::start(gossip, control.waker(), threads.stop.clone())?;
         let (controller, hooks) = occupant.into_controller()?;

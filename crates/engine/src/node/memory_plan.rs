@@ -32,7 +32,7 @@ use serde::Serialize;
 use super::device::DeviceName;
 use super::host::HostMemory;
 use super::rank::Rank;
-use super::{ModelParts, NodeConfig, NodeError, tower};
+use super::{ModelParts, NodeConfig, StartError, tower};
 use crate::attention::creditor::ring_slots;
 
 pub use super::draft::DraftSizes;
@@ -340,7 +340,7 @@ pub fn weight_bytes(share: &Share, weights: &dyn WeightSource, host_experts: usi
 impl ModelParts {
     /// Plans the memory of the rank that runs `share`, and makes the pool leave room for what comes after it. `leads` is
     /// the number of ranks in its instance, or 0 for a follower, which has no host tier and prints nothing.
-    pub(super) fn plan_memory(&mut self, config: &NodeConfig, share: &Share, leads: usize) -> Result<(), NodeError> {
+    pub(super) fn plan_memory(&mut self, config: &NodeConfig, share: &Share, leads: usize) -> Result<(), StartError> {
         let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
         let additions = Additions {
             adapters: self

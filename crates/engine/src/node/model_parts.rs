@@ -22,7 +22,7 @@ use distkv_support::Bytes;
 
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks};
 use super::memory_plan::Peers;
-use super::{EncoderParts, NodeConfig, NodeError, host};
+use super::{EncoderParts, NodeConfig, StartError, host};
 use crate::engine::speculation::SpeculationConfig;
 use crate::engine::{DraftTap, LogitTap};
 use crate::qualify::{self, Qualified};
@@ -96,7 +96,7 @@ pub struct MemorySettings {
 
 pub struct GpuSettings {
     /// The GPU features to use. The other settings assume that all of them pass their checks.
-    pub request: qualify::Request,
+    pub request: qualify::FeatureRequest,
     /// Set by [`qualify`](ModelParts::qualify).
     pub qualified: Qualified,
     /// Capture the CUDA graphs of local steps at startup, instead of when a step first needs one.
@@ -105,7 +105,7 @@ pub struct GpuSettings {
 }
 
 impl GpuSettings {
-    pub fn new(request: qualify::Request) -> Self {
+    pub fn new(request: qualify::FeatureRequest) -> Self {
         Self { request, qualified: Qualified::default(), captures_graphs: false, lending: LendingOptions::default() }
     }
 }
@@ -153,7 +153,7 @@ impl ModelParts {
             shares_device: false,
             math: Math::Exact,
             batch_invariant: false,
-            gpu: GpuSettings::new(qualify::Request::unchecked(Features::BASIC)),
+            gpu: GpuSettings::new(qualify::FeatureRequest::unchecked(Features::BASIC)),
             schedule,
             speculation: SpeculationConfig::default(),
             draft: None,
@@ -179,7 +179,7 @@ impl ModelParts {
         share: &Share,
         local_groups: Option<LocalGroups>,
         scale: f64,
-    ) -> Result<(Transformer<D>, WeightStream), NodeError> {
+    ) -> Result<(Transformer<D>, WeightStream), StartError> {
         let _watched = crate::watchdog::watching("loading the weights");
         let Self { weights, chunk_source, schedule, progress, .. } = self;
         let mut stream = WeightStream::new(&**weights, share, chunk_source.take()).map_err(LoadError::Stream)?;
@@ -210,7 +210,7 @@ impl ModelParts {
     }
 
     /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
-    pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
+    pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), StartError> {
         let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
         if let Some(delta) = config.delta_shape().filter(|delta| !delta.fits(&shape)) {
             let (bytes, row) = (shape.layer_bytes(), delta.row_bytes());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use distkv_cuda::driver::{self, Context};
 
 use super::device::DeviceName;
-use super::{Instance, ModelParts, NodeError};
+use super::{Instance, ModelParts, StartError};
 
 /// Measures what a load takes of a GPU that has other models.
 pub(super) struct Allowance {
@@ -18,7 +18,7 @@ pub(super) struct Allowance {
 
 impl Allowance {
     /// `None` unless this process has other models on the GPU of `model`.
-    pub fn begin(model: &ModelParts) -> Result<Option<Self>, NodeError> {
+    pub fn begin(model: &ModelParts) -> Result<Option<Self>, StartError> {
         let (DeviceName::Cuda(ordinal), Some(allowed)) = (model.device, model.memory.allowed_bytes) else {
             return Ok(None);
         };
@@ -33,10 +33,10 @@ impl Allowance {
     }
 
     /// Stops `instance` if it has taken more than the plan allows, and the others now lack those bytes.
-    pub fn check(self, instance: Instance) -> Result<Instance, NodeError> {
+    pub fn check(self, instance: Instance) -> Result<Instance, StartError> {
         let error = match self.context.free_memory().map(|free| (free, self.free_before.saturating_sub(free))) {
             Ok((free, taken)) if taken <= self.allowed || free >= self.neighbor_bytes => return Ok(instance),
-            Ok((_, taken)) => NodeError::TooLarge {
+            Ok((_, taken)) => StartError::TooLarge {
                 cause: format!(
                     "the model takes {} MiB of the GPU, and the resident models leave it {} MiB",
                     taken >> 20,

@@ -28,7 +28,7 @@ use super::config::NodeConfig;
 use super::device::DeviceName;
 use super::identity::{block_fingerprint, host_id};
 use super::sockets::Sockets;
-use super::start::{Loaded, NodeError, debtor_config};
+use super::start::{Loaded, StartError, debtor_config};
 use super::transports::{self, FabricChoice, Transports};
 use super::{Instance, host, rank};
 use crate::attention::debtor::{Debtor, DebtorConfig};
@@ -66,7 +66,7 @@ pub fn listen(
     rank: &rank::Rank,
     layout: Layout,
     device: DeviceName,
-) -> Result<(Listeners, Member), NodeError> {
+) -> Result<(Listeners, Member), StartError> {
     let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
     let all_reduce = (layout.tensor > 1).then(|| transports::bind(Kind::Shm, ip, None, &options)).transpose()?;
     let mut links = open_links(config)?;
@@ -111,7 +111,7 @@ pub fn member(rank: &rank::Rank, layout: Layout) -> Member {
 
 impl Instance {
     /// Like [`engine`](Self::engine), for the leader of an instance.
-    pub fn leader(config: &NodeConfig, model: ModelParts, rank: RankParts) -> Result<Self, NodeError> {
+    pub fn leader(config: &NodeConfig, model: ModelParts, rank: RankParts) -> Result<Self, StartError> {
         let mut config = config.clone();
         model.device.locate(&mut config.rdma);
         match model.device {
@@ -121,7 +121,7 @@ impl Instance {
     }
 }
 
-fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Instance, NodeError> {
+fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Instance, StartError> {
     let RankParts { mut group, kv_tokens, step_timeout } = rank;
     let (has_stages, schedule) = (group.layout.pipeline > 1, &mut model.schedule);
     let mut unused = Vec::new();
@@ -138,7 +138,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         let (_, others) = exchange_addresses(&group, Vec::new(), Some(sockets.instance))?;
         Ok((sockets, loaded, others))
     };
-    let (mut sockets, loaded, addresses) = prepare().map_err(|error: NodeError| group.watch().fail(error))?;
+    let (mut sockets, loaded, addresses) = prepare().map_err(|error: StartError| group.watch().fail(error))?;
     let LoadedShare {
         device,
         transformer,
@@ -248,7 +248,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, Arc::default())?;
         Ok((loaded, debtor, leases))
     };
-    let prepared = prepare().map_err(|error: NodeError| group.watch().fail(error));
+    let prepared = prepare().map_err(|error: StartError| group.watch().fail(error));
     let ending = prepared.and_then(|(loaded, debtor, leases)| {
         let LoadedShare { device, transformer, pool, share, local_groups, collectives, weights_hash, .. } = loaded;
         let rank = Rank { group, collectives };

@@ -5,7 +5,7 @@ use distkv_kv::rblock::InstanceId;
 
 use super::NodeControl;
 use super::config::NodeConfig;
-use super::start::NodeError;
+use super::start::StartError;
 use super::transports::{FabricChoice, Transports, add_bulk_adapters};
 use crate::attention::fallback::Fallback;
 
@@ -23,7 +23,7 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, NodeError> {
+    pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, StartError> {
         let node = config.node.clone().map_or_else(|| NodeControl::bind(config), Ok)?;
         let options = config.fabric_options(config.security());
         let (creditors, skipped) =

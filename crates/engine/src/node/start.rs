@@ -47,7 +47,7 @@ const GPU_SPIN: Duration = Duration::from_millis(1);
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
-pub enum NodeError {
+pub enum StartError {
     #[error(transparent)]
     Fabric(#[from] distkv_fabric::Error),
     #[error("--require-gpudirect: {0}")]
@@ -125,14 +125,14 @@ pub(super) struct Loaded<D: EngineDevice> {
 
 impl Instance {
     /// Starts an instance that runs a model: loads the weights, allocates the KV pool and starts all threads.
-    pub fn engine(config: &NodeConfig, model: ModelParts) -> Result<Self, NodeError> {
+    pub fn engine(config: &NodeConfig, model: ModelParts) -> Result<Self, StartError> {
         match super::neighbors::Allowance::begin(&model)? {
             Some(allowance) => allowance.check(Self::engine_or_encoder(config, model)?),
             None => Self::engine_or_encoder(config, model),
         }
     }
 
-    fn engine_or_encoder(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
+    fn engine_or_encoder(config: &NodeConfig, mut model: ModelParts) -> Result<Self, StartError> {
         if let Some(encoder) = model.encoder.take() {
             return Self::encoder(config, model, encoder);
         }
@@ -148,7 +148,7 @@ impl Instance {
     }
 
     /// Like [`engine`](Self::engine), but on device type `D` regardless of `model.device`.
-    pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
+    pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, StartError> {
         let shape = model.kv_shape();
         model.make_room_for_images();
         model.check_pool(&model.config, model.memory.kv_bytes)?;
@@ -204,7 +204,7 @@ impl Instance {
             leader,
             pools,
         }: Loaded<D>,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, StartError> {
         let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
             super::gpudirect::verify(&mut sockets.creditors, &pool, &*buffers)?;
@@ -288,7 +288,7 @@ impl Instance {
     }
 
     /// Starts an instance that only lends `bytes` of memory.
-    pub fn lender(config: &NodeConfig, bytes: usize) -> Result<Self, NodeError> {
+    pub fn lender(config: &NodeConfig, bytes: usize) -> Result<Self, StartError> {
         let mut sockets = Sockets::open(config, false)?;
         let cache_listeners = std::mem::take(&mut sockets.cache);
         // Allocate now rather than at the first loan: missing huge pages show at startup, and the control thread never
@@ -314,7 +314,7 @@ pub(super) fn debtor_config<D: EngineDevice>(
     parts: &ModelParts,
     instance: InstanceId,
     leases: Leases,
-) -> Result<DebtorConfig, NodeError> {
+) -> Result<DebtorConfig, StartError> {
     // A CPU is no faster than the creditor's. The choice depends on timing, and with it the order of sums.
     let gathers = matches!(parts.device, DeviceName::Cuda(_)) && !parts.batch_invariant;
     let sparse = |index: IndexShape| {

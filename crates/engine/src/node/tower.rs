@@ -5,7 +5,7 @@ use distkv_cuda::{Feature, Features};
 use distkv_model::vision::{Tower, Vision};
 
 use super::device::{DeviceName, EngineDevice};
-use super::{ModelParts, NodeError};
+use super::{ModelParts, StartError};
 use crate::engine::ImageParts;
 
 /// The patches in one piece of the tower's work: few enough for a short piece, and enough for efficient GEMMs.
@@ -16,7 +16,7 @@ pub(super) const GPU_ROWS: usize = 4096;
 /// not fit is left out, with a warning.
 pub(super) fn load<D: EngineDevice>(pin: bool, device: &mut D, model: &ModelParts) -> Option<ImageParts> {
     let vision = model.vision.clone()?;
-    let warn = |error: &NodeError| {
+    let warn = |error: &StartError| {
         tracing::warn!("this node takes no images: {error}; --language-model-only silences this warning");
     };
     let tower = Box::new(load_beside(pin, device, model, &vision).inspect_err(warn).ok()?);
@@ -28,7 +28,7 @@ fn load_beside<D: EngineDevice>(
     device: &mut D,
     model: &ModelParts,
     vision: &Vision,
-) -> Result<Tower<D>, NodeError> {
+) -> Result<Tower<D>, StartError> {
     let rows = if model.device == DeviceName::Cpu { CPU_ROWS } else { GPU_ROWS }.max(vision.config.group());
     let mut parts = ModelParts {
         shares_device: model.shares_device,

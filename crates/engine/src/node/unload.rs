@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use distkv_cuda::driver;
 use distkv_kv::pool::KvPool;
 
-use super::{Instance, NodeControl, NodeError};
+use super::{Instance, NodeControl, StartError};
 
 /// How long a handle to an unloaded instance may outlive it.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,7 +38,7 @@ impl Retained {
 
 impl Instance {
     /// Like [`shut_down`](Self::shut_down), but the node stays, and keeps the cache in the host tier.
-    pub fn unload(self, deadline: Instant) -> Result<Option<Retained>, NodeError> {
+    pub fn unload(self, deadline: Instant) -> Result<Option<Retained>, StartError> {
         let (host_pool, cleared_at) = (self.host_pool.clone(), self.view().cleared_at());
         if host_pool.is_some() && self.lost().reason().is_none() {
             self.cache.service.flush(deadline);

@@ -15,7 +15,7 @@ use distkv_model::transformer::Transformer;
 
 use super::device::{MIN_BLOCKS, blocks};
 use super::memory_plan::MAX_DEFAULT_BLOCKS;
-use super::{ModelParts, NodeError};
+use super::{ModelParts, StartError};
 use crate::engine::by_hand::ByHand;
 
 /// Lengths of the prompts before the longest. FP8 GEMMs use different kernels by size; on Hopper, cuBLASLt takes over at
@@ -41,7 +41,7 @@ type Steps<'a> = ByHand<'a, CudaDevice>;
 
 impl WarmUp<'_> {
     /// Returns a pool of `bytes`, or else of all memory that steps and their graphs leave free.
-    pub fn pool(mut self, bytes: Option<usize>) -> std::result::Result<KvPool, NodeError> {
+    pub fn pool(mut self, bytes: Option<usize>) -> std::result::Result<KvPool, StartError> {
         let bytes = match bytes {
             Some(bytes) => bytes,
             None => {

@@ -13,7 +13,7 @@ use distkv_kv::pool::{DeviceMemory, KvPool};
 use distkv_kv::rblock::{BlockIndex, KvShape};
 
 use super::group::{Group, LEADER};
-use super::links::{Caller, Topic};
+use super::links::{RankCaller, Topic};
 
 /// KV bytes per call and rank, unless one block has more. A step's messages wait behind at most one call.
 const CALL_BYTES: usize = 2 << 20;
@@ -81,7 +81,7 @@ struct Pools {
     own: Arc<KvPool>,
     /// Each rank's layers of a whole block. The leader's start at 0.
     layers: Vec<Range<usize>>,
-    caller: Caller,
+    caller: RankCaller,
 }
 
 impl Pools {

@@ -21,7 +21,7 @@ use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
 use super::reload::Reloader;
-use super::sampling::{Request, encode_tokens};
+use super::sampling::{SamplingOrder, encode_tokens};
 use super::step::{Limits, Step};
 use super::watch::Ending;
 use crate::attention::debtor::Debtor;
@@ -134,7 +134,7 @@ impl<D: Device> Follower<'_, D> {
             }
             Order::Logits(with_hidden) => self.send_logits(Queue::Data, *logit_rows, with_hidden)?,
             Order::Sample(requests) => {
-                let requests: Vec<_> = requests.iter().map(Request::view).collect();
+                let requests: Vec<_> = requests.iter().map(SamplingOrder::view).collect();
                 if requests.iter().any(|request| request.row as usize >= *logit_rows) {
                     return Err(rank.group.malformed(LEADER, "a sampled row has no logits"));
                 }

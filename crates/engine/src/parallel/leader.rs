@@ -22,7 +22,7 @@ use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
 use super::reload::Task;
-use super::sampling::Request;
+use super::sampling::SamplingOrder;
 use super::sampling::decode_tokens;
 use super::watch::{Ending, Watch};
 use crate::attention::debtor::Debtor;
@@ -149,7 +149,7 @@ impl<D: Device> Leader<D> {
             Wanted::Tokens(requests) => group.links.send(
                 sampler,
                 Queue::Data,
-                Order::Sample(requests.iter().map(Request::new).collect()).encode(),
+                Order::Sample(requests.iter().map(SamplingOrder::new).collect()).encode(),
             ),
             Wanted::Logits(with_hidden) => self.tell_last_stage(&Order::Logits(with_hidden)),
         }

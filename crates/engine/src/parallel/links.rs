@@ -81,12 +81,12 @@ pub(super) enum Queue {
 }
 const QUEUES: usize = 6;
 
-/// The subject of [calls](Caller). Each has its own thread, so that a copy of blocks does not delay a loan.
+/// The subject of [calls](RankCaller). Each has its own thread, so that a copy of blocks does not delay a loan.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Topic {
     Loans,
     Blocks,
-    /// Has no service: ranks [post](Caller::post) to each other.
+    /// Has no service: ranks [post](RankCaller::post) to each other.
     Votes,
 }
 const TOPICS: usize = 3;
@@ -100,14 +100,14 @@ type Replies = BTreeMap<usize, Receiver<Vec<u8>>>;
 
 /// Makes requests that other ranks answer even while they compute.
 #[derive(Clone)]
-pub(super) struct Caller {
+pub(super) struct RankCaller {
     pub watch: Watch,
     /// The queue of the thread that carries the messages, and its waker.
     outgoing: (Sender<Outgoing>, Waker),
     replies: Arc<[Mutex<Replies>; TOPICS]>,
 }
 
-impl Caller {
+impl RankCaller {
     /// Sends each request to its rank, and returns the replies. A rank replies once it [serves](Links::serve) `topic`.
     pub fn call(&self, topic: Topic, requests: impl IntoIterator<Item = Call>) -> Result<Vec<Vec<u8>>, Ending> {
         let replies = lock(&self.replies[topic as usize]);
@@ -140,7 +140,7 @@ impl Caller {
 }
 
 pub(super) struct Links {
-    pub caller: Caller,
+    pub caller: RankCaller,
     /// By the peer's index in the instance, and by [`Queue`].
     incoming: BTreeMap<usize, Vec<Receiver<Vec<u8>>>>,
     /// By topic, until it is served.
@@ -178,12 +178,12 @@ impl Links {
         let worker = Worker { messenger, greeting, links, queue, watch: watch.clone(), silence };
         let thread = std::thread::Builder::new().name("ranks".into()).spawn(move || worker.run());
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-        let caller = Caller { watch, outgoing, replies: Arc::new(replies.map(Mutex::new)) };
+        let caller = RankCaller { watch, outgoing, replies: Arc::new(replies.map(Mutex::new)) };
         let calls = Mutex::new(calls.into_iter().map(Some).collect());
         Ok((Self { caller, incoming, calls, thread: Some(thread), carrier: None }, inboxes))
     }
 
-    /// Sends all further messages with `carrier`. No [`Caller`] may have been cloned yet.
+    /// Sends all further messages with `carrier`. No [`RankCaller`] may have been cloned yet.
     pub fn switch_to(&mut self, carrier: Carrier) {
         self.caller.outgoing = (carrier.outgoing.clone(), carrier.waker.clone());
         self.carrier = Some(carrier);

@@ -13,7 +13,7 @@ use distkv_kv::rblock::{BlockIndex, InstanceId, LoanId};
 use distkv_kv::table::BlockRef;
 
 use super::group::{Group, LEADER};
-use super::links::{Caller, Topic};
+use super::links::{RankCaller, Topic};
 use super::watch::Ending;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -94,7 +94,7 @@ fn decode_loan(bytes: &[u8], pool: &Arc<KvPool>, end: u32) -> Decoded<(LoanId, O
 #[derive(Clone)]
 pub struct LeaseCopy {
     pub leases: Leases,
-    caller: Caller,
+    caller: RankCaller,
     /// Keeps an older reply from overwriting a newer one.
     updating: Arc<std::sync::Mutex<()>>,
 }

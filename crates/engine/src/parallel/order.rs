@@ -7,7 +7,7 @@ use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::reload::Task;
-use super::sampling::Request;
+use super::sampling::SamplingOrder;
 use super::step::{Limits, PackedStep};
 
 /// A follower does on its lanes what the leader does on its own. It answers `Open`, `Write` and `Step` with the
@@ -27,7 +27,7 @@ pub(super) enum Order {
     /// The last stage sends its logits of the latest step, and with `true` the final hidden states.
     Logits(bool),
     /// The last stage's first rank samples from the latest step, and sends the tokens.
-    Sample(Vec<Request>),
+    Sample(Vec<SamplingOrder>),
     /// Like `Logits`, after a step that drafts.
     DraftLogits,
     /// The last stage's first rank chooses the tokens of the latest step, which has drafted at this depth.
@@ -56,7 +56,7 @@ impl Order {
             }
             Self::Sample(requests) => {
                 ensure(requests.len() <= limits.logits, "there are more sampling requests than logits")?;
-                ensure(requests.iter().all(Request::is_valid), "a random number is out of range")?;
+                ensure(requests.iter().all(SamplingOrder::is_valid), "a random number is out of range")?;
             }
             Self::ChooseDrafts(depth) => ensure(*depth < MAX_DRAFTS, "there are too many drafts")?,
             Self::Drafts(rows) => ensure(

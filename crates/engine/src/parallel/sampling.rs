@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// An owned [`SampleRequest`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Request {
+pub(super) struct SamplingOrder {
     row: u32,
     top_k: u32,
     /// Temperature, top-p, min-p, and the repetition, presence and frequency penalties.
@@ -20,7 +20,7 @@ pub(super) struct Request {
     seen: Vec<(u32, u32)>,
 }
 
-impl Request {
+impl SamplingOrder {
     pub fn new(request: &SampleRequest<'_>) -> Self {
         let SampleRequest { row, top_k, temperature, top_p, min_p, uniform, logprobs, bias, allowed, seen, .. } =
             *request;
@@ -107,8 +107,11 @@ mod tests {
             logprobs: Some(1),
         };
         let mut bytes = Vec::new();
-        distkv_codec::encode(&Request::new(&request), &mut bytes);
-        assert_eq!(format!("{:?}", distkv_codec::decode::<Request>(&bytes).unwrap().view()), format!("{request:?}"));
+        distkv_codec::encode(&SamplingOrder::new(&request), &mut bytes);
+        assert_eq!(
+            format!("{:?}", distkv_codec::decode::<SamplingOrder>(&bytes).unwrap().view()),
+            format!("{request:?}")
+        );
 
         let logprobs = Some(Logprobs { sampled: -1.0, top: vec![(2, f32::NEG_INFINITY)] });
         let tokens = vec![SampledToken { token: Some(9), logprobs }, SampledToken { token: None, logprobs: None }];

@@ -6,11 +6,11 @@ use distkv_compute::device::{DeviceError, Result};
 use distkv_model::share::Peers;
 
 use super::group::{Group, LEADER};
-use super::links::{Caller, Topic};
+use super::links::{RankCaller, Topic};
 use super::watch::Ending;
 
 struct Votes {
-    caller: Caller,
+    caller: RankCaller,
     is_leader: bool,
     followers: Range<usize>,
 }

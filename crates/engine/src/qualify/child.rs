@@ -10,7 +10,7 @@ use distkv_support::log::status_line;
 use rustix::process::Signal;
 use serde::Serialize;
 
-use super::protocol::{Job, MARKER, Reply, SUBCOMMAND, Task};
+use super::protocol::{CheckJob, MARKER, Reply, SUBCOMMAND, Task};
 use super::{Error, Subject, Verdict};
 
 /// The driver may have to compile all kernels from PTX.
@@ -67,7 +67,7 @@ impl<'a> Checker<'a> {
         ANNOUNCED.call_once(|| status_line(format_args!("checking the features of cuda:{}", self.ordinal)));
         let cannot_start = |error| Error::Unusable(format!("cannot start the process that checks the GPU: {error}"));
         let mut process = Process::start().map_err(cannot_start)?;
-        process.send(&Job { ordinal: self.ordinal, subject: self.subject.clone() });
+        process.send(&CheckJob { ordinal: self.ordinal, subject: self.subject.clone() });
         match process.receive(OPEN_TIMEOUT) {
             Ok(Reply::Opened(opened)) => opened.map(|()| process).map_err(|error| Error::Unusable(error.0)),
             Ok(reply) => Err(Error::Unusable(format!("the check sent {reply:?}"))),

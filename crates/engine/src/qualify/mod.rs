@@ -44,7 +44,7 @@ pub enum Mode {
 
 /// The features that a node would like to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct FeatureRequest {
     pub mode: Mode,
     /// For each check.
     pub time_limit: Duration,
@@ -57,7 +57,7 @@ pub struct Request {
     pub forced: Features,
 }
 
-impl Request {
+impl FeatureRequest {
     /// Uses `features` without checking them.
     pub fn unchecked(features: Features) -> Self {
         Self { mode: Mode::Off, forced: features, ..Self::checked(Features::NONE) }
@@ -173,9 +173,9 @@ impl Qualified {
 }
 
 /// Decides which features of `request` a node uses on GPU `ordinal`. Call it before this process opens the GPU.
-pub fn run(ordinal: usize, subject: &Subject, request: &Request) -> Result<Qualified, Error> {
+pub fn run(ordinal: usize, subject: &Subject, request: &FeatureRequest) -> Result<Qualified, Error> {
     // The later engines of a process find the GPU open.
-    static DECIDED: Mutex<Vec<(usize, Subject, Request, Qualified)>> = Mutex::new(Vec::new());
+    static DECIDED: Mutex<Vec<(usize, Subject, FeatureRequest, Qualified)>> = Mutex::new(Vec::new());
     let mut decided = DECIDED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     if let Some((.., qualified)) = decided.iter().find(|it| (it.0, &it.1, &it.2) == (ordinal, subject, request)) {
         return Ok(qualified.clone());
@@ -189,20 +189,20 @@ pub fn run(ordinal: usize, subject: &Subject, request: &Request) -> Result<Quali
 /// The checks of one subject on one GPU. The child process ends with this value.
 pub struct Session<'a> {
     subject: &'a Subject,
-    request: &'a Request,
+    request: &'a FeatureRequest,
     gpu: driver::Properties,
     checker: Checker<'a>,
 }
 
 impl<'a> Session<'a> {
-    pub fn new(ordinal: usize, subject: &'a Subject, request: &'a Request) -> Result<Self, Error> {
+    pub fn new(ordinal: usize, subject: &'a Subject, request: &'a FeatureRequest) -> Result<Self, Error> {
         let (gpu, checker) = (driver::describe(ordinal)?, Checker::new(ordinal, subject, request.time_limit));
         Ok(Self { subject, request, gpu, checker })
     }
 
     /// Stops at a problem with a feature that has no fallback.
     pub fn check_all(&mut self) -> Result<Qualified, Error> {
-        let Request { mode, wanted, preferred, forced, .. } = *self.request;
+        let FeatureRequest { mode, wanted, preferred, forced, .. } = *self.request;
         let mut qualified = Qualified { on: forced, ..Qualified::default() };
         if wanted == Features::NONE {
             return Ok(qualified);

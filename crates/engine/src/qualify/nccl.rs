@@ -7,7 +7,7 @@ use distkv_model::share::NcclHandle;
 
 use super::cache::Cache;
 use super::protocol::Task;
-use super::{Error, Mode, Qualified, Request, Session, Subject, Verdict};
+use super::{Error, FeatureRequest, Mode, Qualified, Session, Subject, Verdict};
 use crate::parallel::Group;
 
 /// The ranks vote with these bits, which hold only if they do on every rank.
@@ -18,7 +18,7 @@ const MAY_CHECK: u32 = 2;
 pub fn check_nccl(
     ordinal: usize,
     subject: &Subject,
-    request: &Request,
+    request: &FeatureRequest,
     group: &Group,
     qualified: &mut Qualified,
 ) -> Result<(), Error> {

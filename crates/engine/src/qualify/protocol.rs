@@ -1,6 +1,6 @@
 //! The messages between a node and the child process that runs its checks, one line of JSON each.
 //!
-//! The node sends a [`Job`] and then one [`Task`] at a time. The child ends when its input does.
+//! The node sends a [`CheckJob`] and then one [`Task`] at a time. The child ends when its input does.
 
 use distkv_cuda::{Feature, Features};
 use distkv_error::Problem;
@@ -14,7 +14,7 @@ pub const SUBCOMMAND: &str = "check-gpu";
 pub const MARKER: &str = "distkv-reply: ";
 
 #[derive(Serialize, Deserialize)]
-pub struct Job {
+pub struct CheckJob {
     pub ordinal: usize,
     pub subject: Subject,
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use distkv_error::Problem;
 
 use super::Rig;
-use crate::qualify::protocol::{Job, MARKER, Reply, Task};
+use crate::qualify::protocol::{CheckJob, MARKER, Reply, Task};
 
 /// Runs the tasks that arrive on standard input.
 pub fn run() -> Result<()> {
@@ -17,7 +17,7 @@ pub fn run() -> Result<()> {
         let _ = io::stdin().lines().map_while(io::Result::ok).try_for_each(|line| sender.send(line));
         let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
     })?;
-    let Job { ordinal, subject } = serde_json::from_str(&lines.recv()?).context("invalid job")?;
+    let CheckJob { ordinal, subject } = serde_json::from_str(&lines.recv()?).context("invalid job")?;
     let rig = Rig::open(ordinal, subject);
     reply(&Reply::Opened(rig.as_ref().map(drop).map_err(|error| Problem(error.to_string()))))?;
     let rig = rig?;

@@ -11,10 +11,10 @@ use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 
 use super::miniature::Size;
 use super::{Inconclusive, Rig};
-use crate::engine::{Output, Request};
+use crate::engine::{EngineOutput, EngineRequest};
 use crate::node::device::DeviceName;
 use crate::node::transports::FabricChoice;
-use crate::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig, NodeError, Tuning};
+use crate::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig, StartError, Tuning};
 use crate::qualify::{self, Verdict};
 
 pub const PROMPT_TOKENS: usize = 128;
@@ -38,7 +38,7 @@ pub fn parts(rig: &Rig, features: Features) -> ModelParts {
     ModelParts {
         max_model_len: MAX_TOKENS,
         memory: MemorySettings { host_experts: miniature.host_experts, ..Default::default() },
-        gpu: GpuSettings::new(qualify::Request::unchecked(features)),
+        gpu: GpuSettings::new(qualify::FeatureRequest::unchecked(features)),
         batch_invariant: rig.subject.batch_invariant,
         ..ModelParts::small(miniature.config.clone(), miniature.clone(), device, rig.subject.kv_dtype, CHUNK_TOKENS)
     }
@@ -47,8 +47,8 @@ pub fn parts(rig: &Rig, features: Features) -> ModelParts {
 pub fn start(config: &NodeConfig, mut parts: ModelParts, pool_tokens: usize) -> Result<Instance> {
     parts.memory.kv_bytes = Some(parts.config.kv_bytes(pool_tokens, parts.block_tokens, parts.kv_dtype));
     Instance::engine(config, parts).map_err(|error| match error {
-        NodeError::Device(error) => error.into(),
-        NodeError::Model(error) => super::load_failed(error).into(),
+        StartError::Device(error) => error.into(),
+        StartError::Model(error) => super::load_failed(error).into(),
         other => Inconclusive(other.to_string()).into(),
     })
 }
@@ -71,7 +71,7 @@ pub fn generate(
     mut is_enough: impl FnMut(usize) -> bool,
 ) -> Result<Vec<TokenLogprobs>> {
     let (logit_bias, logprobs) = (vec![(prompt[0], 100.0)], Some(TOP_LOGPROBS as _));
-    let request = Request {
+    let request = EngineRequest {
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),
@@ -88,14 +88,14 @@ pub fn generate(
     let (mut stream, mut all) = (node.handle().context("the node runs no model")?.submit(request)?, Vec::new());
     loop {
         match stream.blocking_next() {
-            Some(Output::Token { logprobs, .. }) => {
+            Some(EngineOutput::Token { logprobs, .. }) => {
                 all.push(logprobs.context("a token has no logprobs")?);
                 if is_enough(all.len()) {
                     return Ok(all);
                 }
             }
-            Some(Output::Finished { .. }) => return Ok(all),
-            Some(Output::Failed(error)) => bail!("a request failed: {error}"),
+            Some(EngineOutput::Finished { .. }) => return Ok(all),
+            Some(EngineOutput::Failed(error)) => bail!("a request failed: {error}"),
             Some(_) => {}
             None => bail!("an engine stopped"),
         }

@@ -4,7 +4,7 @@ use distkv_error::Problem;
 use fancy_regex::Regex;
 use serde_json::Value;
 
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use distkv_error::model::{ModelError, Result};
 use distkv_support::json::show;
 
@@ -48,9 +48,9 @@ const PLAIN_INITIALIZATIONS: [&str; 5] = ["gaussian", "eva", "orthogonal", "mica
 pub(super) struct ByModule(Vec<(Regex, f64)>, f64);
 
 impl ByModule {
-    fn read(fields: &Fields<'_>, name: &str, patterns: &str) -> Result<Self> {
+    fn read(fields: &ConfigFields<'_>, name: &str, patterns: &str) -> Result<Self> {
         let mut all = Vec::new();
-        for (key, value) in fields.object(patterns)?.iter().flat_map(Fields::iter) {
+        for (key, value) in fields.object(patterns)?.iter().flat_map(ConfigFields::iter) {
             let invalid = |problem| fields.error(patterns, format!("`{key}`: {problem}"));
             let regex = Regex::new(&format!(r"^(.*\.)?({key})$")).map_err(|error| invalid(error.to_string()))?;
             all.push((regex, value.as_f64().ok_or_else(|| invalid("the value is not a number".into()))?));
@@ -82,7 +82,7 @@ impl Config {
         let text =
             distkv_support::text_file::decode(bytes).map_err(|error| ModelError::file(file, error.to_string()))?;
         let json: Value = serde_json::from_str(&text).map_err(invalid)?;
-        let fields = Fields::new(file, &json)?;
+        let fields = ConfigFields::new(file, &json)?;
         let mut version = fields.string("peft_version")?.unwrap_or_default().split('.').map(str::parse);
         let mut number = || version.next().and_then(std::result::Result::ok).unwrap_or(0);
         let release = (number(), number());

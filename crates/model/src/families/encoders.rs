@@ -6,7 +6,7 @@ use distkv_compute::device::{Activation, PoolingMode};
 use super::gemma3::GEMMA3;
 use super::*;
 use crate::config::encoder::{Architecture, Block, Function, Linear, Names, NormKind, Positions, Stage};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 
 pub(crate) struct EncoderFamily {
     /// Reads the sizes, the windows and RoPE. Its class names are without `Model` or `For…`.
@@ -319,7 +319,7 @@ fn bert(reader: &Reader<'_>) -> Result<Architecture> {
     })
 }
 
-fn activation(fields: &Fields<'_>, name: &str) -> Result<Activation> {
+fn activation(fields: &ConfigFields<'_>, name: &str) -> Result<Activation> {
     match fields.string(name)? {
         None | Some("gelu") => Ok(Activation::Gelu),
         Some("gelu_new" | "gelu_pytorch_tanh" | "gelu_fast") => Ok(Activation::GeluTanh),

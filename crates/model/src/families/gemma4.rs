@@ -6,7 +6,7 @@ use distkv_compute::device::experts::Gating;
 use super::gemma3::{GEMMA3, gemma};
 use super::*;
 use crate::config::{Bidirectional, Extras, Mixture, TokenInputs};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use distkv_support::json::show;
 
 pub(super) const GEMMA4: Description = Description {
@@ -64,7 +64,7 @@ const KEYS: &[GgufKey] = &[
 const UNROTATED: f32 = 1e20;
 
 /// Returns true if the full-attention layers use their K projection, before its norm, as V.
-fn values_are_keys(fields: &Fields<'_>) -> Result<bool> {
+fn values_are_keys(fields: &ConfigFields<'_>) -> Result<bool> {
     Ok(fields.bool("attention_k_eq_v")?.unwrap_or(false))
 }
 
@@ -108,7 +108,7 @@ fn windows(reader: &Reader<'_>) -> Result<Vec<Option<u32>>> {
 }
 
 /// `heads` describes the sliding-window layers; `windows` has one entry per layer.
-fn extras(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>], vocab: usize) -> Result<Extras> {
+fn extras(fields: &ConfigFields<'_>, heads: AttentionShape, windows: &[Option<u32>], vocab: usize) -> Result<Extras> {
     let bidirectional = match fields.string("use_bidirectional_attention")? {
         Some("all") => {
             let problem = "\"all\" is not supported: only causal attention is implemented for text";
@@ -139,7 +139,7 @@ fn extras(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>], v
 
 /// Returns the head shape of the full-attention layers. Older files have `global_head_dim` and
 /// `num_global_key_value_heads`; newer ones have `per_layer_config`.
-fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>]) -> Result<AttentionShape> {
+fn full_heads(fields: &ConfigFields<'_>, heads: AttentionShape, windows: &[Option<u32>]) -> Result<AttentionShape> {
     let all_differ = fields.string("model_type")?.is_none_or(|kind| kind != "gemma4_text") || values_are_keys(fields)?;
     let kv_heads = fields.count("num_global_key_value_heads", MAX_DIM)?.filter(|_| all_differ);
     let head_dim = fields.count("global_head_dim", MAX_HEAD_DIM)?;
@@ -181,7 +181,7 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
     Ok(full)
 }
 
-fn per_layer_inputs(fields: &Fields<'_>, vocab: usize) -> Result<Option<TokenInputs>> {
+fn per_layer_inputs(fields: &ConfigFields<'_>, vocab: usize) -> Result<Option<TokenInputs>> {
     // Only `gemma4_text` has per-layer inputs by default.
     let use_default = fields.string("model_type")? == Some("gemma4_text") && !fields.has("hidden_size_per_layer_input");
     let width =

@@ -5,14 +5,14 @@ use serde_json::Value;
 
 use super::{Description, MAX_LAYERS, ParsedConfig};
 use crate::config::{Mixing, Streams};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::gguf_file::Gguf;
 use distkv_error::model::Result;
 use distkv_support::json::show;
 
 /// Reads fields by their names in `config.json`, whichever format the model has.
 pub(crate) struct Reader<'a> {
-    pub fields: &'a Fields<'a>,
+    pub fields: &'a ConfigFields<'a>,
     pub family: &'static Description,
     /// `None` for a Hugging Face checkpoint.
     pub gguf: Option<&'a Gguf<'a>>,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::metadata::{Metadata, show};
 use crate::config::ModelConfig;
 use crate::families::{ALL, ParsedConfig, Reader};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::gguf_file::Gguf;
 use crate::hf::GenerationDefaults;
 use crate::params::OptionalParams;
@@ -111,7 +111,7 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
 }
 
 /// Reads llama.cpp's `pooling_type`.
-fn is_embedding(fields: &Fields<'_>) -> Result<bool> {
+fn is_embedding(fields: &ConfigFields<'_>) -> Result<bool> {
     let Some(value) = fields.raw("pooling_type") else { return Ok(false) };
     let kind = match value.as_u64() {
         Some(0) => return Ok(false),

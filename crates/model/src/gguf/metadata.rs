@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use crate::families::{Description, MAX_DIM, MAX_LAYERS, Reader};
-use crate::fields::{Fields, GgufKey};
+use crate::fields::{ConfigFields, GgufKey};
 use crate::gguf_file::{Gguf, Value};
 use distkv_error::model::{ModelError, Result};
 
@@ -67,7 +67,7 @@ impl<'a> Metadata<'a> {
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&Reader<'_>) -> T) -> T {
-        let fields = Fields::gguf(self.gguf.file, &self.prefix, &self.values, &self.keys);
+        let fields = ConfigFields::gguf(self.gguf.file, &self.prefix, &self.values, &self.keys);
         read(&Reader { fields: &fields, family: self.family, gguf: Some(self.gguf) })
     }
 

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::config::{Assistant, Family, ModelConfig};
 use crate::families::{MAX_DIM, ParsedConfig};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use distkv_error::model::{ModelError, Result};
 
 const TYPES: [&str; 2] = ["gemma4_assistant", "gemma4_unified_assistant"];
@@ -20,7 +20,7 @@ pub(crate) fn parse_assistant(config: &Value) -> Result<ParsedConfig> {
     if !is_assistant(config) {
         return Err(refuse(format!("this is no assistant: its model_type is not {}", TYPES.join(" or "))));
     }
-    let root = Fields::new("config.json", config)?;
+    let root = ConfigFields::new("config.json", config)?;
     let hidden = root.required("backbone_hidden_size", root.count("backbone_hidden_size", MAX_DIM)?)?;
     root.required("text_config", root.object("text_config")?)?;
     let mut text = config["text_config"].clone();

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::families::{ALL, Description};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use distkv_error::model::Result;
 use distkv_support::json::show;
 
@@ -37,7 +37,7 @@ pub fn supported() -> impl Iterator<Item = &'static (&'static str, &'static str)
 }
 
 /// Returns the family and, for a multimodal model, its `text_config`.
-pub fn read<'a>(root: &Fields<'a>) -> Result<(&'static Description, Option<Fields<'a>>)> {
+pub fn read<'a>(root: &ConfigFields<'a>) -> Result<(&'static Description, Option<ConfigFields<'a>>)> {
     let class = architecture(root)?;
     let kind = root.string("model_type")?;
     if !MULTIMODAL.iter().any(|(name, of)| kind == Some(*name) || kind.is_none() && class == Some(*of)) {
@@ -47,7 +47,7 @@ pub fn read<'a>(root: &Fields<'a>) -> Result<(&'static Description, Option<Field
     Ok((family(&text, None)?, Some(text)))
 }
 
-fn architecture<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
+fn architecture<'a>(fields: &ConfigFields<'a>) -> Result<Option<&'a str>> {
     match fields.raw("architectures") {
         None => Ok(None),
         Some(Value::Array(list)) if list.len() == 1 && list[0].is_string() => Ok(list[0].as_str()),
@@ -58,7 +58,7 @@ fn architecture<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
     }
 }
 
-fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<&'static Description> {
+fn family(fields: &ConfigFields<'_>, class: Option<&str>) -> Result<&'static Description> {
     type Pick = fn(&(&'static str, &'static str)) -> &'static str;
     let find = |field: &str, given: &str, name: &str, pick: Pick| {
         ALL.iter()

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::families::encoders::ENCODERS;
 use crate::families::{ALL, Description};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 
 /// The fields that every family honors or refuses by itself.
 pub(super) const COMMON: &str = "architectures model_type hidden_act hidden_size intermediate_size num_hidden_layers \
@@ -75,7 +75,7 @@ fn default_in(family: &Description, name: &str) -> Option<&'static Value> {
 }
 
 /// Refuses a field that transformers would act on, and DistKV would not.
-pub(crate) fn check(fields: &Fields<'_>, family: &Description) -> Result<()> {
+pub(crate) fn check(fields: &ConfigFields<'_>, family: &Description) -> Result<()> {
     let usual = ["model.safetensors", "model.safetensors.index.json", "consolidated.safetensors.index.json"];
     if let Some(other) = fields.string("transformers_weights")?.filter(|file| !usual.contains(file)) {
         return Err(

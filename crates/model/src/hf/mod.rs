@@ -12,7 +12,7 @@ pub use family::supported;
 use serde_json::Value;
 
 use crate::families::{Description, ParsedConfig, Reader};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::naming::Packing;
 use distkv_error::model::{ModelError, Result};
 
@@ -39,7 +39,7 @@ pub struct GenerationDefaults {
 
 /// Parses `config.json`. The EOS tokens of `generation_config.json`, if given, are added to its own.
 pub fn parse(config: &Value, generation: Option<&Value>) -> Result<ParsedConfig> {
-    let root = Fields::new("config.json", config)?;
+    let root = ConfigFields::new("config.json", config)?;
     if is_assistant(config) {
         let problem = "this is an assistant, which cannot run by itself; give it to its model with --assistant-model";
         return Err(ModelError::file("config.json", problem));
@@ -64,7 +64,7 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<ParsedConfig>
 
 /// Parses `generation_config.json`.
 pub fn parse_generation(generation: &Value) -> Result<GenerationDefaults> {
-    let fields = Fields::new("generation_config.json", generation)?;
+    let fields = ConfigFields::new("generation_config.json", generation)?;
     let number = |name: &str| fields.number(name).map(|x| x.map(|x| x as f32));
     let top_k = match fields.raw("top_k").and_then(Value::as_i64) {
         Some(k) if k <= 0 => Some(0),
@@ -84,12 +84,12 @@ pub fn parse_generation(generation: &Value) -> Result<GenerationDefaults> {
 /// Collects the EOS tokens of `config.json` (top level and `text_config`) and `generation_config.json`. A chat model's
 /// end-of-turn token is often listed in only one of them.
 fn eos(
-    configured: [Option<&Fields<'_>>; 2],
+    configured: [Option<&ConfigFields<'_>>; 2],
     generation: Option<&Value>,
     family: &Description,
     vocab: usize,
 ) -> Result<Vec<u32>> {
-    let generation = generation.map(|g| Fields::new("generation_config.json", g)).transpose()?;
+    let generation = generation.map(|g| ConfigFields::new("generation_config.json", g)).transpose()?;
     let mut eos_tokens = Vec::new();
     let configured = configured.into_iter().flatten();
     for source in generation.iter().chain(configured.clone()) {
@@ -110,7 +110,7 @@ fn eos(
     Ok(eos_tokens)
 }
 
-fn bos(fields: &Fields<'_>, family: &Description, vocab: usize) -> Result<Option<u32>> {
+fn bos(fields: &ConfigFields<'_>, family: &Description, vocab: usize) -> Result<Option<u32>> {
     match fields.tokens("bos_token_id")?.as_deref() {
         None => Ok(family.bos.filter(|id| !fields.has("bos_token_id") && (*id as usize) < vocab)),
         Some(&[id]) if (id as usize) < vocab => Ok(Some(id)),

@@ -22,7 +22,7 @@
 
 use serde_json::Value;
 
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::naming::Packing;
 use distkv_error::model::Result;
 use distkv_support::json::show;
@@ -31,7 +31,7 @@ use distkv_support::json::show;
 const BLOCK: u64 = 128;
 
 /// Checks that the quantization format is supported, and returns how INT4 weights are packed.
-pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
+pub(super) fn read(fields: &ConfigFields<'_>) -> Result<Packing> {
     let Some(config) = fields.object("quantization_config")? else { return Ok(Packing::None) };
     let unpacked = |checked: Result<()>| checked.map(|()| Packing::None);
     // Model Optimizer 0.31 wrote no method.
@@ -68,7 +68,7 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
 
 /// Intel's AutoRound stores its result in the format of another tool. Layers with their own settings are checked by their
 /// tensors.
-fn auto_round(config: &Fields<'_>) -> Result<Packing> {
+fn auto_round(config: &ConfigFields<'_>) -> Result<Packing> {
     require_4_bits(config, "bits")?;
     if let Some(other) = config.string("data_type")?.filter(|it| *it != "int") {
         return Err(config.error("data_type", format!("\"{other}\" is not supported; expected \"int\"")));
@@ -86,18 +86,18 @@ fn auto_round(config: &Fields<'_>) -> Result<Packing> {
 /// Validates `hf_quant_config.json`, which older versions of NVIDIA Model Optimizer write instead of
 /// `quantization_config`.
 pub fn check_modelopt(file: &Value) -> Result<()> {
-    let fields = Fields::new("hf_quant_config.json", file)?;
+    let fields = ConfigFields::new("hf_quant_config.json", file)?;
     check_quant_algo(&fields.required("quantization", fields.object("quantization")?)?)
 }
 
-fn require_4_bits(config: &Fields<'_>, name: &str) -> Result<()> {
+fn require_4_bits(config: &ConfigFields<'_>, name: &str) -> Result<()> {
     match config.required(name, config.count(name, 64)?)? {
         4 => Ok(()),
         bits => Err(config.error(name, format!("{bits} is not supported; expected 4"))),
     }
 }
 
-fn check_fp8(config: &Fields<'_>) -> Result<()> {
+fn check_fp8(config: &ConfigFields<'_>) -> Result<()> {
     if let Some(format) = config.string("fmt")?.filter(|f| !f.contains("e4m3")) {
         return Err(config.error("fmt", format!("\"{format}\" is not supported; expected \"e4m3\"")));
     }
@@ -119,7 +119,7 @@ const FORMATS: [&str; 7] = [
 ];
 
 /// Returns the `format` of the whole model or of one config group; `None` if it is absent or `mixed-precision`.
-fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
+fn compressed_format<'a>(fields: &ConfigFields<'a>) -> Result<Option<&'a str>> {
     match fields.string("format")? {
         None | Some("mixed-precision") => Ok(None),
         Some(known) if FORMATS.contains(&known) => Ok(Some(known)),
@@ -127,7 +127,7 @@ fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
     }
 }
 
-fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
+fn compressed_tensors(config: &ConfigFields<'_>) -> Result<Packing> {
     reject_transforms(config)?;
     let default_format = compressed_format(config)?;
     let groups = config.required("config_groups", config.object("config_groups")?)?;
@@ -154,7 +154,7 @@ fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
 }
 
 /// Requires 4-bit weights of type `kind`.
-fn check_4bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
+fn check_4bit_weights(weights: &ConfigFields<'_>, kind: &str) -> Result<()> {
     require_4_bits(weights, "num_bits")?;
     match weights.string("type")?.filter(|other| *other != kind) {
         Some(other) => Err(weights.error("type", format!("\"{other}\" conflicts with `format`; expected \"{kind}\""))),
@@ -163,7 +163,7 @@ fn check_4bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
 }
 
 /// Requires symmetric 8-bit weights of type `kind`.
-fn check_8bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
+fn check_8bit_weights(weights: &ConfigFields<'_>, kind: &str) -> Result<()> {
     let (found, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
     if (found, bits) != (Some(kind), Some(8)) {
         let problem = format!("{bits:?} bits of type {found:?} are not supported; expected 8-bit {kind}");
@@ -178,7 +178,7 @@ fn check_8bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
 }
 
 /// Requires symmetric FP8 weights with a supported scale granularity.
-fn check_fp8_weights(weights: &Fields<'_>) -> Result<()> {
+fn check_fp8_weights(weights: &ConfigFields<'_>) -> Result<()> {
     check_8bit_weights(weights, "float")?;
     match weights.string("strategy")? {
         Some("tensor" | "channel") => Ok(()),
@@ -193,7 +193,7 @@ fn check_fp8_weights(weights: &Fields<'_>) -> Result<()> {
 }
 
 /// Rejects transforms (rotations of weights and activations) and sparse weights.
-fn reject_transforms(config: &Fields<'_>) -> Result<()> {
+fn reject_transforms(config: &ConfigFields<'_>) -> Result<()> {
     for name in ["transform_config", "sparsity_config"] {
         let inert = match config.object(name)? {
             None => true,
@@ -206,7 +206,7 @@ fn reject_transforms(config: &Fields<'_>) -> Result<()> {
     Ok(())
 }
 
-fn check_quant_algo(config: &Fields<'_>) -> Result<()> {
+fn check_quant_algo(config: &ConfigFields<'_>) -> Result<()> {
     let name = config.required("quant_algo", config.string("quant_algo")?)?;
     match name.to_ascii_uppercase().as_str() {
         "FP8" | "FP8_PER_CHANNEL_PER_TOKEN" | "FP8_PB_WO" | "NVFP4" | "W4A16_NVFP4" => Ok(()),
@@ -222,7 +222,7 @@ fn check_quant_algo(config: &Fields<'_>) -> Result<()> {
 }
 
 /// Requires the block size to be 128 × 128 or absent.
-fn check_block_size(config: &Fields<'_>, name: &str) -> Result<()> {
+fn check_block_size(config: &ConfigFields<'_>, name: &str) -> Result<()> {
     match config.raw(name) {
         None => Ok(()),
         Some(Value::Array(sides)) if sides.len() == 2 && sides.iter().all(|s| s.as_u64() == Some(BLOCK)) => Ok(()),

@@ -12,7 +12,7 @@ use crate::config::encoder::EncoderConfig;
 use crate::encoder::{EncoderModel, Pooling, PoolingMode, Tensors};
 use crate::families::encoders::{ENCODERS, EncoderFamily, Sizes};
 use crate::families::{MAX_DIM, ParsedConfig, Reader};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::hf;
 use distkv_error::model::{ModelError, Result};
 use distkv_support::json::show;
@@ -47,7 +47,7 @@ pub(super) fn open(
     weights: bool,
 ) -> Result<ModelFiles> {
     (family.prepare)(&mut config);
-    let fields = &Fields::new(CONFIG, &config)?;
+    let fields = &ConfigFields::new(CONFIG, &config)?;
     let reader = &Reader { fields, family: &family.common, gguf: None };
     let ParsedConfig { mut model, params, scaling } = parse(reader)?;
     let architecture = (family.architecture)(reader)?;
@@ -117,7 +117,7 @@ fn is_classifier(reader: &Reader<'_>) -> Result<bool> {
     }
 }
 
-pub(super) fn classifier(fields: &Fields<'_>) -> Result<Classifier> {
+pub(super) fn classifier(fields: &ConfigFields<'_>) -> Result<Classifier> {
     let labels = match fields.object("id2label")?.filter(|names| names.iter().next().is_some()) {
         Some(names) => {
             let label = |id: String| names.required(&id, names.string(&id)?).map(str::to_owned);

@@ -11,7 +11,7 @@ use super::sentence_transformers::{reject_others, require};
 use crate::config::encoder::{Function, Linear, Stage};
 use crate::encoder::{Pooling, PoolingMode};
 use crate::families::MAX_DIM;
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use distkv_error::model::{ModelError, Result};
 use distkv_support::json::show;
 
@@ -64,7 +64,7 @@ impl Modules {
             }
         }
         let pooling = match read_json(&dir.join(POOLING))? {
-            Some(file) => pooling(&Fields::new(POOLING, &file)?)?,
+            Some(file) => pooling(&ConfigFields::new(POOLING, &file)?)?,
             None if list.is_some_and(|list| list.len() > 1) => {
                 return Err(ModelError::file(POOLING, "the file is missing"));
             }
@@ -85,7 +85,7 @@ fn class(module: &Value) -> Option<&str> {
     module["type"].as_str()?.strip_prefix("sentence_transformers.")?.rsplit('.').next()
 }
 
-fn pooling(fields: &Fields<'_>) -> Result<Pooling> {
+fn pooling(fields: &ConfigFields<'_>) -> Result<Pooling> {
     let by_name = |name: &Value| {
         let known = MODES.iter().find(|mode| name == mode.0).map(|mode| mode.2);
         let names = MODES.map(|mode| mode.0).join(", ");
@@ -107,7 +107,7 @@ fn pooling(fields: &Fields<'_>) -> Result<Pooling> {
 fn dense(dir: &Path, folder: &str) -> Result<Stage> {
     let file = format!("{folder}/config.json");
     let config = read_json(&dir.join(&file))?.ok_or_else(|| ModelError::file(&file, "the file is missing"))?;
-    let fields = Fields::new(&file, &config)?;
+    let fields = ConfigFields::new(&file, &config)?;
     let names = ["module_input_name", "module_output_name"];
     names.iter().try_for_each(|name| require(&fields, name, "sentence_embedding"))?;
     let others = ["in_features", "out_features", "bias", "activation_function", "use_residual"];

@@ -9,7 +9,7 @@ use safetensors::{Dtype, SafeTensors};
 use serde_json::Value;
 
 use super::{Classifier, ModelFiles, encoder};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::mapping::Mapping;
 use crate::safetensors::weight_files;
 use crate::weights::Param;
@@ -46,7 +46,7 @@ pub(super) enum HeadSource {
 impl HeadSource {
     /// Reads the fields that vLLM has for this.
     pub fn of(config: &Value) -> Result<Self> {
-        let root = Fields::new("config.json", config)?;
+        let root = ConfigFields::new("config.json", config)?;
         let field =
             |name: &str| [config, &config["text_config"]].map(|it| &it[name]).into_iter().find(|it| !it.is_null());
         let is_qwen3 = root.bool("is_original_qwen3_reranker")? == Some(true);
@@ -68,7 +68,7 @@ impl HeadSource {
     }
 
     pub fn classifier(&self, config: &Value) -> Result<Classifier> {
-        let mut classifier = encoder::classifier(&Fields::new("config.json", config)?)?;
+        let mut classifier = encoder::classifier(&ConfigFields::new("config.json", config)?)?;
         match self {
             Self::Stored => {}
             Self::Difference([_, token]) => classifier.labels = vec![token.clone()],

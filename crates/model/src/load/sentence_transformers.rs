@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::modules::{MODULES, Modules, POOLING};
 use super::{Classifier, Pooling, PoolingMode, read_json};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use distkv_error::model::{ModelError, Result};
 use distkv_support::json::show;
 use distkv_text::chat::{Chat, Ending};
@@ -87,7 +87,7 @@ pub(super) fn read_settings(
     has_template: bool,
 ) -> Result<EmbeddingConfig> {
     let (transformer, model) = (optional(dir, TRANSFORMER)?, optional(dir, MODEL)?);
-    let (transformer, model) = (Fields::new(TRANSFORMER, &transformer)?, Fields::new(MODEL, &model)?);
+    let (transformer, model) = (ConfigFields::new(TRANSFORMER, &transformer)?, ConfigFields::new(MODEL, &model)?);
     let task = if known.classifier.is_some() { &CLASSIFICATION } else { &EMBEDDING };
     check_transformer(&transformer, task)?;
     require(&model, "model_type", task.model_type)?;
@@ -111,7 +111,7 @@ pub(super) fn read_settings(
 
 /// Applies the setting `do_lower_case` to the tokenizer of the model in `dir`.
 pub(super) fn with_case(dir: &Path, tokenizer: Option<Tokenizer>) -> Result<Option<Tokenizer>> {
-    match Fields::new(TRANSFORMER, &optional(dir, TRANSFORMER)?)?.bool("do_lower_case")? {
+    match ConfigFields::new(TRANSFORMER, &optional(dir, TRANSFORMER)?)?.bool("do_lower_case")? {
         Some(true) => tokenizer.as_ref().map(Tokenizer::lowercasing).transpose(),
         _ => Ok(tokenizer),
     }
@@ -142,7 +142,7 @@ const CLASSIFICATION: Task = Task {
     method_output: "logits",
 };
 
-fn check_transformer(transformer: &Fields<'_>, task: &Task) -> Result<()> {
+fn check_transformer(transformer: &ConfigFields<'_>, task: &Task) -> Result<()> {
     require(transformer, "transformer_task", task.name)?;
     require(transformer, "module_output_name", task.module_output)?;
     let read = ["transformer_task", "module_output_name", "modality_config", "processing_kwargs"];
@@ -151,7 +151,7 @@ fn check_transformer(transformer: &Fields<'_>, task: &Task) -> Result<()> {
     reject_others(transformer, &[&read[..], &["max_seq_length", "do_lower_case"], &without_effect].concat())
 }
 
-fn chat_input(transformer: &Fields<'_>, task: &Task, has_template: bool) -> Result<Option<ChatInput>> {
+fn chat_input(transformer: &ConfigFields<'_>, task: &Task, has_template: bool) -> Result<Option<ChatInput>> {
     let mut ending = Ending::Message;
     if let Some(processing) = transformer.object("processing_kwargs")? {
         reject_others(&processing, &["chat_template", "image", "audio", "video"])?;
@@ -177,14 +177,14 @@ fn chat_input(transformer: &Fields<'_>, task: &Task, has_template: bool) -> Resu
     }
 }
 
-fn default_prompt<'a>(model: &Fields<'a>) -> Result<&'a str> {
+fn default_prompt<'a>(model: &ConfigFields<'a>) -> Result<&'a str> {
     let Some(name) = model.string("default_prompt_name")? else { return Ok("") };
     let prompts = model.required("prompts", model.object("prompts")?)?;
     prompts.required(name, prompts.string(name)?)
 }
 
 /// The field must be absent or `expected`.
-pub(super) fn require(fields: &Fields<'_>, name: &str, expected: &str) -> Result<()> {
+pub(super) fn require(fields: &ConfigFields<'_>, name: &str, expected: &str) -> Result<()> {
     match fields.string(name)?.filter(|found| *found != expected) {
         Some(found) => Err(fields.error(name, format!("{found:?} is not supported; expected {expected:?}"))),
         None => Ok(()),
@@ -192,7 +192,7 @@ pub(super) fn require(fields: &Fields<'_>, name: &str, expected: &str) -> Result
 }
 
 /// Rejects every field other than `known`, unless it is null, false or empty.
-pub(super) fn reject_others(fields: &Fields<'_>, known: &[&str]) -> Result<()> {
+pub(super) fn reject_others(fields: &ConfigFields<'_>, known: &[&str]) -> Result<()> {
     let is_off = |value: &Value| [Value::Null, json!(false), json!({})].contains(value);
     match fields.iter().find(|(name, value)| !known.contains(name) && !is_off(value)) {
         Some((name, value)) => Err(fields.error(name, format!("{} is not supported", show(value)))),

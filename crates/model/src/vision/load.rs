@@ -14,7 +14,7 @@ use super::processor::{Filter, Processor, Sizing, WHITE};
 use super::tensors::{Tensors, stored_tensors};
 use super::{ImageLayout, MAX_PIXELS, Vision, mmproj};
 use crate::config::ModelConfig;
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::fingerprint::Feed;
 use distkv_error::model::{ModelError, Result};
 use distkv_support::json::read_json;
@@ -113,7 +113,7 @@ pub(crate) fn has_tower(config: &Value) -> bool {
 }
 
 fn read_hf(config: &Value, settings: &Value, text: &ModelConfig) -> Result<Option<Configured>> {
-    let root = Fields::new("config.json", config)?;
+    let root = ConfigFields::new("config.json", config)?;
     if !has_tower(config) {
         return Ok(None);
     }
@@ -121,7 +121,8 @@ fn read_hf(config: &Value, settings: &Value, text: &ModelConfig) -> Result<Optio
     let family = ALL.iter().find(|family| family.model_types.contains(&kind));
     let family = family.ok_or_else(|| root.error("model_type", format!("the tower of \"{kind}\" is not supported")))?;
     let field = TOWER_FIELDS.into_iter().find(|field| !config[field].is_null()).unwrap_or(TOWER_FIELDS[0]);
-    let (vision, processor) = (root.required(field, root.object(field)?)?, Fields::new(PROCESSOR_FILES[0], settings)?);
+    let (vision, processor) =
+        (root.required(field, root.object(field)?)?, ConfigFields::new(PROCESSOR_FILES[0], settings)?);
     let (tower, processor) = (family.describe)(&Reader { root, vision, processor, family, text, is_gguf: false })?;
     Ok(Some((family, tower, processor)))
 }
@@ -170,11 +171,11 @@ impl Feed for TowerConfig {
 /// Reads fields by their names in Hugging Face's files. An `mmproj` file has one set of keys for all three objects.
 pub(super) struct Reader<'a> {
     /// `config.json`.
-    pub root: Fields<'a>,
+    pub root: ConfigFields<'a>,
     /// Its `vision_config`.
-    pub vision: Fields<'a>,
+    pub vision: ConfigFields<'a>,
     /// `preprocessor_config.json`.
-    pub processor: Fields<'a>,
+    pub processor: ConfigFields<'a>,
     pub family: &'static Description,
     pub text: &'a ModelConfig,
     pub is_gguf: bool,
@@ -182,13 +183,13 @@ pub(super) struct Reader<'a> {
 
 impl Reader<'_> {
     /// A positive integer, which is required unless the family has a default.
-    pub fn count(&self, fields: &Fields<'_>, name: &str) -> Result<usize> {
+    pub fn count(&self, fields: &ConfigFields<'_>, name: &str) -> Result<usize> {
         let default = self.family.defaults.iter().find(|(field, _)| *field == name).map(|(_, value)| *value);
         fields.required(name, fields.count(name, MAX_SIZE)?.or(default))
     }
 
     /// The activation function, which must be among `known`; by default the first.
-    pub fn activation(&self, fields: &Fields<'_>, name: &str, known: &[&'static str]) -> Result<&'static str> {
+    pub fn activation(&self, fields: &ConfigFields<'_>, name: &str, known: &[&'static str]) -> Result<&'static str> {
         let Some(given) = fields.string(name)? else { return Ok(known[0]) };
         let problem = || fields.error(name, format!("\"{given}\" is not supported; expected one of {known:?}"));
         known.iter().copied().find(|function| *function == given).ok_or_else(problem)

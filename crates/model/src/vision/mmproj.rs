@@ -8,7 +8,7 @@ use super::families::ALL;
 use super::load::{Described, Reader};
 use super::tensors::Tensors;
 use crate::config::ModelConfig;
-use crate::fields::{Fields, GgufKey};
+use crate::fields::{ConfigFields, GgufKey};
 use crate::gguf::{self, Gguf, to_json};
 use crate::mapping::Mapping;
 use distkv_error::model::{ModelError, Result};
@@ -45,7 +45,7 @@ pub(super) fn open(path: &Path, text: &ModelConfig, overrides: Map<String, Value
     let keys = gguf.fields.iter().filter(|(name, _)| name.starts_with(PREFIX));
     let mut values = keys.map(|(name, value)| (name.to_string(), to_json(*value))).chain(derived(&gguf)).collect();
     super::options::override_settings(&mut values, overrides);
-    let fields = Fields::gguf(gguf.file, PREFIX, &values, KEYS);
+    let fields = ConfigFields::gguf(gguf.file, PREFIX, &values, KEYS);
     if let Some(size) = fields.raw("projection_dim").filter(|size| **size != text.hidden) {
         let problem = format!("the tower is for a model of hidden size {size}, and this one has {}", text.hidden);
         return Err(fields.error("projection_dim", problem));

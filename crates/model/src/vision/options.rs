@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use super::MAX_PIXELS;
 use super::processor::{Filter, Processor, Sizing};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use distkv_error::model::{ModelError, Result};
 
 const PROCESSOR_KWARGS: &str = "mm_processor_kwargs";
@@ -34,11 +34,12 @@ impl ImageOptions {
     /// Reads `mm_processor_kwargs`. As in transformers, arguments for other processors and media are ignored.
     pub(super) fn with_processor_kwargs(self, kwargs: &Map<String, Value>, processor: &Processor) -> Result<Self> {
         let kwargs = Value::from(with_both_forms(flattened(kwargs.clone(), |_| true)));
-        let fields = Fields::new(PROCESSOR_KWARGS, &kwargs)?;
+        let fields = ConfigFields::new(PROCESSOR_KWARGS, &kwargs)?;
         if let Some(name) = differs_from_tower(&fields, processor)? {
             return Err(fields.error(name, "unsupported: a request cannot change this"));
         }
-        let count = |fields: &Fields<'_>, name| Ok::<_, ModelError>(fields.count(name, MAX_PIXELS)?.map(|n| n as u32));
+        let count =
+            |fields: &ConfigFields<'_>, name| Ok::<_, ModelError>(fields.count(name, MAX_PIXELS)?.map(|n| n as u32));
         let options = Self {
             min_pixels: count(&fields, "min_pixels")?,
             max_pixels: count(&fields, "max_pixels")?,
@@ -54,7 +55,7 @@ impl ImageOptions {
     /// Reads `media_io_kwargs`.
     pub fn with_media_kwargs(self, kwargs: &Map<String, Value>) -> Result<Self> {
         let kwargs = Value::from(kwargs.clone());
-        let Some(image) = Fields::new(MEDIA_KWARGS, &kwargs)?.object("image")? else { return Ok(self) };
+        let Some(image) = ConfigFields::new(MEDIA_KWARGS, &kwargs)?.object("image")? else { return Ok(self) };
         if image.string("image_mode")?.is_some_and(|mode| mode != "RGB") {
             return Err(image.error("image_mode", "only RGB is supported"));
         }
@@ -82,7 +83,7 @@ impl ImageOptions {
 }
 
 /// The first argument that asks for something other than what the loaded tower is limited to.
-fn differs_from_tower(fields: &Fields<'_>, processor: &Processor) -> Result<Option<&'static str>> {
+fn differs_from_tower(fields: &ConfigFields<'_>, processor: &Processor) -> Result<Option<&'static str>> {
     for (name, only) in FIXED {
         if fields.bool(name)? == Some(!only) {
             return Ok(Some(name));

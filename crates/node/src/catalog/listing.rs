@@ -15,10 +15,10 @@ pub const MAX_LISTING_BYTES: usize = 64 << 20;
 /// For the names of a model, and for its adapters.
 const MAX_NAMES: usize = 1 << 16;
 
-pub type Digest = [u8; 8];
+pub type ListingDigest = [u8; 8];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Listing {
+pub struct ModelListing {
     #[serde(deserialize_with = "at_most::<MAX_MODELS, _, _>")]
     pub models: Vec<ListedModel>,
     /// Its only model stays loaded until the node ends.
@@ -108,7 +108,7 @@ impl ListedModel {
     }
 }
 
-impl Listing {
+impl ModelListing {
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let listing: Self = distkv_codec::decode(bytes)?;
         for ListedModel { names, facts, .. } in &listing.models {
@@ -119,7 +119,7 @@ impl Listing {
     }
 
     /// Keyed, because a ledger row reaches nodes that must not learn the names.
-    pub fn digest(&self, key: &[u8; 32]) -> Digest {
+    pub fn digest(&self, key: &[u8; 32]) -> ListingDigest {
         let Self { models, is_fixed, is_local, stores_responses, separation, created: _ } = self;
         let hash =
             blake3::keyed_hash(key, &distkv_codec::to_vec(&(models, is_fixed, is_local, stores_responses, separation)));

@@ -1,6 +1,6 @@
 //! The models of the cluster, and their names.
 //!
-//! Each node has a `listing` of its models, and its ledger row has the digest of that. The [`Catalog`] fetches each
+//! Each node has a `listing` of its models, and its ledger row has the digest of that. The [`ModelCatalog`] fetches each
 //! listing from one of the nodes that have it, and builds the table of `names`. `overview` presents that to clients.
 
 mod listing;
@@ -15,15 +15,15 @@ use distkv_cluster::control::row::{ListingRow, Row};
 use distkv_cluster::dispatch::Loss;
 use distkv_kv::rblock::NodeId;
 use futures_util::{StreamExt, stream};
-use listing::{Digest, MAX_LISTING_BYTES};
-pub use listing::{Facts, ListedAdapter, ListedModel, Listing};
-use names::Group;
-pub use names::{Kind, Site, Table, Target};
+pub use listing::{Facts, ListedAdapter, ListedModel, ModelListing};
+use listing::{ListingDigest, MAX_LISTING_BYTES};
+use names::ListingGroup;
+pub use names::{ModelSite, NameKind, NameTable, NameTarget};
 pub use overview::{describe, entries};
 use rand::seq::SliceRandom;
 
 use crate::node::Node;
-use crate::peer::{self, Call};
+use crate::peer::{self, PeerCall};
 
 /// The interval at which the ledger is searched for changes.
 const TICK: Duration = Duration::from_millis(50);
@@ -43,9 +43,9 @@ const MAX_LOST: usize = 64;
 const CONCURRENCY: usize = 32;
 
 #[derive(Default)]
-pub struct Catalog {
+pub struct ModelCatalog {
     known: Mutex<Known>,
-    table: RwLock<Arc<Table>>,
+    table: RwLock<Arc<NameTable>>,
     /// When the latest round that asked for adapters began. It is locked during a round, so that all who wait share the
     /// next one.
     round: tokio::sync::Mutex<Option<Instant>>,
@@ -54,18 +54,18 @@ pub struct Catalog {
 
 #[derive(Default)]
 struct Known {
-    own: Arc<Listing>,
+    own: Arc<ModelListing>,
     peers: BTreeMap<NodeId, Peer>,
     /// The listings of nodes that have gone, while they have a model that no other node has. The latest comes first.
-    lost: VecDeque<(Instant, Arc<Listing>)>,
+    lost: VecDeque<(Instant, Arc<ModelListing>)>,
 }
 
 #[derive(Default)]
 struct Peer {
     /// The digest in its row.
-    announced: Digest,
+    announced: ListingDigest,
     /// It is outdated until the announced one has been fetched.
-    listing: Option<(Digest, Arc<Listing>)>,
+    listing: Option<(ListingDigest, Arc<ModelListing>)>,
     /// When it has last answered, unless its row has changed since.
     answered: Option<Instant>,
     failed: Option<Instant>,
@@ -87,22 +87,26 @@ pub enum Ask {
     Adapters,
 }
 
-impl Catalog {
-    pub fn table(&self) -> Arc<Table> {
+impl ModelCatalog {
+    pub fn table(&self) -> Arc<NameTable> {
         self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The other nodes with their listings. Unlike the table, this has those that run only their own requests.
-    pub fn peers(&self) -> Vec<(NodeId, Arc<Listing>)> {
+    pub fn peers(&self) -> Vec<(NodeId, Arc<ModelListing>)> {
         self.known().peers.iter().filter_map(|(node, peer)| Some((*node, peer.listing.as_ref()?.1.clone()))).collect()
     }
 
     /// True if `name`, or any name, has stood for a model or an adapter whose last node has gone a short time ago.
     pub fn has_lost(&self, name: Option<&str>) -> bool {
-        let group = |(at, listing): &(Instant, Arc<Listing>)| {
-            (at.elapsed() < ABSENCE).then(|| Group { listing: listing.clone(), nodes: Vec::new(), is_own: false })
+        let group = |(at, listing): &(Instant, Arc<ModelListing>)| {
+            (at.elapsed() < ABSENCE).then(|| ListingGroup {
+                listing: listing.clone(),
+                nodes: Vec::new(),
+                is_own: false,
+            })
         };
-        let lost = Table::new(self.known().lost.iter().filter_map(group).collect());
+        let lost = NameTable::new(self.known().lost.iter().filter_map(group).collect());
         lost.resolve(name).is_some_and(|target| self.table().resolve(Some(target.site.name())).is_none())
     }
 
@@ -111,14 +115,14 @@ impl Catalog {
     }
 
     fn rebuild(&self, known: &mut Known, own: NodeId) {
-        let mut groups = BTreeMap::<Digest, Group>::new();
+        let mut groups = BTreeMap::<ListingDigest, ListingGroup>::new();
         let listings = known.peers.iter().filter_map(|(id, it)| Some((id, it.listing.as_ref()?)));
         for (node, (digest, listing)) in listings.filter(|(_, (_, listing))| !listing.is_local) {
-            let group = || Group { listing: listing.clone(), nodes: Vec::new(), is_own: false };
+            let group = || ListingGroup { listing: listing.clone(), nodes: Vec::new(), is_own: false };
             groups.entry(*digest).or_insert_with(group).nodes.push(*node);
         }
-        let own = Group { listing: known.own.clone(), nodes: vec![own], is_own: true };
-        let table = Table::new([own].into_iter().chain(groups.into_values()).collect());
+        let own = ListingGroup { listing: known.own.clone(), nodes: vec![own], is_own: true };
+        let table = NameTable::new([own].into_iter().chain(groups.into_values()).collect());
         let is_missed = |model: &ListedModel| table.resolve(Some(model.name())).is_none();
         known.lost.retain(|(at, listing)| at.elapsed() < ABSENCE && listing.models.iter().any(is_missed));
         known.lost.truncate(MAX_LOST);
@@ -127,7 +131,7 @@ impl Catalog {
 }
 
 /// The table, with the latest changes of this node's own models.
-pub fn current(state: &Node) -> Arc<Table> {
+pub fn current(state: &Node) -> Arc<NameTable> {
     let (mut known, member) = (state.catalog.known(), &state.member);
     let own = state.host.listing(state);
     if !Arc::ptr_eq(&own, &known.own) {
@@ -141,7 +145,7 @@ pub fn current(state: &Node) -> Arc<Table> {
 }
 
 /// The other nodes that take this node's requests, each with the digest of its listing.
-fn announcements(state: &Node) -> BTreeMap<NodeId, Digest> {
+fn announcements(state: &Node) -> BTreeMap<NodeId, ListingDigest> {
     let (own, authority) = (state.member.id(), state.member.authority());
     let announced = |row: &Row| {
         let listing = row.listing.filter(|listing| listing.authority == authority)?;
@@ -187,8 +191,9 @@ fn survey(state: &Node, ask: Ask) -> Vec<NodeId> {
 }
 
 async fn fetch(state: &Arc<Node>, node: NodeId) {
-    let bytes = peer::call(state, node, &Call::Listing, MAX_LISTING_BYTES).await;
-    let listing = bytes.and_then(|bytes| Listing::decode(&bytes).or(Err(Loss::Garbage("its listing is not valid"))));
+    let bytes = peer::call(state, node, &PeerCall::Listing, MAX_LISTING_BYTES).await;
+    let listing =
+        bytes.and_then(|bytes| ModelListing::decode(&bytes).or(Err(Loss::Garbage("its listing is not valid"))));
     let mut known = state.catalog.known();
     let Some(peer) = known.peers.get_mut(&node) else { return };
     match listing {
@@ -209,7 +214,7 @@ async fn fetch(state: &Arc<Node>, node: NodeId) {
 }
 
 /// Returns the table once the nodes have answered or failed. Asking them goes on if the future is dropped.
-pub async fn refresh(state: &Arc<Node>, ask: Ask) -> Arc<Table> {
+pub async fn refresh(state: &Arc<Node>, ask: Ask) -> Arc<NameTable> {
     let (shared, wanted) = (state.clone(), Instant::now());
     if !survey(state, ask).is_empty() {
         let round = async move {
@@ -269,7 +274,7 @@ pub async fn follow(state: Arc<Node>) {
 }
 
 /// True if `node`, which is one of `site`'s, has the model loaded and takes requests for it.
-pub fn is_loaded(state: &Node, site: &Site, node: NodeId) -> bool {
+pub fn is_loaded(state: &Node, site: &ModelSite, node: NodeId) -> bool {
     let in_row = || Some(state.member.directory.read().ledger.node(node)?.residency.as_ref()?.serves(site.id));
     let here = || state.host.index_of(site.id).map(|model| state.residence.serves(model));
     site.group.listing.is_fixed || if site.group.is_own { here() } else { in_row() } == Some(true)

@@ -46,16 +46,16 @@ fn with_adapter(mut model: ListedModel, name: &str, counter: u64) -> ListedModel
 }
 
 /// The models of each node. Node 0 is this one.
-fn table(nodes: Vec<Vec<ListedModel>>) -> Table {
+fn table(nodes: Vec<Vec<ListedModel>>) -> NameTable {
     let group = |(models, node): (Vec<_>, _)| {
-        let listing = Listing { is_fixed: models.len() == 1, models, ..Listing::default() };
-        Group { listing: listing.into(), nodes: vec![NodeId(node)], is_own: node == 0 }
+        let listing = ModelListing { is_fixed: models.len() == 1, models, ..ModelListing::default() };
+        ListingGroup { listing: listing.into(), nodes: vec![NodeId(node)], is_own: node == 0 }
     };
-    Table::new(nodes.into_iter().zip(0..).map(group).collect())
+    NameTable::new(nodes.into_iter().zip(0..).map(group).collect())
 }
 
 /// The served name that `name` resolves to, and the nodes that may run its requests.
-fn resolved(table: &Table, name: &str) -> Option<(String, Vec<u64>)> {
+fn resolved(table: &NameTable, name: &str) -> Option<(String, Vec<u64>)> {
     let target = table.resolve(Some(name))?;
     Some((target.site.name().into(), table.holders(&target).map(|site| site.group.nodes[0].0).collect()))
 }
@@ -150,7 +150,7 @@ fn unnamed(root: &str, weights: u8) -> Vec<ListedModel> {
     vec![ListedModel { default_name: Some("final".into()), ..model(&["final"], root, weights) }]
 }
 
-fn is_ambiguous(table: &Table, name: &str) -> bool {
+fn is_ambiguous(table: &NameTable, name: &str) -> bool {
     table.ambiguity(&table.resolve(Some(name)).unwrap()).is_some()
 }
 

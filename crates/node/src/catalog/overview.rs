@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::names::Conflict;
-use super::{Ask, Kind, ListedAdapter, Site, Table, current, is_loaded, refresh};
+use super::{Ask, ListedAdapter, ModelSite, NameKind, NameTable, current, is_loaded, refresh};
 use crate::node::Node;
 use crate::provenance::Provenance;
 
@@ -36,7 +36,7 @@ struct Summary {
     tokens_s: u64,
 }
 
-fn entry(site: &Site, name: &str, adapter: Option<&ListedAdapter>, is_loaded: bool) -> Value {
+fn entry(site: &ModelSite, name: &str, adapter: Option<&ListedAdapter>, is_loaded: bool) -> Value {
     let (id, loaded_at) = adapter.and_then(|adapter| adapter.loaded).unzip();
     let mut entry = json!({
         "id": name,
@@ -71,13 +71,13 @@ pub async fn entries(state: &Arc<Node>) -> Vec<Value> {
         let Some(target) = usable(name) else { continue };
         let (site, is_loaded) = (&target.site, loaded.contains(&target.site.id));
         let listed = match (target.kind(), site.adapters.iter().find(|adapter| adapter.name == name)) {
-            (Some(Kind::Alias), _) => entry(site, name, None, is_loaded),
+            (Some(NameKind::Alias), _) => entry(site, name, None, is_loaded),
             (None, adapter @ Some(_)) => entry(site, name, adapter, is_loaded),
             _ => continue,
         };
         further.entry(site.id).or_default().push(listed);
     }
-    let entries = |site: Site| {
+    let entries = |site: ModelSite| {
         let is_loaded = loaded.contains(&site.id);
         let by_path = |path| Some(entry(&usable(path)?.site, path, None, is_loaded));
         let own = match table.stand_ins(&site) {
@@ -89,7 +89,7 @@ pub async fn entries(state: &Arc<Node>) -> Vec<Value> {
     table.models().flat_map(entries).collect()
 }
 
-fn conflicts<'a>(state: &Node, table: &'a Table) -> BTreeMap<&'a str, Conflict> {
+fn conflicts<'a>(state: &Node, table: &'a NameTable) -> BTreeMap<&'a str, Conflict> {
     table.conflicts(|site, node| is_loaded(state, site, node))
 }
 
@@ -104,7 +104,11 @@ fn conflict_json(state: &Node, conflict: &Conflict) -> Value {
 }
 
 /// Logs the conflicts that differ from those `logged` before, and returns the weights of all.
-pub fn log_conflicts(state: &Node, table: &Table, logged: &BTreeMap<String, Vec<Hash>>) -> BTreeMap<String, Vec<Hash>> {
+pub fn log_conflicts(
+    state: &Node,
+    table: &NameTable,
+    logged: &BTreeMap<String, Vec<Hash>>,
+) -> BTreeMap<String, Vec<Hash>> {
     let log = |(name, conflict): (&str, Conflict)| {
         let hashes = Vec::from_iter(conflict.keys().copied());
         if logged.get(name) != Some(&hashes) {

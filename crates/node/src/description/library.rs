@@ -7,7 +7,7 @@ use std::time::Instant;
 use distkv_cluster::updates::state::Hash;
 use tokio::sync::{OnceCell, Semaphore};
 
-use super::{Description, DescriptionParts};
+use super::{DescriptionParts, ModelDescription};
 use crate::error::NodeError;
 use crate::offload::blocking;
 
@@ -34,7 +34,7 @@ struct Slot {
 }
 
 struct Loaded {
-    description: Description,
+    description: ModelDescription,
     encoded_bytes: usize,
 }
 
@@ -58,7 +58,7 @@ impl Library {
         &self,
         hash: Hash,
         packed: impl Future<Output = Result<Arc<[u8]>, NodeError>>,
-    ) -> Result<Description, NodeError> {
+    ) -> Result<ModelDescription, NodeError> {
         let cell = {
             let (mut slots, used) = (self.slots(), Instant::now());
             let slot = slots.entry(hash).or_insert_with(|| Slot { cell: Arc::default(), used });

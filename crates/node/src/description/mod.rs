@@ -13,14 +13,14 @@ use distkv_model::load::{EmbeddingConfig, Pooler};
 use distkv_model::sampler::SamplingParams;
 use distkv_text::tokenizer::Purpose;
 pub use library::Library;
-pub use packed::{DescriptionError, DescriptionParts, MAX_PACKED_BYTES, Outline, Packed};
+pub use packed::{DescriptionError, DescriptionParts, MAX_PACKED_BYTES, Outline, PackedDescription};
 use serde::{Deserialize, Serialize};
 
-use crate::policy::Policy;
+use crate::policy::RequestPolicy;
 use crate::text::TextModel;
 
 #[derive(Clone)]
-pub struct Description {
+pub struct ModelDescription {
     pub text: Arc<dyn TextModel>,
     pub settings: Arc<ModelSettings>,
 }
@@ -42,12 +42,12 @@ pub struct ModelSettings {
     /// Set for an embedding model or a classifier.
     pub embedding: Option<EmbeddingConfig>,
     pub pooler: Pooler,
-    pub policy: Policy,
+    pub policy: RequestPolicy,
 }
 
 impl ModelSettings {
     /// The purpose of tokenizing on routes that only count or list tokens.
-    pub fn counting<'a>(&self, salt: Salt, checkpoint: &'a crate::offload::Checkpoint) -> Purpose<'a> {
+    pub fn counting<'a>(&self, salt: Salt, checkpoint: &'a crate::offload::ClientWatch) -> Purpose<'a> {
         Purpose::Count { context: self.max_len, salt, has_gone: &checkpoint.has_gone }
     }
 }

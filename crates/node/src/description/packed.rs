@@ -18,7 +18,7 @@ use flate2::write::DeflateEncoder;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{Description, ModelSettings};
+use super::{ModelDescription, ModelSettings};
 use crate::text::ModelText;
 
 /// The limit with or without compression. The largest tokenizers have a quarter of it.
@@ -79,14 +79,14 @@ pub struct Outline {
 
 /// Clones share the bytes.
 #[derive(Clone, Default)]
-pub struct Packed {
+pub struct PackedDescription {
     pub outline: Outline,
     pub bytes: Arc<[u8]>,
 }
 
 impl DescriptionParts {
     /// Takes about a third as long as reading the tokenizer.
-    pub fn pack(&self) -> Result<Packed, DescriptionError> {
+    pub fn pack(&self) -> Result<PackedDescription, DescriptionError> {
         let Self { tokenizer, chat, variables, trusts_templates, parsers, images, settings } = self.clone();
         let (vocabulary, max_len, takes_images) =
             (tokenizer.hash_vocabulary(settings.input_vocab), settings.max_len, images.is_some());
@@ -105,7 +105,7 @@ impl DescriptionParts {
         let mut compressed = DeflateEncoder::new(Vec::new(), Compression::fast());
         compressed.write_all(&encoded)?;
         let outline = Outline { hash: blake3::hash(&encoded).into(), vocabulary, form, max_len, takes_images };
-        Ok(Packed { outline, bytes: compressed.finish()?.into() })
+        Ok(PackedDescription { outline, bytes: compressed.finish()?.into() })
     }
 
     /// Also returns the size of the encoding. Fails unless that has this `hash`.
@@ -139,12 +139,12 @@ impl DescriptionParts {
         })
     }
 
-    pub fn build(self) -> Description {
+    pub fn build(self) -> ModelDescription {
         let Self { tokenizer, chat, variables, trusts_templates, parsers, images, settings } = self;
         let cache = host::allocatable_memory().unwrap_or(0) / GRAMMAR_MEMORY_DIVISOR;
         let compiler = GrammarCompiler::new(tokenizer.clone(), settings.vocab, settings.eos.clone());
         let compiler = compiler.with_cache(cache).into();
         let text = ModelText { tokenizer, chat, compiler, variables, trusts_templates, parsers, images };
-        Description { text: Arc::new(text), settings: Arc::new(settings) }
+        ModelDescription { text: Arc::new(text), settings: Arc::new(settings) }
     }
 }

@@ -7,7 +7,7 @@ use distkv_text::tokenizer::{Purpose, Tokenizer};
 use serde_json::json;
 
 use super::*;
-use crate::description::{ModelSettings, Packed};
+use crate::description::{ModelSettings, PackedDescription};
 
 fn parts(max_len: usize) -> DescriptionParts {
     let dir = tempfile::tempdir().unwrap();
@@ -37,7 +37,7 @@ fn parts(max_len: usize) -> DescriptionParts {
 
 #[tokio::test]
 async fn an_unpacked_description_behaves_like_the_original_and_has_the_same_hash() {
-    let Packed { outline, bytes } = parts(64).pack().unwrap();
+    let PackedDescription { outline, bytes } = parts(64).pack().unwrap();
     assert_eq!(DescriptionParts::unpack(&bytes, outline.hash).unwrap().0.pack().unwrap().outline, outline);
     let (library, original) = (Library::new(0), parts(64).build());
     assert!(library.get([0; 32], async { Ok(bytes.clone()) }).await.is_err(), "the hash is another");

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use distkv_cluster::dispatch::message::{Output, Refusal, Source};
-use distkv_cluster::dispatch::{Cluster, Event, Failure, Job, RequestId};
+use distkv_cluster::dispatch::message::{OfferRefusal, RunnerOutput, WeightsSource};
+use distkv_cluster::dispatch::{Cluster, DispatchEvent, DispatchFailure, DispatchJob, RequestId};
 use distkv_engine::engine::{self, FinishReason, Rejected};
 use distkv_model::sampler::TokenLogprobs;
 use tokio::sync::mpsc;
 
-use super::task::{Blocks, Task};
-use super::work::{Detail, Work};
+use super::task::{DispatchedWork, PromptBlocks};
+use super::work::{Detail, TokenizedRequest};
 use crate::budget::Reservation;
 use crate::error::NodeError;
 use crate::model::{Model, unknown_model};
@@ -31,16 +31,16 @@ impl Choice {
     pub async fn submit_all(
         state: &Arc<Node>,
         model: &Arc<Model>,
-        (choices, n): (Vec<(Work, usize)>, usize),
+        (choices, n): (Vec<(TokenizedRequest, usize)>, usize),
         is_stream: bool,
-        pin: Option<Source>,
-    ) -> Result<(Vec<Self>, Option<Source>), NodeError> {
+        pin: Option<WeightsSource>,
+    ) -> Result<(Vec<Self>, Option<WeightsSource>), NodeError> {
         let (count, mut pin) = (choices.len(), pin.or(model.pin));
         let limit = if is_stream { (BUFFER_BYTES / count.max(1)).max(MIN_BUFFER_BYTES) } else { usize::MAX };
-        let (mut submitted, mut blocks) = (Vec::<Choice>::with_capacity(count), Arc::<Blocks>::default());
+        let (mut submitted, mut blocks) = (Vec::<Choice>::with_capacity(count), Arc::<PromptBlocks>::default());
         for (index, (work, max_tokens)) in choices.into_iter().enumerate() {
             blocks = if index.is_multiple_of(n) { Arc::default() } else { blocks };
-            let task = Task { work: work.into(), max_tokens, model: model.clone(), blocks: blocks.clone() };
+            let task = DispatchedWork { work: work.into(), max_tokens, model: model.clone(), blocks: blocks.clone() };
             if index.is_multiple_of(n) && task.work.prompt.len() > MAX_INLINE_TOKENS && state.holders(&task).len() > 1 {
                 let task = task.clone();
                 blocking(move || Ok(task.prompt().tokens)).await?;
@@ -50,7 +50,7 @@ impl Choice {
             let pins_early = pin.is_none() && (count > 1 || max_tokens == 0);
             // If a choice is refused, the earlier ones are dropped, which cancels them.
             let mut choice =
-                Choice::new(state, Job { request: task, tenant, max_tokens, bytes, pin, pins_early }, limit);
+                Choice::new(state, DispatchJob { request: task, tenant, max_tokens, bytes, pin, pins_early }, limit);
             if pins_early {
                 pin = Some(choice.accepted().await?);
             }
@@ -64,21 +64,21 @@ impl Choice {
 }
 
 pub enum Delivery {
-    Accepted(Box<Source>),
-    Output(Output<Detail>),
-    Failed(Failure),
+    Accepted(Box<WeightsSource>),
+    Output(RunnerOutput<Detail>),
+    Failed(DispatchFailure),
 }
 
 impl Delivery {
     pub fn is_last(&self) -> bool {
-        matches!(self, Self::Output(Output::Finished(_)) | Self::Failed(_))
+        matches!(self, Self::Output(RunnerOutput::Finished(_)) | Self::Failed(_))
     }
 
     /// What it takes of the buffer. What a prompt yields does not count, because resuming would only repeat that.
     fn bytes(&self) -> usize {
         let logprobs = |it: &Detail| if let Detail::Logprobs(it) = it { size_of_val(&*it.top) } else { 0 };
         match self {
-            Self::Output(Output::Token { detail, .. }) => size_of::<Self>() + detail.as_ref().map_or(0, logprobs),
+            Self::Output(RunnerOutput::Token { detail, .. }) => size_of::<Self>() + detail.as_ref().map_or(0, logprobs),
             _ => 0,
         }
     }
@@ -107,12 +107,12 @@ impl Buffer {
 }
 
 /// The dispatcher's end of a [`Choice`].
-pub struct Client {
+pub struct ChoiceClient {
     deliveries: mpsc::UnboundedSender<Delivery>,
     buffer: Arc<Buffer>,
 }
 
-impl Client {
+impl ChoiceClient {
     /// Delivers, and returns true if that has filled the buffer.
     pub fn fills_with(&self, delivery: Delivery) -> bool {
         let (buffer @ Buffer { bytes, is_full, .. }, more) = (&*self.buffer, delivery.bytes());
@@ -132,7 +132,7 @@ pub struct Choice {
     model: Arc<Model>,
     deliveries: mpsc::UnboundedReceiver<Delivery>,
     buffer: Arc<Buffer>,
-    source: Option<Source>,
+    source: Option<WeightsSource>,
     /// It was submitted with a source, so its model's name has been found before.
     is_pinned: bool,
     /// The prompt's logprobs until they are complete, and their number then.
@@ -142,15 +142,15 @@ pub struct Choice {
 }
 
 impl Choice {
-    fn new(state: &Arc<Node>, job: Job<Task>, limit: usize) -> Self {
-        let (Task { work, model, .. }, (sender, deliveries)) = (&job.request, mpsc::unbounded_channel());
+    fn new(state: &Arc<Node>, job: DispatchJob<DispatchedWork>, limit: usize) -> Self {
+        let (DispatchedWork { work, model, .. }, (sender, deliveries)) = (&job.request, mpsc::unbounded_channel());
         let (model, prompt_logprobs) =
             (model.clone(), work.prompt_logprobs.then(|| (Vec::new(), work.prompt.len() - 1)));
         let reservation = (limit < usize::MAX).then(|| state.budget.open_for_output());
         let buffer =
             Arc::new(Buffer { bytes: AtomicUsize::new(0), limit, is_full: AtomicBool::new(false), reservation });
         let is_pinned = job.pin.is_some();
-        let id = super::submit(state, job, Client { deliveries: sender, buffer: buffer.clone() });
+        let id = super::submit(state, job, ChoiceClient { deliveries: sender, buffer: buffer.clone() });
         let ending = Some(FinishReason::Abort);
         Self { state: state.clone(), id, model, deliveries, buffer, source: None, is_pinned, prompt_logprobs, ending }
     }
@@ -160,14 +160,14 @@ impl Choice {
         self.ending = self.ending.and(Some(reason));
     }
 
-    async fn receive(&mut self) -> Result<Option<Output<Detail>>, NodeError> {
+    async fn receive(&mut self) -> Result<Option<RunnerOutput<Detail>>, NodeError> {
         let delivery =
             self.deliveries.recv().await.ok_or_else(|| NodeError::Internal("the request has ended".into()))?;
         let (buffer @ Buffer { bytes, is_full, .. }, less) = (&*self.buffer, delivery.bytes());
         if bytes.fetch_sub(less, Ordering::SeqCst) - less <= buffer.capacity() / 2
             && is_full.swap(false, Ordering::SeqCst)
         {
-            super::feed(&self.state, Event::Drained(self.id));
+            super::feed(&self.state, DispatchEvent::Drained(self.id));
         }
         self.ending.take_if(|_| delivery.is_last());
         match delivery {
@@ -178,7 +178,7 @@ impl Choice {
         Ok(None)
     }
 
-    async fn accepted(&mut self) -> Result<Source, NodeError> {
+    async fn accepted(&mut self) -> Result<WeightsSource, NodeError> {
         loop {
             match self.source {
                 Some(source) => return Ok(source),
@@ -190,13 +190,13 @@ impl Choice {
 
     /// The prompt's logprobs come as one part, and a failure as an error. Cancel-safe. Must not be called after `Finished`
     /// or an error.
-    pub async fn next(&mut self) -> Result<Output<Detail>, NodeError> {
+    pub async fn next(&mut self) -> Result<RunnerOutput<Detail>, NodeError> {
         let incomplete = || NodeError::Internal("the logprobs of the prompt are incomplete".into());
         loop {
             match self.receive().await? {
                 None => {}
-                Some(Output::Token { .. }) if self.prompt_logprobs.is_some() => return Err(incomplete()),
-                Some(Output::Detail(Detail::PromptLogprobs { offset, logprobs })) => {
+                Some(RunnerOutput::Token { .. }) if self.prompt_logprobs.is_some() => return Err(incomplete()),
+                Some(RunnerOutput::Detail(Detail::PromptLogprobs { offset, logprobs })) => {
                     let Some((gathered, total)) = &mut self.prompt_logprobs else { continue };
                     if offset > gathered.len() {
                         return Err(incomplete());
@@ -205,34 +205,34 @@ impl Choice {
                     if let Some((logprobs, _)) =
                         (gathered.len() == *total).then(|| self.prompt_logprobs.take()).flatten()
                     {
-                        return Ok(Output::Detail(Detail::PromptLogprobs { offset: 0, logprobs }));
+                        return Ok(RunnerOutput::Detail(Detail::PromptLogprobs { offset: 0, logprobs }));
                     }
                 }
-                Some(Output::Detail(Detail::Provenance(provenance))) => self.model.provenances.add(*provenance),
-                Some(Output::Failed(error)) => return Err(error.into()),
+                Some(RunnerOutput::Detail(Detail::Provenance(provenance))) => self.model.provenances.add(*provenance),
+                Some(RunnerOutput::Failed(error)) => return Err(error.into()),
                 Some(output) => return Ok(output),
             }
         }
     }
 
-    fn error(&self, failure: Failure) -> NodeError {
+    fn error(&self, failure: DispatchFailure) -> NodeError {
         let name = &self.model.name;
         let refusal = match failure {
-            Failure::Refused(refusal) | Failure::Leaving(refusal) => refusal,
-            Failure::Failed(error) => return error.into(),
-            Failure::Exhausted => return engine::RequestError::TooLong(NO_MEMORY.into()).into(),
-            Failure::Lost(loss) => return NodeError::ModelLost(loss),
-            Failure::NoHolder if self.model.is_batch_invariant && self.source.is_none() => {
+            DispatchFailure::Refused(refusal) | DispatchFailure::Leaving(refusal) => refusal,
+            DispatchFailure::Failed(error) => return error.into(),
+            DispatchFailure::Exhausted => return engine::RequestError::TooLong(NO_MEMORY.into()).into(),
+            DispatchFailure::Lost(loss) => return NodeError::ModelLost(loss),
+            DispatchFailure::NoHolder if self.model.is_batch_invariant && self.source.is_none() => {
                 return NodeError::ModelUnavailable(NO_INVARIANT_RUNNER);
             }
-            Failure::NoHolder => Refusal::OtherModel,
+            DispatchFailure::NoHolder => OfferRefusal::OtherModel,
         };
         match refusal {
-            Refusal::NoAdapter if self.source.is_none() && !self.is_pinned => {
+            OfferRefusal::NoAdapter if self.source.is_none() && !self.is_pinned => {
                 unknown_model(&self.state.catalog.table(), name)
             }
-            Refusal::BrokenAdapter(problem) => NodeError::BrokenAdapter { name: name.into(), problem },
-            Refusal::Engine(Rejected::Draining) if !self.state.is_draining() => {
+            OfferRefusal::BrokenAdapter(problem) => NodeError::BrokenAdapter { name: name.into(), problem },
+            OfferRefusal::Engine(Rejected::Draining) if !self.state.is_draining() => {
                 NodeError::ModelUnavailable("the nodes that have the model are shutting down")
             }
             refusal => refusal.into(),
@@ -246,7 +246,7 @@ const NO_INVARIANT_RUNNER: &str = "this node has --batch-invariant, and no node 
 impl Drop for Choice {
     fn drop(&mut self) {
         if let Some(reason) = self.ending {
-            super::feed(&self.state, Event::Cancel(self.id, reason));
+            super::feed(&self.state, DispatchEvent::Cancel(self.id, reason));
         }
     }
 }

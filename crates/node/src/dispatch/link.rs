@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use distkv_cluster::dispatch::message::{Frame, Message};
-use distkv_cluster::dispatch::{Circumstances, Cluster, Event, Loss, Runner, RunnerAction};
+use distkv_cluster::dispatch::message::{IngressMessage, RunnerFrame};
+use distkv_cluster::dispatch::{Circumstances, Cluster, DispatchEvent, Loss, Runner, RunnerAction};
 use distkv_kv::rblock::NodeId;
 use futures_util::future::abortable;
 use futures_util::stream::{self, FuturesUnordered};
@@ -18,9 +18,9 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::feed_from;
 use super::run::Run;
-use super::work::{Detail, Work, decode_frame, decode_message};
+use super::work::{Detail, TokenizedRequest, decode_frame, decode_message};
 use crate::node::Node;
-use crate::peer::channel::{Purpose, Receiver, Sender};
+use crate::peer::channel::{ChannelPurpose, ChannelReceiver, ChannelSender};
 use crate::peer::{self, MAX_MESSAGE_BYTES};
 
 /// An ingress that reads nothing for this long is presumed dead.
@@ -30,7 +30,7 @@ const UNLIMITED: Duration = Duration::from_secs(1 << 24);
 /// The most outputs that a runner gathers before it sends them.
 const BATCH: usize = 256;
 
-type Outbox = mpsc::UnboundedReceiver<Message<Arc<Work>>>;
+type Outbox = mpsc::UnboundedReceiver<IngressMessage<Arc<TokenizedRequest>>>;
 
 /// The ingress's end of the link `id` to `node`.
 pub async fn open(state: Arc<Node>, node: NodeId, id: u64, outbox: Outbox) {
@@ -43,11 +43,11 @@ pub async fn open(state: Arc<Node>, node: NodeId, id: u64, outbox: Outbox) {
         false => carry(&state, node, id, outbox).await,
     };
     let loss = ended.err().unwrap_or(Loss::Closed("the link has ended".into()));
-    feed_from(&state, node, id, Event::Closed(node, loss));
+    feed_from(&state, node, id, DispatchEvent::Closed(node, loss));
 }
 
 async fn carry(state: &Arc<Node>, node: NodeId, id: u64, mut outbox: Outbox) -> Result<(), Loss> {
-    let (mut sender, mut receiver) = state.member.connect(node, Purpose::Link).await?;
+    let (mut sender, mut receiver) = state.member.connect(node, ChannelPurpose::Link).await?;
     let send = async {
         while let Some(message) = outbox.recv().await {
             let mut work = None;
@@ -59,7 +59,7 @@ async fn carry(state: &Arc<Node>, node: NodeId, id: u64, mut outbox: Outbox) -> 
     let receive = async {
         loop {
             let frame = peer::decode(receiver.receive(MAX_MESSAGE_BYTES, UNLIMITED).await?, decode_frame).await?;
-            feed_from(state, node, id, Event::Frame(node, frame));
+            feed_from(state, node, id, DispatchEvent::Frame(node, frame));
         }
     };
     tokio::select! {
@@ -70,7 +70,12 @@ async fn carry(state: &Arc<Node>, node: NodeId, id: u64, mut outbox: Outbox) -> 
 }
 
 /// The runner's end of a link that the node `from` has opened.
-pub async fn serve_link(state: &Arc<Node>, from: NodeId, sender: Sender, receiver: Receiver) -> Result<(), Loss> {
+pub async fn serve_link(
+    state: &Arc<Node>,
+    from: NodeId,
+    sender: ChannelSender,
+    receiver: ChannelReceiver,
+) -> Result<(), Loss> {
     let messages = stream::unfold(receiver, async |mut receiver| {
         let message = match receiver.receive(MAX_MESSAGE_BYTES, UNLIMITED).await {
             Ok(bytes) => peer::decode(bytes, decode_message).await,
@@ -85,13 +90,13 @@ pub async fn serve_link(state: &Arc<Node>, from: NodeId, sender: Sender, receive
 enum Ingress {
     /// With the ID of the link.
     Here(NodeId, u64),
-    At(NodeId, Box<Sender>),
+    At(NodeId, Box<ChannelSender>),
 }
 
 impl Ingress {
-    async fn send(&mut self, state: &Arc<Node>, frame: Frame<Detail>) -> Result<(), Loss> {
+    async fn send(&mut self, state: &Arc<Node>, frame: RunnerFrame<Detail>) -> Result<(), Loss> {
         match self {
-            Self::Here(node, id) => feed_from(state, *node, *id, Event::Frame(*node, frame)),
+            Self::Here(node, id) => feed_from(state, *node, *id, DispatchEvent::Frame(*node, frame)),
             Self::At(_, sender) => sender.send(&distkv_codec::to_vec(&frame), SEND_TIMEOUT).await?,
         }
         Ok(())
@@ -101,12 +106,12 @@ impl Ingress {
 /// Runs all requests of a link in the current task, so that the tokens of one step share a frame.
 async fn serve(
     state: &Arc<Node>,
-    messages: impl Stream<Item = Result<Message<Arc<Work>>, Loss>>,
+    messages: impl Stream<Item = Result<IngressMessage<Arc<TokenizedRequest>>, Loss>>,
     mut ingress: Ingress,
 ) -> Result<(), Loss> {
     let (Ingress::Here(node, _) | Ingress::At(node, _)) = ingress;
     let (is_local, clock) = (matches!(ingress, Ingress::Here(..)), &state.ingress);
-    let mut runner = Runner::<Arc<Work>, Detail>::new(clock.now(), is_local);
+    let mut runner = Runner::<Arc<TokenizedRequest>, Detail>::new(clock.now(), is_local);
     let (mut runs, mut handles, mut batch) = (FuturesUnordered::new(), HashMap::new(), Vec::new());
     let (progress, mut reports) = mpsc::unbounded_channel();
     let (mut messages, mut timer) = (pin!(messages), pin!(sleep_until(clock.start.into())));

@@ -18,23 +18,23 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 pub use choice::{Choice, MIN_BUFFER_BYTES};
-use choice::{Client, Delivery};
-use distkv_cluster::dispatch::message::Message;
-use distkv_cluster::dispatch::{Action, Dispatcher, Event, Job, RequestId};
+use choice::{ChoiceClient, Delivery};
+use distkv_cluster::dispatch::message::IngressMessage;
+use distkv_cluster::dispatch::{DispatchAction, DispatchEvent, DispatchJob, Dispatcher, RequestId};
 use distkv_kv::rblock::NodeId;
 pub use link::serve_link;
 pub use stats::{RequestStats, register};
-use task::Task;
+use task::DispatchedWork;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
-use work::Work;
+use work::TokenizedRequest;
 
 use crate::node::Node;
 use crate::peer::Membership;
 
 /// The node's dispatcher, with its clients and its links.
-pub struct Ingress {
+pub struct DispatchDriver {
     inner: Mutex<Inner>,
     /// Origin of the state machines' clock.
     start: Instant,
@@ -44,8 +44,8 @@ pub struct Ingress {
 }
 
 struct Inner {
-    dispatcher: Dispatcher<Task>,
-    clients: HashMap<RequestId, Client>,
+    dispatcher: Dispatcher<DispatchedWork>,
+    clients: HashMap<RequestId, ChoiceClient>,
     links: BTreeMap<NodeId, Link>,
     /// The latest ID of a request or a link.
     last_id: u64,
@@ -55,11 +55,11 @@ struct Inner {
 
 struct Link {
     id: u64,
-    messages: mpsc::UnboundedSender<Message<Arc<Work>>>,
+    messages: mpsc::UnboundedSender<IngressMessage<Arc<TokenizedRequest>>>,
     task: AbortHandle,
 }
 
-impl Ingress {
+impl DispatchDriver {
     pub fn new(member: &Membership) -> Self {
         let (dispatcher, (clients, links)) = (Dispatcher::new(member.directory.clone()), Default::default());
         let inner = Mutex::new(Inner { dispatcher, clients, links, last_id: 0, timeout: None });
@@ -89,7 +89,7 @@ pub fn start(state: &Arc<Node>) {
             let timeout = {
                 let mut inner = ingress.lock();
                 if inner.dispatcher.poll_timeout().is_some_and(|timeout| timeout <= ingress.now()) {
-                    inner.handle(&state, Event::Timeout);
+                    inner.handle(&state, DispatchEvent::Timeout);
                 }
                 inner.timeout = inner.dispatcher.poll_timeout();
                 inner.timeout
@@ -102,23 +102,23 @@ pub fn start(state: &Arc<Node>) {
     });
 }
 
-fn submit(state: &Arc<Node>, job: Job<Task>, client: Client) -> RequestId {
+fn submit(state: &Arc<Node>, job: DispatchJob<DispatchedWork>, client: ChoiceClient) -> RequestId {
     state.residence.complete_wake();
     let mut inner = state.ingress.lock();
     inner.last_id += 1;
     let id = inner.last_id;
     inner.clients.insert(id, client);
-    inner.handle(state, Event::Submit(id, job));
+    inner.handle(state, DispatchEvent::Submit(id, job));
     id
 }
 
 /// For an event of a client.
-fn feed(state: &Arc<Node>, event: Event<Task>) {
+fn feed(state: &Arc<Node>, event: DispatchEvent<DispatchedWork>) {
     state.ingress.lock().handle(state, event);
 }
 
 /// For an event of the link `id` to `node`. It is dropped if the dispatcher has closed that link meanwhile.
-fn feed_from(state: &Arc<Node>, node: NodeId, id: u64, event: Event<Task>) {
+fn feed_from(state: &Arc<Node>, node: NodeId, id: u64, event: DispatchEvent<DispatchedWork>) {
     let mut inner = state.ingress.lock();
     if inner.links.get(&node).is_some_and(|link| link.id == id) {
         inner.handle(state, event);
@@ -126,10 +126,10 @@ fn feed_from(state: &Arc<Node>, node: NodeId, id: u64, event: Event<Task>) {
 }
 
 impl Inner {
-    fn handle(&mut self, state: &Arc<Node>, event: Event<Task>) {
+    fn handle(&mut self, state: &Arc<Node>, event: DispatchEvent<DispatchedWork>) {
         match &event {
-            Event::Cancel(id, _) => drop(self.clients.remove(id)),
-            Event::Closed(node, _) => drop(self.links.remove(node)),
+            DispatchEvent::Cancel(id, _) => drop(self.clients.remove(id)),
+            DispatchEvent::Closed(node, _) => drop(self.links.remove(node)),
             _ => {}
         }
         // The clock is read under the lock, so that it never runs backward.
@@ -137,27 +137,27 @@ impl Inner {
         self.dispatcher.handle(now, event, &**state);
         while let Some(action) = self.dispatcher.poll_action() {
             let (id, delivery) = match action {
-                Action::Accepted(id, source) => (id, Delivery::Accepted(source.into())),
-                Action::Deliver(id, output) => (id, Delivery::Output(output)),
-                Action::Fail(id, failure) => (id, Delivery::Failed(failure)),
-                Action::Send(node, message) => {
+                DispatchAction::Accepted(id, source) => (id, Delivery::Accepted(source.into())),
+                DispatchAction::Deliver(id, output) => (id, Delivery::Output(output)),
+                DispatchAction::Fail(id, failure) => (id, Delivery::Failed(failure)),
+                DispatchAction::Send(node, message) => {
                     self.send(state, node, message.map(|task| task.work));
                     continue;
                 }
-                Action::Disconnect(node) => {
+                DispatchAction::Disconnect(node) => {
                     if let Some(link) = self.links.remove(&node) {
                         link.task.abort();
                     }
                     continue;
                 }
-                Action::Note(note) => {
+                DispatchAction::Note(note) => {
                     state.requests.note(note);
                     continue;
                 }
             };
             let is_last = delivery.is_last();
             if self.clients.get(&id).is_some_and(|client| client.fills_with(delivery)) {
-                self.dispatcher.handle(now, Event::Full(id), &**state);
+                self.dispatcher.handle(now, DispatchEvent::Full(id), &**state);
             }
             if is_last {
                 self.clients.remove(&id);
@@ -169,7 +169,7 @@ impl Inner {
         }
     }
 
-    fn send(&mut self, state: &Arc<Node>, node: NodeId, message: Message<Arc<Work>>) {
+    fn send(&mut self, state: &Arc<Node>, node: NodeId, message: IngressMessage<Arc<TokenizedRequest>>) {
         let link = self.links.entry(node).or_insert_with(|| {
             self.last_id += 1;
             let ((messages, outbox), id) = (mpsc::unbounded_channel(), self.last_id);

@@ -3,15 +3,15 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::dispatch::Progress;
-use distkv_cluster::dispatch::message::{self, Offer, OfferId, Refusal};
+use distkv_cluster::dispatch::RunProgress;
+use distkv_cluster::dispatch::message::{self, OfferId, OfferRefusal, RequestOffer};
 use distkv_cluster::residency;
-use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason, Rejected, RequestError, Stream};
 use distkv_model::adapter::Adapter;
 use distkv_text::structured_output::Bound;
 use tokio::sync::mpsc;
 
-use super::work::{Detail, Work, split};
+use super::work::{Detail, TokenizedRequest, split};
 use crate::NodeError;
 use crate::budget::Reservation;
 use crate::grammar::Recipe;
@@ -29,8 +29,8 @@ pub struct Run<'a> {
     pub state: &'a Arc<Node>,
     /// The request comes from this node's own dispatcher, which has checked and counted it.
     pub is_local: bool,
-    pub offer: Box<Offer<Arc<Work>>>,
-    pub progress: mpsc::UnboundedSender<(OfferId, Progress<Detail>)>,
+    pub offer: Box<RequestOffer<Arc<TokenizedRequest>>>,
+    pub progress: mpsc::UnboundedSender<(OfferId, RunProgress<Detail>)>,
     /// Set before the run is dropped at its ingress's wish. It has a reason unless the request goes on elsewhere.
     pub ending: Arc<OnceLock<Option<FinishReason>>>,
 }
@@ -75,29 +75,29 @@ impl Run<'_> {
         let accept = async {
             let admitted = self.guard().await?;
             let accepted = self.accept(admitted.as_ref().map(|(_, reservation)| &**reservation)).await?;
-            Ok::<_, Refusal>((admitted, accepted))
+            Ok::<_, OfferRefusal>((admitted, accepted))
         };
         match accept.await {
             Ok((_admitted, accepted)) => self.follow(accepted, received).await,
-            Err(refusal) => self.report(Progress::Refused(refusal)),
+            Err(refusal) => self.report(RunProgress::Refused(refusal)),
         }
     }
 
-    fn report(&self, progress: Progress<Detail>) {
+    fn report(&self, progress: RunProgress<Detail>) {
         // The receiver outlives the runs.
         _ = self.progress.send((self.offer.id, progress));
     }
 
     /// Treats another node's request as it would a client's.
-    async fn guard(&self) -> Result<Option<(InflightGuard, Arc<Reservation>)>, Refusal> {
+    async fn guard(&self) -> Result<Option<(InflightGuard, Arc<Reservation>)>, OfferRefusal> {
         if self.is_local {
             return Ok(None);
         }
         let (state, work) = (self.state, &self.offer.request);
-        state.authorize(work.key).await.or(Err(Refusal::Unauthorized))?;
+        state.authorize(work.key).await.or(Err(OfferRefusal::Unauthorized))?;
         let admitted = state.admit().map_err(|error| match error {
-            NodeError::NotReady(cause) if !state.is_draining() => Refusal::NotReady(cause),
-            _ => Refusal::Engine(Rejected::Draining),
+            NodeError::NotReady(cause) if !state.is_draining() => OfferRefusal::NotReady(cause),
+            _ => OfferRefusal::Engine(Rejected::Draining),
         })?;
         // The offer is in memory already, so it must not wait for any.
         let reservation = state.budget.open();
@@ -105,43 +105,43 @@ impl Run<'_> {
         has_room.then_some(Some((admitted, reservation))).ok_or_else(|| self.overloaded())
     }
 
-    fn overloaded(&self) -> Refusal {
-        Refusal::Engine(Rejected::Overloaded { waiting: self.state.stats().waiting })
+    fn overloaded(&self) -> OfferRefusal {
+        OfferRefusal::Engine(Rejected::Overloaded { waiting: self.state.stats().waiting })
     }
 
     /// Another node's request has a `reservation`.
-    async fn accept(&self, reservation: Option<&Reservation>) -> Result<Accepted, Refusal> {
-        let (state, Offer { model, pin, has_place, request: work, .. }) = (self.state, &*self.offer);
+    async fn accept(&self, reservation: Option<&Reservation>) -> Result<Accepted, OfferRefusal> {
+        let (state, RequestOffer { model, pin, has_place, request: work, .. }) = (self.state, &*self.offer);
         let has_vocabulary = |model: &usize| state.host.outline(*model).vocabulary == work.vocabulary;
-        let model = state.host.index_of(*model).filter(has_vocabulary).ok_or(Refusal::OtherModel)?;
-        let request = residency::Request { model, tenant: work.flow.tenant, has_place: *has_place };
+        let model = state.host.index_of(*model).filter(has_vocabulary).ok_or(OfferRefusal::OtherModel)?;
+        let request = residency::ModelRequest { model, tenant: work.flow.tenant, has_place: *has_place };
         let (form, mut has_place) = (state.host.outline(model).form, *has_place);
         let waits = || {
             has_place = true;
-            self.report(Progress::Waiting);
+            self.report(RunProgress::Waiting);
         };
         // It keeps the model resident until the instance counts the request.
         let _place = state.residence.admit(request, waits).await?;
-        let instance = state.host.resident(model).ok_or(Refusal::OtherModel)?;
+        let instance = state.host.resident(model).ok_or(OfferRefusal::OtherModel)?;
         if instance.packed.outline.form != form {
-            return Err(Refusal::NotReady(REDESCRIBED.into()));
+            return Err(OfferRefusal::NotReady(REDESCRIBED.into()));
         }
         let _active = instance.activity.enter();
-        instance.unready().map_or(Ok(()), |cause| Err(Refusal::NotReady(cause)))?;
+        instance.unready().map_or(Ok(()), |cause| Err(OfferRefusal::NotReady(cause)))?;
         let adapter = self.adapter(&instance).await?;
         let source = instance.source(adapter.as_ref().map(|adapter| adapter.id()));
         pin.iter().try_for_each(|pin| source.continues(pin))?;
         source.knows(work.updates)?;
         let request = self.request(&instance, adapter.clone(), reservation).await?;
-        let stream = Self::submit(&instance, request, has_place).await.map_err(Refusal::Engine)?;
-        self.report(Progress::Accepted(source));
+        let stream = Self::submit(&instance, request, has_place).await.map_err(OfferRefusal::Engine)?;
+        self.report(RunProgress::Accepted(source));
         state.requests.taken_in.inc_by((!self.is_local).into());
         Ok(Accepted { stream, instance, adapter, _active })
     }
 
-    async fn adapter(&self, instance: &LoadedModel) -> Result<Option<Arc<Adapter>>, Refusal> {
+    async fn adapter(&self, instance: &LoadedModel) -> Result<Option<Arc<Adapter>>, OfferRefusal> {
         let Some(name) = &self.offer.request.adapter else { return Ok(None) };
-        let updates = &instance.updates.as_ref().ok_or(Refusal::NoAdapter)?.updates;
+        let updates = &instance.updates.as_ref().ok_or(OfferRefusal::NoAdapter)?.updates;
         let find = |id| updates.store.get(id).or_else(|| self.state.held_adapters.get(id));
         let pinned = self.offer.pin.and_then(|pin| pin.adapter).and_then(find);
         match pinned {
@@ -149,9 +149,9 @@ impl Run<'_> {
             None => updates
                 .adapter(name)
                 .await
-                .ok_or(Refusal::NoAdapter)?
+                .ok_or(OfferRefusal::NoAdapter)?
                 .map(Some)
-                .map_err(|it| Refusal::BrokenAdapter(it.to_string())),
+                .map_err(|it| OfferRefusal::BrokenAdapter(it.to_string())),
         }
     }
 
@@ -160,30 +160,30 @@ impl Run<'_> {
         instance: &LoadedModel,
         adapter: Option<Arc<Adapter>>,
         reservation: Option<&Reservation>,
-    ) -> Result<Request, Refusal> {
-        let (state, Offer { resume, max_tokens, request: work, .. }) = (self.state, &*self.offer);
+    ) -> Result<EngineRequest, OfferRefusal> {
+        let (state, RequestOffer { resume, max_tokens, request: work, .. }) = (self.state, &*self.offer);
         let tokens = work.context() + (resume.len() + 1).min(*max_tokens);
         let limit = instance.description.settings.max_len;
         if tokens > limit {
-            return Err(Refusal::Engine(Rejected::TooLong { tokens, limit }));
+            return Err(OfferRefusal::Engine(Rejected::TooLong { tokens, limit }));
         }
         // A tower that gives an image other tokens is of no more use than none.
         let locate = || instance.vision.as_ref()?.locate(&work.prompt, &work.images).ok();
-        let images = if work.images.is_empty() { Vec::new() } else { locate().ok_or(Refusal::NoVisionTower)? };
+        let images = if work.images.is_empty() { Vec::new() } else { locate().ok_or(OfferRefusal::NoVisionTower)? };
         let salt = work.salts.of(state.api_keys.separation);
         let mut sampling = work.sampling.clone();
         if let Some((constraint, reservation)) = sampling.constraint.as_mut().zip(reservation) {
             let compiled = Recipe::Text(constraint.clone()).constraint(instance.description.text.clone(), salt).await;
             *constraint = match compiled.map_err(|_| self.overloaded())? {
                 Err(problem) if problem == Bound::CompileTime.into() => return Err(self.overloaded()),
-                compiled => compiled.or(Err(Refusal::OtherModel))?,
+                compiled => compiled.or(Err(OfferRefusal::OtherModel))?,
             };
             if !reservation.try_grow(work.bytes() + constraint.bytes(1)) {
                 return Err(self.overloaded());
             }
         }
         let reuses_prefixes = state.host.own(instance.model).reuses_prefixes;
-        Ok(Request {
+        Ok(EngineRequest {
             prompt: work.prompt.clone(),
             inputs: work.inputs.clone(),
             images,
@@ -200,7 +200,7 @@ impl Run<'_> {
 
     async fn submit(
         LoadedModel { engine, discovers_until, .. }: &LoadedModel,
-        request: Request,
+        request: EngineRequest,
         has_place: bool,
     ) -> Result<Stream, Rejected> {
         let submit = |request| if has_place { engine.resume(request) } else { engine.submit(request) };
@@ -218,7 +218,7 @@ impl Run<'_> {
     fn report_provenance(&self, instance: &LoadedModel, adapter: Option<&Adapter>) {
         let has_images = !self.offer.request.images.is_empty();
         let provenance = Provenance::new(&instance.facts(), adapter.map(Adapter::id), has_images);
-        self.report(Progress::Output(message::Output::Detail(Detail::Provenance(provenance.into()))));
+        self.report(RunProgress::Output(message::RunnerOutput::Detail(Detail::Provenance(provenance.into()))));
     }
 
     /// The offer has been `received` at that time.
@@ -234,36 +234,40 @@ impl Run<'_> {
             loop {
                 let stopped =
                     || RequestError::Internal("the engine dropped the request before it finished; try again".into());
-                let output = stream.next().await.unwrap_or_else(|| Output::Failed(stopped()));
-                let is_last = matches!(output, Output::Finished { .. } | Output::Failed(_));
+                let output = stream.next().await.unwrap_or_else(|| EngineOutput::Failed(stopped()));
+                let is_last = matches!(output, EngineOutput::Finished { .. } | EngineOutput::Failed(_));
                 match &output {
-                    Output::Started { .. } => {
+                    EngineOutput::Started { .. } => {
                         has_started = true;
                         timed.0.started();
                     }
-                    Output::Token { .. } => timed.0.token(),
+                    EngineOutput::Token { .. } => timed.0.token(),
                     // No instance that lacks this version may continue the request.
-                    Output::Version(_) => {
-                        self.report(Progress::Accepted(instance.source(adapter.as_ref().map(|it| it.id()))))
+                    EngineOutput::Version(_) => {
+                        self.report(RunProgress::Accepted(instance.source(adapter.as_ref().map(|it| it.id()))))
                     }
-                    Output::Finished { reason: FinishReason::Length } if timed.0.tokens() < offer.max_tokens => {
+                    EngineOutput::Finished { reason: FinishReason::Length } if timed.0.tokens() < offer.max_tokens => {
                         timed.0.discard()
                     }
-                    Output::Finished { reason } => timed.0.finished(*reason),
-                    Output::Failed(error) => {
+                    EngineOutput::Finished { reason } => timed.0.finished(*reason),
+                    EngineOutput::Failed(error) => {
                         // The request may come back when the memory does.
                         if let (RequestError::MemoryAway(_), Some(adapter)) = (error, &adapter) {
                             self.state.held_adapters.keep(adapter.clone());
                         }
                         timed.0.failed()
                     }
-                    Output::PromptLogprobs(_) | Output::Routing { .. } | Output::Embedding(_) => {}
+                    EngineOutput::PromptLogprobs(_) | EngineOutput::Routing { .. } | EngineOutput::Embedding(_) => {}
                 }
                 // A pause ends the requests that have not started too.
-                let start = (matches!(output, Output::Finished { .. }) && !has_started)
-                    .then_some(Output::Started { cached_tokens: 0 });
-                let has_new_weights = has_started && matches!(output, Output::Started { .. } | Output::Version(_));
-                start.into_iter().chain([output]).for_each(|it| split(it, |part| self.report(Progress::Output(part))));
+                let start = (matches!(output, EngineOutput::Finished { .. }) && !has_started)
+                    .then_some(EngineOutput::Started { cached_tokens: 0 });
+                let has_new_weights =
+                    has_started && matches!(output, EngineOutput::Started { .. } | EngineOutput::Version(_));
+                start
+                    .into_iter()
+                    .chain([output])
+                    .for_each(|it| split(it, |part| self.report(RunProgress::Output(part))));
                 if has_new_weights {
                     self.report_provenance(instance, adapter.as_deref());
                 }
@@ -272,15 +276,17 @@ impl Run<'_> {
                 }
             }
         };
-        let run = async { instance.activity.unless_stopped(pass_on).await.ok_or(Refusal::Asleep) };
+        let run = async { instance.activity.unless_stopped(pass_on).await.ok_or(OfferRefusal::Asleep) };
         // At the end of a drain, this node's own requests are cut off by their handlers.
         let ended = match self.is_local {
             true => run.await,
-            false => self.state.activity.unless_stopped(run).await.unwrap_or(Err(Refusal::Engine(Rejected::Draining))),
+            false => {
+                self.state.activity.unless_stopped(run).await.unwrap_or(Err(OfferRefusal::Engine(Rejected::Draining)))
+            }
         };
         if let Err(cause) = ended {
             timed.0.discard();
-            self.report(Progress::Evicted(cause));
+            self.report(RunProgress::Evicted(cause));
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use distkv_cluster::dispatch::{Failure, Move, Note};
+use distkv_cluster::dispatch::{DispatchFailure, DispatchNote, MoveCause};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -51,27 +51,27 @@ pub struct RequestStats {
 }
 
 impl RequestStats {
-    pub fn note(&self, note: Note) {
+    pub fn note(&self, note: DispatchNote) {
         match note {
-            Note::Forwarded(node) => {
+            DispatchNote::Forwarded(node) => {
                 self.placed.inc();
                 tracing::debug!(%node, "forwarded a request");
             }
-            Note::Declined(node, failure) => {
+            DispatchNote::Declined(node, failure) => {
                 self.declined.inc();
                 tracing::info!(%node, ?failure, "a node has not accepted a request");
             }
-            Note::Withdrawn(node, cause) => {
+            DispatchNote::Withdrawn(node, cause) => {
                 self.moved.count(match cause {
-                    Move::Queue => "queue",
-                    Move::Load => "load",
-                    Move::SlowClient => "slow_client",
+                    MoveCause::Queue => "queue",
+                    MoveCause::Load => "load",
+                    MoveCause::SlowClient => "slow_client",
                 });
                 tracing::debug!(%node, ?cause, "withdrew a request");
             }
-            Note::Interrupted(node, failure, sent) => {
+            DispatchNote::Interrupted(node, failure, sent) => {
                 self.continued.count(failure.name());
-                if failure == Failure::Exhausted {
+                if failure == DispatchFailure::Exhausted {
                     tracing::info!(%node, sent, "a forwarded request has exhausted the KV memory that its runner can reach");
                 } else if failure.is_memory_away() {
                     tracing::info!(%node, sent, "a forwarded request needs KV memory that is away");
@@ -79,7 +79,7 @@ impl RequestStats {
                     tracing::warn!(%node, ?failure, sent, "lost the runner of a request; resuming from the tokens already sent");
                 }
             }
-            Note::Abandoned => _ = self.lost.inc(),
+            DispatchNote::Abandoned => _ = self.lost.inc(),
         }
     }
 

@@ -3,15 +3,15 @@
 use std::sync::{Arc, OnceLock};
 
 use distkv_cluster::control::cost::Sizes;
-use distkv_cluster::dispatch::message::{MAX_TOKENS, Output, Status};
+use distkv_cluster::dispatch::message::{MAX_TOKENS, RunnerOutput, Status};
 use distkv_cluster::dispatch::{Cluster, Holder, Payload};
 use distkv_cluster::policy::routing::Prompt;
 use distkv_cluster::updates::state::Hash;
 use distkv_kv::name::{BlockHash, Chain, Salt, Variant};
 use distkv_kv::rblock::NodeId;
 
-use super::work::{Detail, Work};
-use crate::catalog::{self, Site};
+use super::work::{Detail, TokenizedRequest};
+use crate::catalog::{self, ModelSite};
 use crate::model::Model;
 use crate::node::Node;
 use crate::peer::MAX_MESSAGE_BYTES;
@@ -20,17 +20,17 @@ use crate::peer::MAX_MESSAGE_BYTES;
 const UNKNOWN_SIZES: Sizes = Sizes { block_tokens: 16, layers: 1, token_bytes: 1, query_bytes: 1, top_k: None };
 
 #[derive(Clone)]
-pub struct Task {
-    pub work: Arc<Work>,
+pub struct DispatchedWork {
+    pub work: Arc<TokenizedRequest>,
     pub max_tokens: usize,
     pub model: Arc<Model>,
     /// Shared by the choices of one prompt.
-    pub blocks: Arc<Blocks>,
+    pub blocks: Arc<PromptBlocks>,
 }
 
 /// The names of a prompt's blocks, as the first of its holders that has been loaded would give them.
 #[derive(Default)]
-pub struct Blocks {
+pub struct PromptBlocks {
     naming: OnceLock<Naming>,
     chain: OnceLock<Chain>,
 }
@@ -48,7 +48,7 @@ struct Naming {
 }
 
 impl Naming {
-    fn of(site: &Site, work: &Work) -> Option<Self> {
+    fn of(site: &ModelSite, work: &TokenizedRequest) -> Option<Self> {
         let facts = site.facts?;
         Some(Self {
             fingerprint: facts.identity.blocks,
@@ -62,7 +62,7 @@ impl Naming {
     }
 }
 
-impl Task {
+impl DispatchedWork {
     /// Takes about 5 ns per token, once.
     pub fn prompt(&self) -> Prompt<'_> {
         let (Self { work, model, blocks, .. }, tokens) = (self, self.work.prompt.len());
@@ -85,10 +85,10 @@ impl Task {
     }
 }
 
-impl Payload for Task {
+impl Payload for DispatchedWork {
     type Detail = Detail;
 
-    fn allows(&self, output: &Output<Detail>) -> bool {
+    fn allows(&self, output: &RunnerOutput<Detail>) -> bool {
         self.work.allows(output, self.max_tokens, self.model.vocab)
     }
 
@@ -97,19 +97,19 @@ impl Payload for Task {
     }
 }
 
-impl Cluster<Task> for Node {
-    fn holders(&self, Task { work, max_tokens, model, blocks }: &Task) -> Vec<Holder> {
+impl Cluster<DispatchedWork> for Node {
+    fn holders(&self, DispatchedWork { work, max_tokens, model, blocks }: &DispatchedWork) -> Vec<Holder> {
         let (table, context) = (self.catalog.table(), work.context() + max_tokens);
         let is_sendable = context <= MAX_TOKENS && work.bytes() + 4 * max_tokens <= MAX_MESSAGE_BYTES;
         let stays = !is_sendable || self.member.places_locally && model.own.is_some();
         // A request without a limit of its own may begin at a node with a shorter context, and moves on at the end of that.
         let least = if context == model.max_len { context.min(work.prompt.len() + 1) } else { context };
-        let fits = |site: &&Site| {
+        let fits = |site: &&ModelSite| {
             let takes_it = least <= site.outline.max_len && (work.images.is_empty() || site.outline.takes_images);
             takes_it && (site.group.is_own || !stays) && (site.is_batch_invariant || !model.is_batch_invariant)
         };
         let mut holders = Vec::new();
-        let mut add = |site: &Site, is_wanted: &dyn Fn(NodeId) -> bool| {
+        let mut add = |site: &ModelSite, is_wanted: &dyn Fn(NodeId) -> bool| {
             let (naming, weights) = (Naming::of(site, work), site.facts.map(|facts| facts.identity.source));
             let shares_names = naming.is_some_and(|naming| naming == *blocks.naming.get_or_init(|| naming));
             let nodes = site.group.nodes.iter().filter(|node| is_wanted(**node));
@@ -128,7 +128,7 @@ impl Cluster<Task> for Node {
         catalog::is_incomplete(self)
     }
 
-    fn prompt<'a>(&self, task: &'a Task) -> Prompt<'a> {
+    fn prompt<'a>(&self, task: &'a DispatchedWork) -> Prompt<'a> {
         task.prompt()
     }
 

@@ -1,8 +1,8 @@
-//! The content of the messages on a link: a request's [`Work`], and the [`Detail`]s of its output.
+//! The content of the messages on a link: a request's [`TokenizedRequest`], and the [`Detail`]s of its output.
 //!
 //! A change to these types, or to those of their fields, needs a new version of the [protocol](crate::peer).
 
-use distkv_cluster::dispatch::message::{Frame, MAX_TOKENS, Message, Output};
+use distkv_cluster::dispatch::message::{IngressMessage, MAX_TOKENS, RunnerFrame, RunnerOutput};
 use distkv_cluster::updates::state::{Hash, Mark};
 use distkv_codec::{Result, at_most, ensure};
 use distkv_engine::engine::{self, Flow, InputSpan, PromptTokens};
@@ -23,7 +23,7 @@ const MAX_VERSION_BYTES: usize = 4096;
 
 /// A tokenized request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Work {
+pub struct TokenizedRequest {
     /// See [`Outline::vocabulary`](crate::Outline::vocabulary).
     pub vocabulary: Hash,
     pub key: Presented,
@@ -36,7 +36,7 @@ pub struct Work {
     pub is_timed_by_runner: bool,
     #[serde(deserialize_with = "bounded_prompt")]
     pub prompt: PromptTokens,
-    /// See [`Request::inputs`](engine::Request::inputs).
+    /// See [`Request::inputs`](engine::EngineRequest::inputs).
     #[serde(deserialize_with = "at_most::<MAX_ELEMENTS, _, _>")]
     pub inputs: Vec<InputSpan>,
     /// The runner locates them in the prompt again.
@@ -54,7 +54,7 @@ fn bounded_prompt<'de, D: serde::Deserializer<'de>>(deserializer: D) -> std::res
     at_most::<MAX_TOKENS, _, u32>(deserializer).map(Into::into)
 }
 
-/// See [`engine::Output`].
+/// See [`engine::EngineOutput`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Detail {
     /// Of a token.
@@ -76,7 +76,7 @@ pub enum Detail {
     Provenance(Box<Provenance>),
 }
 
-impl Work {
+impl TokenizedRequest {
     /// About its size on a link, and never less.
     pub fn bytes(&self) -> usize {
         let Self { prompt, inputs, images, sampling, stop_tokens, .. } = self;
@@ -97,32 +97,34 @@ impl Work {
     }
 
     /// False if no engine would yield `output` for this request, which has `max_tokens` and a vocabulary of this size.
-    pub fn allows(&self, output: &Output<Detail>, max_tokens: usize, vocab: usize) -> bool {
+    pub fn allows(&self, output: &RunnerOutput<Detail>, max_tokens: usize, vocab: usize) -> bool {
         let fits = |logprobs: &TokenLogprobs| logprobs.top.len() <= self.sampling.logprobs.unwrap_or(0) as usize;
         match output {
-            Output::Token { id, .. } if *id as usize >= vocab => false,
-            Output::Token { detail: None, .. } => self.sampling.logprobs.is_none(),
-            Output::Token { detail: Some(Detail::Logprobs(it)), .. } => self.sampling.logprobs.is_some() && fits(it),
-            Output::Detail(Detail::PromptLogprobs { offset, logprobs }) => {
+            RunnerOutput::Token { id, .. } if *id as usize >= vocab => false,
+            RunnerOutput::Token { detail: None, .. } => self.sampling.logprobs.is_none(),
+            RunnerOutput::Token { detail: Some(Detail::Logprobs(it)), .. } => {
+                self.sampling.logprobs.is_some() && fits(it)
+            }
+            RunnerOutput::Detail(Detail::PromptLogprobs { offset, logprobs }) => {
                 let end = offset.saturating_add(logprobs.len());
                 self.prompt_logprobs && end < self.prompt.len() && logprobs.iter().all(fits)
             }
-            Output::Detail(Detail::Routing { .. }) => self.sampling.routing_from.is_some(),
-            Output::Detail(Detail::Version(version)) => version.len() <= MAX_VERSION_BYTES,
-            Output::Detail(Detail::Embedding(_)) => max_tokens == 0,
-            Output::Detail(Detail::Provenance(_)) => true,
-            Output::Token { .. } | Output::Detail(Detail::Logprobs(_)) => false,
-            Output::Started { .. } | Output::Finished(_) | Output::Failed(_) => true,
+            RunnerOutput::Detail(Detail::Routing { .. }) => self.sampling.routing_from.is_some(),
+            RunnerOutput::Detail(Detail::Version(version)) => version.len() <= MAX_VERSION_BYTES,
+            RunnerOutput::Detail(Detail::Embedding(_)) => max_tokens == 0,
+            RunnerOutput::Detail(Detail::Provenance(_)) => true,
+            RunnerOutput::Token { .. } | RunnerOutput::Detail(Detail::Logprobs(_)) => false,
+            RunnerOutput::Started { .. } | RunnerOutput::Finished(_) | RunnerOutput::Failed(_) => true,
         }
     }
 }
 
 /// Decodes a message and validates its parameters. Token IDs are validated by the engine.
-pub fn decode_message(bytes: &[u8]) -> Result<Message<Work>> {
-    let message: Message<Work> = distkv_codec::decode(bytes)?;
+pub fn decode_message(bytes: &[u8]) -> Result<IngressMessage<TokenizedRequest>> {
+    let message: IngressMessage<TokenizedRequest> = distkv_codec::decode(bytes)?;
     message.check()?;
-    if let Message::Offer(offer) = &message {
-        let Work { prompt, inputs, sampling, .. } = &offer.request;
+    if let IngressMessage::Offer(offer) = &message {
+        let TokenizedRequest { prompt, inputs, sampling, .. } = &offer.request;
         let grammar = sampling.constraint.as_ref().map_or(0, |constraint| constraint.grammar().len());
         ensure(grammar <= MAX_GRAMMAR, "the grammar is too long")?;
         ensure(sampling.validate().is_ok(), "the sampling parameters are out of range")?;
@@ -135,35 +137,39 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message<Work>> {
     Ok(message)
 }
 
-pub fn decode_frame(bytes: &[u8]) -> Result<Frame<Detail>> {
-    let frame: Frame<Detail> = distkv_codec::decode(bytes)?;
+pub fn decode_frame(bytes: &[u8]) -> Result<RunnerFrame<Detail>> {
+    let frame: RunnerFrame<Detail> = distkv_codec::decode(bytes)?;
     frame.check().map(|()| frame)
 }
 
 /// Passes an engine's `output` to `send`, in parts if it is large.
-pub fn split(output: engine::Output, mut send: impl FnMut(Output<Detail>)) {
+pub fn split(output: engine::EngineOutput, mut send: impl FnMut(RunnerOutput<Detail>)) {
     let detail = match output {
-        engine::Output::Started { cached_tokens } => return send(Output::Started { cached_tokens }),
-        engine::Output::Token { id, logprobs } => {
-            return send(Output::Token { id, detail: logprobs.map(Detail::Logprobs) });
+        engine::EngineOutput::Started { cached_tokens } => return send(RunnerOutput::Started { cached_tokens }),
+        engine::EngineOutput::Token { id, logprobs } => {
+            return send(RunnerOutput::Token { id, detail: logprobs.map(Detail::Logprobs) });
         }
-        engine::Output::Finished { reason } => return send(Output::Finished(reason)),
-        engine::Output::Failed(error) => return send(Output::Failed(error)),
-        engine::Output::Version(version) => Detail::Version(version.to_string()),
-        engine::Output::Embedding(embedding) => Detail::Embedding(embedding),
-        engine::Output::PromptLogprobs(all) if all.is_empty() => Detail::PromptLogprobs { offset: 0, logprobs: all },
-        engine::Output::PromptLogprobs(all) => {
+        engine::EngineOutput::Finished { reason } => return send(RunnerOutput::Finished(reason)),
+        engine::EngineOutput::Failed(error) => return send(RunnerOutput::Failed(error)),
+        engine::EngineOutput::Version(version) => Detail::Version(version.to_string()),
+        engine::EngineOutput::Embedding(embedding) => Detail::Embedding(embedding),
+        engine::EngineOutput::PromptLogprobs(all) if all.is_empty() => {
+            Detail::PromptLogprobs { offset: 0, logprobs: all }
+        }
+        engine::EngineOutput::PromptLogprobs(all) => {
             let positions = MAX_LOGPROBS / (all[0].top.len() + 1);
             let parts = (0..).step_by(positions).zip(all.chunks(positions));
-            return parts
-                .for_each(|(offset, it)| send(Output::Detail(Detail::PromptLogprobs { offset, logprobs: it.into() })));
+            return parts.for_each(|(offset, it)| {
+                send(RunnerOutput::Detail(Detail::PromptLogprobs { offset, logprobs: it.into() }))
+            });
         }
-        engine::Output::Routing { offset, experts } => {
+        engine::EngineOutput::Routing { offset, experts } => {
             let parts = (offset..).step_by(MAX_ELEMENTS).zip(experts.chunks(MAX_ELEMENTS));
-            return parts.for_each(|(offset, it)| send(Output::Detail(Detail::Routing { offset, experts: it.into() })));
+            return parts
+                .for_each(|(offset, it)| send(RunnerOutput::Detail(Detail::Routing { offset, experts: it.into() })));
         }
     };
-    send(Output::Detail(detail));
+    send(RunnerOutput::Detail(detail));
 }
 
 #[cfg(test)]

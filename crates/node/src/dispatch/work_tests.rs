@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use distkv_cluster::control::residency_row::ModelId;
-use distkv_cluster::dispatch::message::{Offer, OfferId, Reply};
+use distkv_cluster::dispatch::message::{OfferId, OfferReply, RequestOffer};
 use distkv_codec::to_vec;
 use distkv_text::structured_output::Constraint;
 
@@ -9,8 +9,8 @@ use super::*;
 
 const ID: OfferId = OfferId { request: 1, attempt: 2 };
 
-fn offer() -> Offer<Work> {
-    let work = Work {
+fn offer() -> RequestOffer<TokenizedRequest> {
+    let work = TokenizedRequest {
         vocabulary: [1; 32],
         key: Presented::Key([2; 32]),
         salts: Salts::default().with(b"secret"),
@@ -27,15 +27,25 @@ fn offer() -> Offer<Work> {
     };
     let (model, age) = (ModelId([4; 6]), Duration::from_secs(5));
     let resume = vec![6];
-    Offer { id: ID, model, pin: None, has_place: false, can_return: true, age, resume, max_tokens: 2, request: work }
+    RequestOffer {
+        id: ID,
+        model,
+        pin: None,
+        has_place: false,
+        can_return: true,
+        age,
+        resume,
+        max_tokens: 2,
+        request: work,
+    }
 }
 
 #[test]
 fn an_offer_arrives_as_it_was_sent_unless_a_value_is_out_of_range() {
-    let bytes = to_vec(&Message::Offer(offer().into()));
-    assert_eq!(decode_message(&bytes), Ok(Message::Offer(offer().into())));
+    let bytes = to_vec(&IngressMessage::Offer(offer().into()));
+    assert_eq!(decode_message(&bytes), Ok(IngressMessage::Offer(offer().into())));
     assert!(bytes.len() <= offer().request.bytes());
-    let faults: [fn(&mut Offer<Work>); 7] = [
+    let faults: [fn(&mut RequestOffer<TokenizedRequest>); 7] = [
         |offer| offer.request.inputs.push(InputSpan { tokens: 30_000, ..InputSpan::default() }),
         |offer| (offer.max_tokens, offer.resume, offer.request.inputs) = (0, Vec::new(), vec![InputSpan::default()]),
         |offer| offer.request.prompt = Default::default(),
@@ -47,7 +57,7 @@ fn an_offer_arrives_as_it_was_sent_unless_a_value_is_out_of_range() {
     for (index, fault) in faults.into_iter().enumerate() {
         let mut offer = offer();
         fault(&mut offer);
-        assert!(decode_message(&to_vec(&Message::Offer(offer.into()))).is_err(), "{index}");
+        assert!(decode_message(&to_vec(&IngressMessage::Offer(offer.into()))).is_err(), "{index}");
     }
 }
 
@@ -56,19 +66,22 @@ fn large_outputs_travel_in_parts_that_the_ingress_accepts() {
     let (work, mut parts) = (offer().request, Vec::new());
     let position = |at: usize| TokenLogprobs { sampled: -(at as f32), rank: Some(1), top: vec![(at as u32, -0.5); 20] };
     let (logprobs, experts) = (Vec::from_iter((1..work.prompt.len()).map(position)), Vec::from_iter(0..u16::MAX));
-    split(engine::Output::PromptLogprobs(logprobs.clone()), |part| parts.push(part));
-    split(engine::Output::Routing { offset: 0, experts: experts.clone() }, |part| parts.push(part));
+    split(engine::EngineOutput::PromptLogprobs(logprobs.clone()), |part| parts.push(part));
+    split(engine::EngineOutput::Routing { offset: 0, experts: experts.clone() }, |part| parts.push(part));
     let mut gathered = (Vec::new(), Vec::new());
     for output in parts {
         assert!(work.allows(&output, 2, 10));
-        let frame = Frame { received: 0, status: None, replies: vec![(ID, Reply::Output { position: 0, output })] };
+        let frame =
+            RunnerFrame { received: 0, status: None, replies: vec![(ID, OfferReply::Output { position: 0, output })] };
         assert!(to_vec(&frame).len() < 128 << 10);
         match decode_frame(&to_vec(&frame)).unwrap().replies.remove(0).1 {
-            Reply::Output { output: Output::Detail(Detail::PromptLogprobs { offset, logprobs }), .. } => {
+            OfferReply::Output {
+                output: RunnerOutput::Detail(Detail::PromptLogprobs { offset, logprobs }), ..
+            } => {
                 assert_eq!(offset, gathered.0.len());
                 gathered.0.extend(logprobs);
             }
-            Reply::Output { output: Output::Detail(Detail::Routing { offset, experts }), .. } => {
+            OfferReply::Output { output: RunnerOutput::Detail(Detail::Routing { offset, experts }), .. } => {
                 assert_eq!(offset, gathered.1.len());
                 gathered.1.extend(experts);
             }

@@ -12,7 +12,7 @@ use distkv_model::load::ModelFiles;
 use super::report;
 use crate::peer::Membership;
 use crate::setup::{self, description};
-use crate::{LoadedModel, Node, Outline, Packed, Residence};
+use crate::{LoadedModel, Node, Outline, PackedDescription, Residence};
 
 impl Node {
     /// `instance` has loaded these `files`.
@@ -22,7 +22,8 @@ impl Node {
         let (engine, identity) = instance.handle().cloned().zip(instance.identity()).context("it has no engine")?;
         let outline =
             Outline { max_len: parts.settings.max_len, takes_images: parts.images.is_some(), ..Outline::default() };
-        let (packed, ready) = (Packed { outline, ..Packed::default() }, Arc::new(AtomicBool::new(true)));
+        let (packed, ready) =
+            (PackedDescription { outline, ..PackedDescription::default() }, Arc::new(AtomicBool::new(true)));
         let monitor = report::monitor(instance.into(), Some(&own.names[0]));
         let loaded = LoadedModel {
             id: instance.id(),

@@ -1,4 +1,4 @@
-//! Carries out the [orders](Order) of a node's [`Residence`]. It decides nothing.
+//! Carries out the [orders](ResidenceOrder) of a node's [`Residence`]. It decides nothing.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -20,15 +20,15 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::entrance::Duty;
-use super::files::{Opened, Opener};
+use super::files::{FileOpener, OpenedFiles};
 use super::list::List;
 use super::load::{Loading, failure};
-use super::regroup::{self, Load, Ranks};
+use super::regroup::{self, AgreedLoad, NodeRanks};
 use super::report;
 use super::seats::Seats;
 use super::threads::{on_thread, outcome};
 use crate::setup::memory::Allotment;
-use crate::{LoadProgress, Node, Order, Residence};
+use crate::{LoadProgress, Node, Residence, ResidenceOrder};
 
 /// The host tier is divided among this many models at most, which are those that were resident last, unless
 /// more are resident at once.
@@ -50,9 +50,9 @@ pub struct Surroundings {
     pub node: Arc<Node>,
     pub residence: Arc<Residence>,
     pub list: Arc<List>,
-    pub opener: Arc<Opener>,
+    pub opener: Arc<FileOpener>,
     pub rank: Option<Rank>,
-    pub ranks: Option<Arc<Ranks>>,
+    pub ranks: Option<Arc<NodeRanks>>,
     pub progress: Arc<LoadProgress>,
     /// True once the node has found its cluster.
     pub has_joined: watch::Receiver<bool>,
@@ -61,17 +61,17 @@ pub struct Surroundings {
 /// A model on the device.
 struct Resident {
     instance: Instance,
-    /// See [`Sizes::later`](crate::setup::memory::Sizes::later).
+    /// See [`Sizes::later`](crate::setup::memory::ModelSizes::later).
     later: u64,
-    load: Load,
+    load: AgreedLoad,
     served: Arc<crate::LoadedModel>,
     /// When its load began, until it takes requests.
     loads_since: Option<Instant>,
 }
 
-pub struct Driver {
+pub struct LifecycleDriver {
     around: Surroundings,
-    orders: mpsc::UnboundedReceiver<Order>,
+    orders: mpsc::UnboundedReceiver<ResidenceOrder>,
     /// For the first load, which the ranks of a job may share.
     loaders: Option<Loaders>,
     seats: Seats,
@@ -81,18 +81,18 @@ pub struct Driver {
     /// The result of an unload in progress.
     unloading: Option<oneshot::Receiver<Result<Option<Retained>>>>,
     /// The host tiers of models that are not resident; the latest is last.
-    retained: VecDeque<(Load, Retained)>,
+    retained: VecDeque<(AgreedLoad, Retained)>,
     /// The node's addresses have been printed.
     is_introduced: bool,
     /// Why the node has to exit.
     failure: Option<anyhow::Error>,
 }
 
-impl Driver {
+impl LifecycleDriver {
     /// A node without a model has its `memory` as its only instance.
     pub fn new(
         around: Surroundings,
-        orders: mpsc::UnboundedReceiver<Order>,
+        orders: mpsc::UnboundedReceiver<ResidenceOrder>,
         loaders: Option<Loaders>,
         memory: Option<Instance>,
     ) -> Self {
@@ -174,7 +174,7 @@ impl Driver {
     }
 
     /// Finishes a load first.
-    async fn next_order(&mut self) -> Result<Option<Order>> {
+    async fn next_order(&mut self) -> Result<Option<ResidenceOrder>> {
         self.finish_load().await?;
         loop {
             tokio::select! {
@@ -192,12 +192,12 @@ impl Driver {
         }
     }
 
-    async fn obey(&mut self, order: Option<Order>) -> Result<()> {
+    async fn obey(&mut self, order: Option<ResidenceOrder>) -> Result<()> {
         match order.context("the server has ended")? {
-            Order::Open(_) | Order::Discard(_) => unreachable!("the opener takes these"),
-            Order::Close(model) => self.residents[self.position_of(model)?].instance.retire(),
-            Order::Unload(model) => self.unload(model).await?,
-            Order::Load(model, grant) => self.load(model, grant).await?,
+            ResidenceOrder::Open(_) | ResidenceOrder::Discard(_) => unreachable!("the opener takes these"),
+            ResidenceOrder::Close(model) => self.residents[self.position_of(model)?].instance.retire(),
+            ResidenceOrder::Unload(model) => self.unload(model).await?,
+            ResidenceOrder::Load(model, grant) => self.load(model, grant).await?,
         }
         Ok(())
     }
@@ -220,18 +220,24 @@ impl Driver {
         Ok(())
     }
 
-    async fn start_instance(&mut self, model: usize, opened: Opened, seat: NodeControl, grant: Grant) -> Result<()> {
+    async fn start_instance(
+        &mut self,
+        model: usize,
+        opened: OpenedFiles,
+        seat: NodeControl,
+        grant: Grant,
+    ) -> Result<()> {
         let (Surroundings { control, config, room, node, residence, list, rank, ranks, progress, .. }, started) =
             (&self.around, Instant::now());
         let has_only_weights = grant.has_only_weights;
-        let Opened { entry, files, is_described } = opened;
+        let OpenedFiles { entry, files, is_described } = opened;
         let (words, host_tiers) = (entry.options.source.model.clone(), self.host_tiers());
-        let load = Load { index: entry.index, words, host_tiers, has_only_weights };
+        let load = AgreedLoad { index: entry.index, words, host_tiers, has_only_weights };
         // A tier has the size and the shape that follow from the list at its time.
         let entries = list.entries();
-        let is_listed = |of: &Load| entries.iter().any(|entry| entry.options.source.model == of.words);
+        let is_listed = |of: &AgreedLoad| entries.iter().any(|entry| entry.options.source.model == of.words);
         self.retained.retain(|(of, tier)| of.host_tiers == host_tiers && is_listed(of) && tier.is_valid_at(control));
-        let is_own = |of: &Load| of.words == load.words && !has_only_weights;
+        let is_own = |of: &AgreedLoad| of.words == load.words && !has_only_weights;
         let retained = self.retained.iter().find(|(of, _)| is_own(of)).map(|(_, tier)| tier.clone());
         let (options, sizes) = (load.adapt(&entry.options), entry.sizes);
         let allotment = Allotment { grant, room: *room, sizes, later: self.residents.iter().map(|it| it.later).sum() };

@@ -11,8 +11,8 @@ use distkv_engine::node::{NodeControl, host};
 use tokio::signal::unix::Signal;
 
 use super::formation::Formation;
-use super::regroup::Ranks;
-use super::{Role, list};
+use super::regroup::NodeRanks;
+use super::{ProcessRole, list};
 use crate::LoadProgress;
 
 /// A node that joins nobody may be the restarted first node of a cluster. It waits this long for its former peers, which
@@ -38,7 +38,7 @@ pub struct Entrance {
     pub(super) duty: Duty,
     pub(super) hangups: Option<Signal>,
     pub bootstrap: Bootstrap,
-    pub(super) ranks: Option<Arc<Ranks>>,
+    pub(super) ranks: Option<Arc<NodeRanks>>,
     /// For the first load, which the ranks of a job may share.
     pub(super) loaders: Option<Loaders>,
     pub progress: Arc<LoadProgress>,
@@ -46,12 +46,12 @@ pub struct Entrance {
 
 impl Entrance {
     /// Call it in a runtime. `role` must not be a follower's.
-    pub fn open(options: &ServeOptions, role: &mut Role, duty: Duty) -> Result<Self> {
+    pub fn open(options: &ServeOptions, role: &mut ProcessRole, duty: Duty) -> Result<Self> {
         host::raise_file_limit();
         let hangups = list::watch(options)?;
         let (bootstrap, ranks, loaders) = match role.formation.take() {
             Some(Formation { bootstrap, group, loaders, config, rank, .. }) => {
-                (bootstrap, Some(Arc::new(Ranks::new(group, config, rank, options))), loaders)
+                (bootstrap, Some(Arc::new(NodeRanks::new(group, config, rank, options))), loaders)
             }
             None => (options.join.bootstrap(role.rank.as_ref(), &options.fabric.cluster)?, None, None),
         };

@@ -17,39 +17,42 @@ use super::list::List;
 use super::load::failure;
 use super::threads::{on_thread, outcome};
 use crate::setup::{self};
-use crate::{Opening, Order, Residence};
+use crate::{Opening, Residence, ResidenceOrder};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A model's files, with the entry that they were opened for.
-pub struct Opened {
+pub struct OpenedFiles {
     pub entry: ModelEntry,
     pub files: ModelFiles,
     /// The entry's description is from these files.
     pub is_described: bool,
 }
 
-pub struct Opener {
+pub struct FileOpener {
     list: Arc<List>,
     residence: Arc<Residence>,
     /// The files that the first model was described from.
     first: Mutex<Option<ModelFiles>>,
-    opened: Mutex<BTreeMap<usize, Opened>>,
+    opened: Mutex<BTreeMap<usize, OpenedFiles>>,
 }
 
-impl Opener {
+impl FileOpener {
     pub fn new(list: Arc<List>, residence: Arc<Residence>, first: Option<ModelFiles>) -> Arc<Self> {
         Arc::new(Self { list, residence, first: first.into(), opened: Mutex::default() })
     }
 
     /// Carries out the orders for files in a task, and returns the others.
-    pub fn intercept(self: &Arc<Self>, mut orders: mpsc::UnboundedReceiver<Order>) -> mpsc::UnboundedReceiver<Order> {
+    pub fn intercept(
+        self: &Arc<Self>,
+        mut orders: mpsc::UnboundedReceiver<ResidenceOrder>,
+    ) -> mpsc::UnboundedReceiver<ResidenceOrder> {
         let (opener, (sender, others)) = (self.clone(), mpsc::unbounded_channel());
         tokio::spawn(async move {
             while let Some(order) = orders.recv().await {
                 match order {
-                    Order::Open(opening) => drop(tokio::spawn(opener.clone().open(opening))),
-                    Order::Discard(model) => drop(opener.take(model)),
+                    ResidenceOrder::Open(opening) => drop(tokio::spawn(opener.clone().open(opening))),
+                    ResidenceOrder::Discard(model) => drop(opener.take(model)),
                     // This fails only if the node is ending.
                     order => _ = sender.send(order),
                 }
@@ -58,7 +61,7 @@ impl Opener {
         others
     }
 
-    pub fn take(&self, model: usize) -> Option<Opened> {
+    pub fn take(&self, model: usize) -> Option<OpenedFiles> {
         self.opened().remove(&model)
     }
 
@@ -70,14 +73,14 @@ impl Opener {
             let first = opener.first.lock().unwrap_or_else(PoisonError::into_inner).take();
             let (is_described, report) = (first.is_some(), |bytes| opener.residence.downloaded(opening, bytes));
             let files = first.map_or_else(|| open(&entry.options, report), Ok)?;
-            Ok(Opened { entry, files, is_described })
+            Ok(OpenedFiles { entry, files, is_described })
         };
         let files = outcome(on_thread("open", work)).await.map_err(|error| failure(&name, &error));
         let result = files.map(|files| || drop(self.opened().insert(opening.model, files)));
         self.residence.opened(opening, result);
     }
 
-    fn opened(&self) -> MutexGuard<'_, BTreeMap<usize, Opened>> {
+    fn opened(&self) -> MutexGuard<'_, BTreeMap<usize, OpenedFiles>> {
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

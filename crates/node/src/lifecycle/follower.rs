@@ -15,7 +15,7 @@ use tokio::signal::unix::SignalKind;
 use tokio::time::timeout;
 
 use super::formation::Formation;
-use super::regroup::{self, Load, Ranks};
+use super::regroup::{self, AgreedLoad, NodeRanks};
 use super::{list, load};
 use crate::setup::{self, parts};
 
@@ -52,7 +52,7 @@ pub fn run(
     let _ignored = runtime.block_on(async { list::watch(&models[0]) })?;
     let compute = move || {
         let _dropped_last = sender;
-        let mut prepare = |order: Load| {
+        let mut prepare = |order: AgreedLoad| {
             let options = order.options(&models)?;
             let (mut config, files) =
                 (parts::node_config(&options, Some(&rank), &bootstrap, (None, ""))?, setup::open(&options)?);
@@ -62,7 +62,7 @@ pub fn run(
             anyhow::Ok((options, config, parts))
         };
         // Every error ends the ranks' watch.
-        let ranks = Ranks::new(group, config, rank.clone(), &models[0]);
+        let ranks = NodeRanks::new(group, config, rank.clone(), &models[0]);
         while let Ok((order, group)) = ranks.follow() {
             match group.map(|group| (prepare(order), group)) {
                 Ok((Ok((options, config, parts)), group)) => {

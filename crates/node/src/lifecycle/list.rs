@@ -11,9 +11,9 @@ use distkv_support::log::status_line;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::threads::{on_thread, outcome};
-use crate::setup::memory::Sizes;
+use crate::setup::memory::ModelSizes;
 use crate::setup::{self, entries};
-use crate::{KnownModel, Node, OwnModel, Packed};
+use crate::{Node, OwnModel, PackedDescription, ResidenceModel};
 
 /// A model that the node may load.
 #[derive(Clone)]
@@ -22,9 +22,9 @@ pub struct ModelEntry {
     pub index: Option<usize>,
     pub options: ServeOptions,
     pub own: OwnModel,
-    pub packed: Packed,
-    pub known: KnownModel,
-    pub sizes: Sizes,
+    pub packed: PackedDescription,
+    pub known: ResidenceModel,
+    pub sizes: ModelSizes,
 }
 
 impl ModelEntry {
@@ -108,7 +108,7 @@ fn summary(before: &[ModelEntry], after: &[ModelEntry]) -> String {
 }
 
 /// Warns if always-resident models would take all the seats of a job's `nodes`, so that some other model cannot be loaded.
-pub fn check_room(known: &[KnownModel], nodes: usize, max_resident: usize) {
+pub fn check_room(known: &[ResidenceModel], nodes: usize, max_resident: usize) {
     let (seats, with_kv) = (nodes * max_resident, known.iter().filter(|model| model.footprint.kind != Kind::Encoder));
     let (resident, others): (Vec<_>, Vec<_>) = with_kv.partition(|model| model.is_always_resident);
     let homeless = resident.iter().skip(seats).chain(others.iter().filter(|_| resident.len() >= seats));

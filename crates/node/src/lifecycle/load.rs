@@ -15,7 +15,7 @@ use distkv_support::error_line;
 
 use super::report;
 use crate::setup::{self, description, memory, parts, updates};
-use crate::{DescriptionParts, LoadProgress, Packed};
+use crate::{DescriptionParts, LoadProgress, PackedDescription};
 
 /// Nodes that lend memory are still being discovered for this long after a node's first load.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(3);
@@ -29,11 +29,11 @@ pub struct Loading {
     pub model: (usize, String),
     pub files: ModelFiles,
     /// The description of these files, if it is known.
-    pub packed: Option<Packed>,
+    pub packed: Option<PackedDescription>,
     pub config: NodeConfig,
     pub rank: Option<Rank>,
     pub loaders: Option<Loaders>,
-    /// See [`Load::host_tiers`](super::regroup::Load::host_tiers).
+    /// See [`Load::host_tiers`](super::regroup::AgreedLoad::host_tiers).
     pub host_tiers: usize,
     pub progress: Arc<LoadProgress>,
     /// It is the node's first load.
@@ -82,7 +82,7 @@ impl Loading {
         &self,
         instance: &Instance,
         mut parts: DescriptionParts,
-        mut packed: Packed,
+        mut packed: PackedDescription,
     ) -> Result<crate::LoadedModel> {
         let (engine, identity) = instance.handle().cloned().zip(instance.identity()).context("it has no engine")?;
         // An engine that cannot run the model's vision tower serves the model without it.

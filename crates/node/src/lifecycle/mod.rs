@@ -1,6 +1,6 @@
 //! Runs a node from its start to its exit, whether it has no model, one or many.
 //!
-//! A process first learns its [`Role`] in its job. One that is a node then opens its [`Entrance`] and becomes a [`RunningNode`]: it
+//! A process first learns its [`ProcessRole`] in its job. One that is a node then opens its [`Entrance`] and becomes a [`RunningNode`]: it
 //! describes the models of its `list`, and lets the `driver` carry out what the node's
 //! [state machine](distkv_cluster::residency) decides. The other ranks of an instance are `follower`s.
 
@@ -23,7 +23,7 @@ mod threads;
 
 pub use entrance::{Duty, Entrance};
 pub(crate) use list::ModelEntry;
-pub use role::Role;
+pub use role::ProcessRole;
 pub use running::{Interrupt, RunningNode};
 pub use threads::runtime;
 pub(crate) use threads::within;

@@ -22,7 +22,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The group of a load. An error fails only that load, which another rank may have given up while this one was connecting.
 type Connected = Result<Group, Ending>;
 
-pub struct Ranks {
+pub struct NodeRanks {
     orders: Mutex<Option<Group>>,
     watch: Watch,
     is_fixed: bool,
@@ -32,7 +32,7 @@ pub struct Ranks {
 
 /// What all ranks of a load agree on.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Load {
+pub struct AgreedLoad {
     /// The model's index among those that the node has started with, if it is one of them.
     pub index: Option<usize>,
     /// Otherwise this describes it.
@@ -42,7 +42,7 @@ pub struct Load {
     pub has_only_weights: bool,
 }
 
-impl Load {
+impl AgreedLoad {
     /// A follower's options, given those for the `models` that it has started with.
     pub fn options(&self, models: &[ServeOptions]) -> Result<ServeOptions> {
         Ok(match self.index {
@@ -56,7 +56,7 @@ impl Load {
     }
 }
 
-impl Ranks {
+impl NodeRanks {
     /// `config` is for the transports between the ranks.
     pub fn new(first: Group, config: NodeConfig, rank: Rank, options: &ServeOptions) -> Self {
         let (watch, config) = (first.watch().clone(), (config, rank, options.engine.device));
@@ -68,17 +68,17 @@ impl Ranks {
         &self.watch
     }
 
-    pub fn lead(&self, load: Load) -> Result<Group> {
+    pub fn lead(&self, load: AgreedLoad) -> Result<Group> {
         Ok(self.regroup(load)?.1?)
     }
 
     /// Waits for the leader's next load.
-    pub fn follow(&self) -> Result<(Load, Connected)> {
-        self.regroup(Load { index: Some(0), host_tiers: 1, ..Load::default() })
+    pub fn follow(&self) -> Result<(AgreedLoad, Connected)> {
+        self.regroup(AgreedLoad { index: Some(0), host_tiers: 1, ..AgreedLoad::default() })
     }
 
     /// Only the leader's `load` counts, unless the model is fixed.
-    fn regroup(&self, load: Load) -> Result<(Load, Connected)> {
+    fn regroup(&self, load: AgreedLoad) -> Result<(AgreedLoad, Connected)> {
         if let Some(first) = self.orders().take_if(|_| self.is_fixed) {
             return Ok((load, Ok(first)));
         }
@@ -88,7 +88,7 @@ impl Ranks {
     }
 
     /// Returns the leader's `load`, and what this rank needs to connect its group.
-    fn agree(&self, load: Load) -> Result<(Load, Listeners, Assignment)> {
+    fn agree(&self, load: AgreedLoad) -> Result<(AgreedLoad, Listeners, Assignment)> {
         let (orders, (config, rank, device)) = (self.orders(), &self.config);
         let orders = orders.as_ref().ok_or_else(|| anyhow!("the ranks have stopped"))?;
         let (load, instance) = orders.agree((), |_| Ok((load, rand::random())))?;
@@ -118,7 +118,7 @@ impl Ranks {
 
 /// Returns when this process and all other `ranks` have freed their devices. Each rank calls it after each load's group
 /// has ended.
-pub fn release(ranks: Option<&Ranks>) -> Result<()> {
+pub fn release(ranks: Option<&NodeRanks>) -> Result<()> {
     let Some(ranks) = ranks else { return Ok(await_release()?) };
     await_release().map_err(|error| ranks.watch.fail(error))?;
     let all = || ranks.orders().as_ref().map_or(Ok(()), |orders| orders.agree((), |_| Ok(())));
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    fn two_ranks() -> [Ranks; 2] {
+    fn two_ranks() -> [NodeRanks; 2] {
         let fabric = FabricOptions { is_private: true, ..FabricOptions::default() };
         let config = &fabric.node((Ipv4Addr::LOCALHOST, 0).into(), 0.0, 1, false).unwrap();
         let ranks = [0, 1].map(|rank| {
@@ -147,14 +147,14 @@ mod tests {
             let assignment = Assignment { instance: 1, instances: 1, members, index, seed: None, loaders: Vec::new() };
             let first = Group::connect(listeners, assignment, Patience::new(Duration::from_secs(60))).unwrap();
             let (watch, config) = (first.watch().clone(), (config.clone(), rank, DeviceName::Cpu));
-            Ranks { watch, orders: Mutex::new(Some(first)), is_fixed: false, config }
+            NodeRanks { watch, orders: Mutex::new(Some(first)), is_fixed: false, config }
         };
         std::thread::scope(|scope| ranks.map(|rank| scope.spawn(|| connect(rank))).map(|it| it.join().unwrap()))
     }
 
     #[test]
     fn a_load_that_the_leader_gives_up_while_a_follower_connects_ends_no_rank() {
-        let ([leader, follower], load) = (two_ranks(), |host_tiers| Load { host_tiers, ..Load::default() });
+        let ([leader, follower], load) = (two_ranks(), |host_tiers| AgreedLoad { host_tiers, ..AgreedLoad::default() });
         std::thread::scope(|scope| {
             let following = scope.spawn(|| {
                 [(); 2].map(|()| {

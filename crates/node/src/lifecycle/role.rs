@@ -12,7 +12,7 @@ use super::formation::{self, Children, Formation};
 use crate::setup::{self};
 
 /// Must outlive the node, because the ranks that this process has started end with it.
-pub struct Role {
+pub struct ProcessRole {
     pub rank: Option<Rank>,
     /// The number of nodes in the job.
     pub nodes: usize,
@@ -24,7 +24,7 @@ pub struct Role {
     _children: Children,
 }
 
-impl Role {
+impl ProcessRole {
     /// With tensor or pipeline parallelism, returns when the instance has formed.
     pub fn form(options: &ServeOptions) -> anyhow::Result<Self> {
         let (rank, options) = (distkv_command::rank()?, options);

@@ -18,14 +18,14 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc, watch};
 
-use super::driver::{Driver, Surroundings};
+use super::driver::{LifecycleDriver, Surroundings};
 use super::entrance::{Entrance, Joining};
-use super::files::Opener;
+use super::files::FileOpener;
 use super::list::{self, List};
-use super::{Duty, ModelEntry, Role, exit, loaders, report, seats};
+use super::{Duty, ModelEntry, ProcessRole, exit, loaders, report, seats};
 use crate::peer::Membership;
 use crate::setup::{self, memory, parts};
-use crate::{KnownModel, LoadProgress, Node, Order, Residence, ResidenceConfig};
+use crate::{LoadProgress, Node, Residence, ResidenceConfig, ResidenceModel, ResidenceOrder};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -41,7 +41,7 @@ pub struct RunningNode {
     pub control: NodeControl,
     pub node: Arc<Node>,
     signals: Signals,
-    driver: Driver,
+    driver: LifecycleDriver,
     /// The instance's other ranks, if it has any.
     ranks: Option<Watch>,
     startup: Option<Startup>,
@@ -61,7 +61,7 @@ struct Startup {
     /// The server and the driver read these.
     has_joined: Joined,
     /// On rank 0: the node's models, the number of nodes in the job, and how many models each keeps resident.
-    job: Option<(Vec<KnownModel>, usize, usize)>,
+    job: Option<(Vec<ResidenceModel>, usize, usize)>,
 }
 
 impl RunningNode {
@@ -73,7 +73,7 @@ impl RunningNode {
     pub fn start(
         models: &[ServeOptions],
         runtime: &Runtime,
-        role: &Role,
+        role: &ProcessRole,
         entrance: Entrance,
         (http, url): (Option<SocketAddr>, String),
     ) -> Result<Self> {
@@ -121,7 +121,7 @@ impl RunningNode {
         if let Some(hangups) = hangups {
             tokio::spawn(list.clone().follow(hangups, node.clone(), !options.can_unload()));
         }
-        let opener = Opener::new(list.clone(), residence.clone(), files);
+        let opener = FileOpener::new(list.clone(), residence.clone(), files);
         let (orders, rank) = (opener.intercept(orders), role.rank.clone());
         let around = Surroundings {
             options: options.clone(),
@@ -139,7 +139,7 @@ impl RunningNode {
             progress,
             has_joined,
         };
-        let mut driver = Driver::new(around, orders, loaders, memory);
+        let mut driver = LifecycleDriver::new(around, orders, loaders, memory);
         if !options.can_unload() {
             runtime.block_on(driver.start_first_instance())?;
         } else {
@@ -226,7 +226,7 @@ fn residence(
     room: Room,
     nodes: usize,
     progress: Arc<LoadProgress>,
-) -> (Arc<Residence>, mpsc::UnboundedReceiver<Order>) {
+) -> (Arc<Residence>, mpsc::UnboundedReceiver<ResidenceOrder>) {
     let (models, publishing) = (Vec::from_iter(entries.iter().map(|entry| entry.known.clone())), control.clone());
     let number = config.rank as usize / options.parallel.layout().ranks();
     let config = ResidenceConfig {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::MAX_MESSAGE_BYTES;
-use super::channel::{Purpose, Receiver, Sender};
+use super::channel::{ChannelPurpose, ChannelReceiver, ChannelSender};
 use crate::catalog;
 use crate::error::NodeError;
 use crate::keys::Presented;
@@ -33,7 +33,7 @@ const MAX_INLINE_BYTES: usize = 256 << 10;
 
 /// The reply to a call with a client's key is a `Result` with a [`CallError`].
 #[derive(Serialize, Deserialize)]
-pub enum Call {
+pub enum PeerCall {
     Listing,
     /// The reply is the packed description. It is empty if the node lacks it.
     Description(Hash),
@@ -49,11 +49,11 @@ pub enum Call {
 
 /// A kind of call.
 pub trait Question: Serialize + DeserializeOwned + Send + 'static {
-    const PURPOSE: Purpose;
+    const PURPOSE: ChannelPurpose;
 }
 
-impl Question for Call {
-    const PURPOSE: Purpose = Purpose::Call;
+impl Question for PeerCall {
+    const PURPOSE: ChannelPurpose = ChannelPurpose::Call;
 }
 
 /// Why a node has refused a call with a client's key.
@@ -131,15 +131,15 @@ pub async fn decode<T: Send + 'static>(
     decoded.ok_or(Loss::Garbage("a message is malformed"))
 }
 
-/// The other end of a [`Call`].
-pub async fn serve_call(state: &Arc<Node>, sender: Sender, receiver: Receiver) -> Result<(), Loss> {
+/// The other end of a [`PeerCall`].
+pub async fn serve_call(state: &Arc<Node>, sender: ChannelSender, receiver: ChannelReceiver) -> Result<(), Loss> {
     serve(sender, receiver, |call, _| answer(state, call)).await
 }
 
 /// Replies to one call with the bytes of `answer`, which also gets the call's size.
 pub async fn serve<Q: Question, F: Future<Output = Vec<u8>>>(
-    mut sender: Sender,
-    mut receiver: Receiver,
+    mut sender: ChannelSender,
+    mut receiver: ChannelReceiver,
     answer: impl FnOnce(Q, usize) -> F,
 ) -> Result<(), Loss> {
     let mut reply = pin!(async {
@@ -156,14 +156,14 @@ pub async fn serve<Q: Question, F: Future<Output = Vec<u8>>>(
     }
 }
 
-async fn answer(state: &Arc<Node>, call: Call) -> Vec<u8> {
+async fn answer(state: &Arc<Node>, call: PeerCall) -> Vec<u8> {
     match call {
-        Call::Listing => to_vec(&*catalog::current(state).groups[0].listing),
-        Call::Description(hash) => state.host.packed(hash).map(|bytes| bytes.to_vec()).unwrap_or_default(),
-        Call::Key(key) => to_vec(&state.authorize(key).await.map(drop).or(Err(CallError::Unauthorized))),
-        Call::State(model, group) => keeping::kept_state(state, model, group),
-        Call::Collect(model, group, from) => keeping::collect(state, model, group, from).await,
-        Call::Adapter(model, group, id) => {
+        PeerCall::Listing => to_vec(&*catalog::current(state).groups[0].listing),
+        PeerCall::Description(hash) => state.host.packed(hash).map(|bytes| bytes.to_vec()).unwrap_or_default(),
+        PeerCall::Key(key) => to_vec(&state.authorize(key).await.map(drop).or(Err(CallError::Unauthorized))),
+        PeerCall::State(model, group) => keeping::kept_state(state, model, group),
+        PeerCall::Collect(model, group, from) => keeping::collect(state, model, group, from).await,
+        PeerCall::Adapter(model, group, id) => {
             let state = state.clone();
             blocking(move || Ok(keeping::kept_adapter(&state, model, group, id))).await.unwrap_or_default()
         }

@@ -2,7 +2,7 @@
 //!
 //! It begins as an HTTP upgrade, whose request and response carry the two messages of the fabric's
 //! [handshake](distkv_fabric::secure) in a header. The pre-shared key is the node's authority, whatever protects the fabric.
-//! The opener then sends a [`Hello`], and the reply is empty or says why it is refused. A message travels in records whose
+//! The opener then sends a [`ChannelHello`], and the reply is empty or says why it is refused. A message travels in records whose
 //! last byte is 1 at its end.
 
 use std::time::Duration;
@@ -30,20 +30,20 @@ const MAX_HEAD_BYTES: usize = 8 << 10;
 
 /// What a channel is opened for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Purpose {
+pub enum ChannelPurpose {
     /// A dispatcher's link to a runner.
     Link,
-    /// One [call](super::Call) and its reply.
+    /// One [call](super::PeerCall) and its reply.
     Call,
     /// The same for what the node's server has, such as a stored response.
     ApiCall,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
+pub struct ChannelHello {
     pub from: NodeId,
     pub to: NodeId,
-    pub purpose: Purpose,
+    pub purpose: ChannelPurpose,
 }
 
 /// The keys of one end of a channel.
@@ -65,8 +65,8 @@ impl ChannelKeys {
     pub async fn accept(
         self,
         socket: impl AsyncRead + AsyncWrite + Send + 'static,
-        check: impl FnOnce(&Hello) -> Result<(), &'static str>,
-    ) -> Result<(Hello, Sender, Receiver), Loss> {
+        check: impl FnOnce(&ChannelHello) -> Result<(), &'static str>,
+    ) -> Result<(ChannelHello, ChannelSender, ChannelReceiver), Loss> {
         let (reader, writer) = tokio::io::split(socket);
         let (mut sender, mut receiver) = self.attach(BufReader::new(Box::new(reader)), Box::new(writer));
         let hello = PROTOCOL.decode(&receiver.receive(MAX_HEAD_BYTES, HEARTBEAT_TIMEOUT).await?);
@@ -75,19 +75,23 @@ impl ChannelKeys {
         Ok((verdict.map_err(Loss::Unreachable)?, sender, receiver))
     }
 
-    fn attach(self, reader: SocketReader, writer: Box<dyn AsyncWrite + Send + Unpin>) -> (Sender, Receiver) {
-        (Sender { socket: writer, sealer: self.0 }, Receiver { socket: reader, opener: self.1 })
+    fn attach(
+        self,
+        reader: SocketReader,
+        writer: Box<dyn AsyncWrite + Send + Unpin>,
+    ) -> (ChannelSender, ChannelReceiver) {
+        (ChannelSender { socket: writer, sealer: self.0 }, ChannelReceiver { socket: reader, opener: self.1 })
     }
 }
 
 type SocketReader = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
 
-pub struct Sender {
+pub struct ChannelSender {
     socket: Box<dyn AsyncWrite + Send + Unpin>,
     sealer: Sealer,
 }
 
-pub struct Receiver {
+pub struct ChannelReceiver {
     socket: SocketReader,
     opener: Opener,
 }
@@ -105,7 +109,7 @@ async fn within<T>(patience: Duration, work: impl Future<Output = std::io::Resul
     timeout(patience, work).await.or(Err(Loss::Silent))?.map_err(closed)
 }
 
-impl Sender {
+impl ChannelSender {
     /// Fails if a record is not taken within `patience`. The channel is useless once this has failed or been canceled.
     pub async fn send(&mut self, message: &[u8], patience: Duration) -> Result<(), Loss> {
         let (mut rest, mut record) = (message, Vec::new());
@@ -123,7 +127,7 @@ impl Sender {
     }
 }
 
-impl Receiver {
+impl ChannelReceiver {
     /// Fails if the message has more than `limit` bytes, or if a record takes longer than `patience`. The channel is
     /// useless once this has failed or been canceled.
     pub async fn receive(&mut self, limit: usize, patience: Duration) -> Result<Vec<u8>, Loss> {
@@ -146,7 +150,11 @@ impl Receiver {
 }
 
 /// The caller limits the time that this takes.
-pub async fn connect(address: &str, key: &[u8; 32], hello: Hello) -> Result<(Sender, Receiver), Loss> {
+pub async fn connect(
+    address: &str,
+    key: &[u8; 32],
+    hello: ChannelHello,
+) -> Result<(ChannelSender, ChannelReceiver), Loss> {
     let socket = TcpStream::connect(address).await.map_err(unreachable)?;
     socket.set_nodelay(true).map_err(unreachable)?;
     let session = Session::connect(&Secret::new(*key), secure::Purpose::Http).map_err(unreachable)?;

@@ -13,17 +13,17 @@ fn keys(key: [u8; 32], purpose: secure::Purpose) -> Option<[ChannelKeys; 2]> {
 }
 
 /// The other end of a channel, once the opener has sent `messages`, and `edit` has had their bytes.
-async fn after(messages: &[&[u8]], edit: impl FnOnce(&mut Vec<u8>)) -> Receiver {
+async fn after(messages: &[&[u8]], edit: impl FnOnce(&mut Vec<u8>)) -> ChannelReceiver {
     let ([opening, answering], mut bytes) = (keys(KEY, secure::Purpose::Http).unwrap(), Vec::new());
     let (socket, mut wire) = duplex(4 << 20);
-    let mut sender = Sender { socket: Box::new(socket), sealer: opening.0 };
+    let mut sender = ChannelSender { socket: Box::new(socket), sealer: opening.0 };
     for message in messages {
         sender.send(message, PATIENCE).await.unwrap();
     }
     drop(sender);
     wire.read_to_end(&mut bytes).await.unwrap();
     edit(&mut bytes);
-    Receiver { socket: BufReader::new(Box::new(std::io::Cursor::new(bytes))), opener: answering.1 }
+    ChannelReceiver { socket: BufReader::new(Box::new(std::io::Cursor::new(bytes))), opener: answering.1 }
 }
 
 #[tokio::test]
@@ -39,7 +39,7 @@ async fn messages_of_any_size_arrive_whole_within_their_limit() {
 #[tokio::test]
 async fn a_message_that_was_modified_or_replayed_is_garbage() {
     let is_garbage =
-        async |mut receiver: Receiver| matches!(receiver.receive(9, PATIENCE).await, Err(Loss::Garbage(_)));
+        async |mut receiver: ChannelReceiver| matches!(receiver.receive(9, PATIENCE).await, Err(Loss::Garbage(_)));
     let mut recorded = Vec::new();
     assert!(!is_garbage(after(&[b"first"], |bytes| recorded.clone_from(bytes)).await).await);
     assert!(is_garbage(after(&[], |bytes| bytes.clone_from(&recorded)).await).await);

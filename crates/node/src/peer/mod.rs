@@ -1,13 +1,13 @@
 //! The protocol between the HTTP servers of nodes.
 //!
 //! A node opens a [`channel`] to another's HTTP port for one of two purposes. A *link* carries the requests of its
-//! [dispatcher](crate::dispatch). A [`Call`] asks for one thing that only the other node has, such as a description.
+//! [dispatcher](crate::dispatch). A [`PeerCall`] asks for one thing that only the other node has, such as a description.
 
 mod calls;
 pub mod channel;
 
-pub use calls::{Call, CallError, Question, ask, ask_any, call, decode, serve, serve_call};
-use channel::{Hello, Purpose, Receiver, Sender};
+pub use calls::{CallError, PeerCall, Question, ask, ask_any, call, decode, serve, serve_call};
+use channel::{ChannelHello, ChannelPurpose, ChannelReceiver, ChannelSender};
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::row::ListingRow;
 use distkv_cluster::dispatch::Loss;
@@ -58,17 +58,17 @@ impl Membership {
     }
 
     /// Whether it takes a channel that another node has opened.
-    pub fn admits(&self, hello: &Hello) -> Result<(), &'static str> {
+    pub fn admits(&self, hello: &ChannelHello) -> Result<(), &'static str> {
         match hello.purpose {
             _ if hello.to != self.id() => Err("the connection is meant for another node"),
-            Purpose::Link if self.places_locally => Err("this node runs only its own requests"),
+            ChannelPurpose::Link if self.places_locally => Err("this node runs only its own requests"),
             _ => Ok(()),
         }
     }
 
-    pub async fn connect(&self, to: NodeId, purpose: Purpose) -> Result<(Sender, Receiver), Loss> {
+    pub async fn connect(&self, to: NodeId, purpose: ChannelPurpose) -> Result<(ChannelSender, ChannelReceiver), Loss> {
         let address = self.directory.read().ledger.node(to).and_then(|row| row.profile.peers.clone());
-        let hello = Hello { from: self.id(), to, purpose };
+        let hello = ChannelHello { from: self.id(), to, purpose };
         channel::connect(&address.ok_or(Loss::Down)?, &self.key, hello).await
     }
 }

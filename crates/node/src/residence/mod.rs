@@ -1,7 +1,7 @@
 //! The HTTP side of a node's lifecycle.
 //!
 //! A [`Residence`] feeds the requests that wait for their models to the [state machine](distkv_cluster::residency), and
-//! passes its [orders](Order) to whoever loads the models. `report` describes it all.
+//! passes its [orders](ResidenceOrder) to whoever loads the models. `report` describes it all.
 
 mod report;
 mod sleep;
@@ -12,23 +12,23 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::residency_row::{Footprint, ModelId, ResidencyRow, Room, SeatRow};
-use distkv_cluster::dispatch::message::Refusal;
+use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_cluster::residency::price::Survey;
-use distkv_cluster::residency::{Grant, Input, Listed, Request, Residency, ResidencyAction, Ticket};
+use distkv_cluster::residency::{Grant, Input, Listed, ModelRequest, Residency, ResidencyAction, Ticket};
 use distkv_engine::engine::Rejected;
 use distkv_error::Problem;
-use report::Counters;
+use report::ResidenceCounters;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::LoadProgress;
 use crate::peer::Membership;
 
-const DRAINING: Refusal = Refusal::Engine(Rejected::Draining);
+const DRAINING: OfferRefusal = OfferRefusal::Engine(Rejected::Draining);
 const TICK: Duration = Duration::from_millis(100);
 
 /// A model that the node may load, as far as that is known from its configuration.
 #[derive(Clone)]
-pub struct KnownModel {
+pub struct ResidenceModel {
     /// Its served name.
     pub name: String,
     /// An estimate.
@@ -39,7 +39,7 @@ pub struct KnownModel {
     pub weight_bytes: u64,
 }
 
-impl KnownModel {
+impl ResidenceModel {
     fn listed(&self, key: &[u8; 32]) -> Listed {
         let Self { load, is_always_resident, footprint, .. } = *self;
         Listed { id: ModelId::of(key, &self.name), load, is_always_resident, footprint }
@@ -54,7 +54,7 @@ pub struct Seat {
 }
 
 pub struct ResidenceConfig {
-    pub models: Vec<KnownModel>,
+    pub models: Vec<ResidenceModel>,
     pub room: Room,
     /// The key of the [member](super::peer::Membership), from which the models get their IDs.
     pub key: [u8; 32],
@@ -81,7 +81,7 @@ pub struct Opening {
 }
 
 /// See [`ResidencyAction`]. Each but `Close` and `Discard` ends with the method of [`Residence`] that is named after it.
-pub enum Order {
+pub enum ResidenceOrder {
     Open(Opening),
     Discard(usize),
     Close(usize),
@@ -91,7 +91,7 @@ pub enum Order {
 
 struct Inner {
     residency: Residency,
-    waiters: BTreeMap<Ticket, oneshot::Sender<Result<(), Refusal>>>,
+    waiters: BTreeMap<Ticket, oneshot::Sender<Result<(), OfferRefusal>>>,
     last_ticket: Ticket,
     /// Each with what it has last published.
     seats: Vec<(Seat, Option<SeatRow>)>,
@@ -101,7 +101,7 @@ struct Inner {
 pub struct Residence {
     key: [u8; 32],
     /// By index. This lock is never held while another is taken.
-    known: Mutex<Vec<KnownModel>>,
+    known: Mutex<Vec<ResidenceModel>>,
     /// See [`ResidenceConfig::is_fixed`].
     pub is_fixed: bool,
     pub can_sleep: bool,
@@ -110,16 +110,16 @@ pub struct Residence {
     /// Origin of the state machine's clock.
     start: Instant,
     inner: Mutex<Inner>,
-    orders: mpsc::UnboundedSender<Order>,
+    orders: mpsc::UnboundedSender<ResidenceOrder>,
     /// Signals every input.
     changed: watch::Sender<()>,
-    counters: Counters,
+    counters: ResidenceCounters,
 }
 
 /// A request's place in the queue. Once it is admitted, this keeps its model resident.
-pub struct Place(Arc<Residence>, Ticket);
+pub struct QueuePlace(Arc<Residence>, Ticket);
 
-impl Drop for Place {
+impl Drop for QueuePlace {
     fn drop(&mut self) {
         let mut inner = self.0.lock();
         inner.waiters.remove(&self.1);
@@ -129,7 +129,11 @@ impl Drop for Place {
 
 impl Residence {
     /// It begins with the orders to open the first models of this `node` among the `nodes` of its job.
-    pub fn new(config: ResidenceConfig, node: usize, nodes: usize) -> (Arc<Self>, mpsc::UnboundedReceiver<Order>) {
+    pub fn new(
+        config: ResidenceConfig,
+        node: usize,
+        nodes: usize,
+    ) -> (Arc<Self>, mpsc::UnboundedReceiver<ResidenceOrder>) {
         let ResidenceConfig { models, room, key, max_waiting, is_fixed, can_sleep, has_ranks, progress, seat, publish } =
             config;
         let residency = Residency::new(models.iter().map(|model| model.listed(&key)), room, max_waiting);
@@ -152,7 +156,7 @@ impl Residence {
             inner: Mutex::new(inner),
             orders,
             changed: watch::Sender::new(()),
-            counters: Counters::default(),
+            counters: ResidenceCounters::default(),
         });
         residence.feed(Input::Start { node, nodes });
         (residence, receiver)
@@ -160,7 +164,7 @@ impl Residence {
 
     /// For a node whose fixed `model` has been loaded already.
     pub fn of_loaded(member: &Membership, model: Option<&str>) -> Arc<Self> {
-        let known = |name: &str| KnownModel {
+        let known = |name: &str| ResidenceModel {
             name: name.into(),
             load: Duration::ZERO,
             is_always_resident: false,
@@ -183,7 +187,7 @@ impl Residence {
             0,
             1,
         );
-        if let Ok(Order::Open(opening)) = orders.try_recv() {
+        if let Ok(ResidenceOrder::Open(opening)) = orders.try_recv() {
             residence.opened(opening, Ok(|| {}));
             residence.loaded(0, Duration::ZERO, Ok(()));
         }
@@ -211,17 +215,17 @@ impl Residence {
         self.known()[model].name.clone()
     }
 
-    /// See [`KnownModel::weight_bytes`].
+    /// See [`ResidenceModel::weight_bytes`].
     pub fn weight_bytes(&self, model: usize) -> u64 {
         self.known()[model].weight_bytes
     }
 
-    fn known(&self) -> MutexGuard<'_, Vec<KnownModel>> {
+    fn known(&self) -> MutexGuard<'_, Vec<ResidenceModel>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// See [`Input::Relist`].
-    pub fn relist(&self, models: Vec<(KnownModel, bool)>) {
+    pub fn relist(&self, models: Vec<(ResidenceModel, bool)>) {
         for (model, _) in &models {
             let mut known = self.known();
             match known.iter_mut().find(|known| known.name == model.name) {
@@ -318,9 +322,9 @@ impl Residence {
     }
 
     /// Why the node can serve none of its models, if that is so.
-    pub fn failure(&self) -> Option<Refusal> {
+    pub fn failure(&self) -> Option<OfferRefusal> {
         let failure = self.lock().residency.failure(self.start.elapsed())?;
-        Some(Refusal::of_load(failure, |model| self.name(model)))
+        Some(OfferRefusal::of_load(failure, |model| self.name(model)))
     }
 
     /// True if the model takes requests now.
@@ -339,7 +343,11 @@ impl Residence {
     }
 
     /// Returns when the request's model is resident. If it has to wait for that, `waits` is called.
-    pub async fn admit(self: &Arc<Self>, request: Request, waits: impl FnOnce()) -> Result<Place, Refusal> {
+    pub async fn admit(
+        self: &Arc<Self>,
+        request: ModelRequest,
+        waits: impl FnOnce(),
+    ) -> Result<QueuePlace, OfferRefusal> {
         self.enter(|ticket| Input::Request(ticket, request), waits).await
     }
 
@@ -347,7 +355,7 @@ impl Residence {
         self: &Arc<Self>,
         input: impl FnOnce(Ticket) -> Input,
         waits: impl FnOnce(),
-    ) -> Result<Place, Refusal> {
+    ) -> Result<QueuePlace, OfferRefusal> {
         let (sender, mut decision) = oneshot::channel();
         let place = {
             let mut inner = self.lock();
@@ -355,7 +363,7 @@ impl Residence {
             let ticket = inner.last_ticket;
             inner.waiters.insert(ticket, sender);
             self.apply(&mut inner, input(ticket));
-            Place(self.clone(), ticket)
+            QueuePlace(self.clone(), ticket)
         };
         if let Ok(decision) = decision.try_recv() {
             return decision.map(|()| place);
@@ -368,7 +376,7 @@ impl Residence {
     }
 
     /// Like [`admit`](Self::admit), for an operator's call. See [`Input::Update`].
-    pub async fn load_for_update(self: &Arc<Self>, model: usize) -> Result<Place, Refusal> {
+    pub async fn load_for_update(self: &Arc<Self>, model: usize) -> Result<QueuePlace, OfferRefusal> {
         self.enter(|ticket| Input::Update(ticket, model), || {}).await
     }
 
@@ -422,21 +430,21 @@ impl Residence {
         }
     }
 
-    fn execute(&self, inner: &mut Inner, action: ResidencyAction) -> Option<Order> {
+    fn execute(&self, inner: &mut Inner, action: ResidencyAction) -> Option<ResidenceOrder> {
         let (ticket, decision) = match action {
             ResidencyAction::Admit(ticket) => (ticket, Ok(())),
             ResidencyAction::Refuse(ticket, refusal) => {
-                (ticket, Err(Refusal::of_load(refusal, |model| self.name(model))))
+                (ticket, Err(OfferRefusal::of_load(refusal, |model| self.name(model))))
             }
             ResidencyAction::Open(model) => {
-                return Some(Order::Open(Opening { model, abandoned: inner.residency.abandoned(model) }));
+                return Some(ResidenceOrder::Open(Opening { model, abandoned: inner.residency.abandoned(model) }));
             }
-            ResidencyAction::Discard(model) => return Some(Order::Discard(model)),
-            ResidencyAction::Close(model) => return Some(Order::Close(model)),
-            ResidencyAction::Unload(model) => return Some(Order::Unload(model)),
+            ResidencyAction::Discard(model) => return Some(ResidenceOrder::Discard(model)),
+            ResidencyAction::Close(model) => return Some(ResidenceOrder::Close(model)),
+            ResidencyAction::Unload(model) => return Some(ResidenceOrder::Unload(model)),
             ResidencyAction::Load(model, grant) => {
                 self.progress.reset();
-                return Some(Order::Load(model, grant));
+                return Some(ResidenceOrder::Load(model, grant));
             }
         };
         // This fails only if the request is being canceled.

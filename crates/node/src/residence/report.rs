@@ -28,21 +28,21 @@ fn label(name: &str) -> ModelLabel {
     ModelLabel { model_name: name.into() }
 }
 
-pub struct Counters {
+pub struct ResidenceCounters {
     loads: Family<ModelLabel, Counter>,
     failures: Family<ModelLabel, Counter>,
     swapping: Counter<f64, std::sync::atomic::AtomicU64>,
     waits: Histogram,
 }
 
-impl Default for Counters {
+impl Default for ResidenceCounters {
     fn default() -> Self {
         let (loads, failures, swapping) = Default::default();
         Self { loads, failures, swapping, waits: Histogram::new(exponential_buckets(0.125, 2.0, 15)) }
     }
 }
 
-impl Counters {
+impl ResidenceCounters {
     pub fn count_failure(&self, model: &str, result: &Result<(), Problem>) {
         self.failures.get_or_create(&label(model)).inc_by(result.is_err().into());
     }
@@ -98,7 +98,7 @@ impl Residence {
 
     /// Registers the metrics that outlive the resident model.
     pub fn register(&self, state: &Arc<Node>, registry: &mut Registry) {
-        let Counters { loads, failures, swapping, waits } = &self.counters;
+        let ResidenceCounters { loads, failures, swapping, waits } = &self.counters;
         registry.register("model_loads", "Loads that have succeeded", loads.clone());
         registry.register("model_load_failures", "Loads that have failed", failures.clone());
         registry.register_with_unit("model_swap", "Time spent loading and unloading", Unit::Seconds, swapping.clone());

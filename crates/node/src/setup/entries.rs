@@ -14,7 +14,7 @@ use distkv_support::error_line;
 use distkv_support::log::status_line;
 
 use super::{description, memory, pooling, updates};
-use crate::KnownModel;
+use crate::ResidenceModel;
 use crate::lifecycle::{ModelEntry, within};
 
 /// The rate at which a model is assumed to load until it has been loaded once, and the further time that this takes.
@@ -104,7 +104,7 @@ fn describe(index: Option<usize>, args: &ServeOptions) -> Result<(ModelEntry, Re
 pub fn entry(args: &ServeOptions, files: &ModelFiles, images: Option<ImageLayout>) -> Result<ModelEntry> {
     let sizes = memory::sizes(args, files, images.as_ref())?;
     let (own, packed) = (description::own_model(args, files)?, description::parts(args, files, images)?.pack()?);
-    let known = KnownModel {
+    let known = ResidenceModel {
         footprint: sizes.footprint,
         weight_bytes: sizes.weights,
         name: own.names[0].clone(),

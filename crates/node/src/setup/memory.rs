@@ -25,7 +25,7 @@ const HOST_FRACTION: f64 = 0.75;
 
 /// What a model needs of a device, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Sizes {
+pub struct ModelSizes {
     pub footprint: Footprint,
     pub weights: u64,
     /// All but its KV pool.
@@ -41,8 +41,8 @@ pub struct Sizes {
 pub struct Allotment {
     pub grant: Grant,
     pub room: Room,
-    pub sizes: Sizes,
-    /// The sum of [`Sizes::later`] over the models that are resident already.
+    pub sizes: ModelSizes,
+    /// The sum of [`ModelSizes::later`] over the models that are resident already.
     pub later: u64,
 }
 
@@ -75,16 +75,16 @@ pub fn room(models: &[ServeOptions], rank: Option<&Rank>) -> Result<Room> {
 }
 
 /// What a model needs of a device. `files` need no weights.
-pub fn sizes(args: &ServeOptions, files: &ModelFiles, images: Option<&ImageLayout>) -> Result<Sizes> {
+pub fn sizes(args: &ServeOptions, files: &ModelFiles, images: Option<&ImageLayout>) -> Result<ModelSizes> {
     if !args.can_unload() || args.parallel.has_several_ranks() {
-        return Ok(Sizes { weights: files.weights.total_bytes(), ..Sizes::default() });
+        return Ok(ModelSizes { weights: files.weights.total_bytes(), ..ModelSizes::default() });
     }
     if let Some(model) = files.encoder.clone() {
         let encoder = EncoderParts { model, limits: args.engine.encoder_limits() };
         let batch = encoder.batch(args.engine.max_len(files));
         let Memory { weights, working } = encoder.model.memory(args.engine.device != DeviceName::Cpu, batch);
         let footprint = Footprint { bytes: weights + working, kind: Kind::Encoder };
-        return Ok(Sizes { footprint, weights, fixed: footprint.bytes, ..Sizes::default() });
+        return Ok(ModelSizes { footprint, weights, fixed: footprint.bytes, ..ModelSizes::default() });
     }
     let (engine, config) = (&args.engine, args.engine.with_kv_layout(&files.config));
     let (share, is_gpu) = (Share::whole(&config), engine.device != DeviceName::Cpu);
@@ -125,7 +125,7 @@ pub fn sizes(args: &ServeOptions, files: &ModelFiles, images: Option<&ImageLayou
     let (working, later) = MemoryPlan::working_memory(&needs, given.unwrap_or(floor));
     let fixed = needs.weights + working;
     let kind = if given.is_some() { Kind::Sized } else { Kind::Elastic };
-    Ok(Sizes {
+    Ok(ModelSizes {
         footprint: Footprint { bytes: (fixed + given.unwrap_or(floor)) as u64, kind },
         weights: needs.weights as u64,
         fixed: fixed as u64,

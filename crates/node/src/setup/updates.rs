@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use distkv_command::args::options::KvDtypeArg;
-use distkv_command::serve::{Module, ServeOptions, UpdateOptions};
+use distkv_command::serve::{LoraModule, ServeOptions, UpdateOptions};
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_engine::node::Updates;
 use distkv_engine::node::device::DeviceName;
@@ -17,12 +17,12 @@ use distkv_model::load::ModelFiles;
 use distkv_model::routing::RoutingShape;
 use distkv_model::sampler::MAX_LOGPROBS;
 
-use crate::{LocateAdapter, MIN_CHOICES, Policy, UpdateApi, UpdateRoutes};
+use crate::{LocateAdapter, MIN_CHOICES, RequestPolicy, UpdateApi, UpdateRoutes};
 
 /// What requests may ask of a model with this `config`.
-pub fn policy(args: &ServeOptions, config: &ModelConfig) -> Policy {
+pub fn policy(args: &ServeOptions, config: &ModelConfig) -> RequestPolicy {
     let options = &args.updates;
-    Policy {
+    RequestPolicy {
         max_logprobs: options.max_logprobs.try_into().unwrap_or(MAX_LOGPROBS),
         max_choices: args.engine.max_waiting.max(MIN_CHOICES),
         is_for_training: options.enable_training_api,
@@ -32,7 +32,7 @@ pub fn policy(args: &ServeOptions, config: &ModelConfig) -> Policy {
 
 /// Checks the options for a model whose `files` may have no weights.
 pub fn check(args: &ServeOptions, files: &ModelFiles) -> Result<()> {
-    for Module { name, path } in &args.updates.lora_modules {
+    for LoraModule { name, path } in &args.updates.lora_modules {
         if HubModel::parse(path, None)?.is_none() {
             path.metadata().with_context(|| format!("--lora-modules {name}={}", path.display()))?;
         }
@@ -83,7 +83,7 @@ pub fn config(args: &ServeOptions, files: &ModelFiles) -> Result<Option<UpdateCo
 /// Reads the adapters of `--lora-modules`.
 pub fn read_modules(args: &ServeOptions, files: &ModelFiles, config: &mut UpdateConfig) -> Result<()> {
     let Some(reader) = &config.adapters else { return Ok(()) };
-    for Module { name, path } in &args.updates.lora_modules {
+    for LoraModule { name, path } in &args.updates.lora_modules {
         let is_base =
             *name == files.name || args.served_model_name.contains(name) || args.model.path() == Some(Path::new(name));
         let is_taken = is_base || config.initial_adapters.iter().any(|other| other.name == *name);

@@ -19,10 +19,10 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
 
-use crate::catalog::{self, Ask, Listing};
+use crate::catalog::{self, Ask, ModelListing};
 use crate::node::Node;
 use crate::offload::blocking;
-use crate::peer::{self, Call};
+use crate::peer::{self, PeerCall};
 
 const MAX_STATE_BYTES: usize = 16 << 20;
 /// A node that has not loaded a model does not know how large its adapters can be.
@@ -98,7 +98,7 @@ impl Keeping<'_> {
     fn peers(self) -> Vec<Peer> {
         let (id, listings) = (self.id(), self.state.catalog.peers());
         let contents = self.state.member.directory.read();
-        let peer = |(node, listing): (NodeId, Arc<Listing>)| {
+        let peer = |(node, listing): (NodeId, Arc<ModelListing>)| {
             let kept = listing.models.iter().find(|model| model.id == id)?.kept.clone();
             let serves =
                 contents.ledger.node(node).and_then(|row| row.residency.as_ref()).is_some_and(|it| it.serves(id));
@@ -164,7 +164,7 @@ impl Keeping<'_> {
         let (state, host) = (self.state, &self.state.host);
         host.observe_adapters(self.model);
         let Some(group) = host.group(self.model).filter(|_| !host.desired(self.model).0.is_empty()) else { return };
-        let call = Call::Collect(self.id(), group, state.member.directory.read().own.node());
+        let call = PeerCall::Collect(self.id(), group, state.member.directory.read().own.node());
         let mut peers = self.peers();
         // A node with a fixed model is either a member of the group, which has every update, or has no use for the copy.
         peers.retain(|peer| !peer.is_fixed);
@@ -175,7 +175,7 @@ impl Keeping<'_> {
 
     /// Returns false if the node has not answered.
     async fn pull_state(self, node: NodeId, group: u64) -> bool {
-        let bytes = peer::call(self.state, node, &Call::State(self.id(), group), MAX_STATE_BYTES).await;
+        let bytes = peer::call(self.state, node, &PeerCall::State(self.id(), group), MAX_STATE_BYTES).await;
         let decode = |bytes: Vec<u8>| distkv_codec::decode::<State>(&bytes).or(Err(Loss::Garbage("it is not valid")));
         let state = bytes.and_then(decode);
         let state = state.inspect_err(|loss| tracing::debug!(%node, %loss, "cannot get the updates that a node keeps"));
@@ -184,7 +184,7 @@ impl Keeping<'_> {
 
     /// Returns false if the node has not answered.
     async fn pull_adapter(self, node: NodeId, group: u64, id: AdapterId) -> bool {
-        let call = Call::Adapter(self.id(), group, id);
+        let call = PeerCall::Adapter(self.id(), group, id);
         let Ok(bytes) = peer::call(self.state, node, &call, MAX_ADAPTER_BYTES).await else { return false };
         if !bytes.is_empty() {
             self.state.host.receive(self.model, |keeper| {
@@ -213,14 +213,14 @@ impl Keeping<'_> {
     }
 }
 
-/// The reply to [`Call::State`].
+/// The reply to [`PeerCall::State`].
 pub fn kept_state(state: &Node, model: ModelId, group: u64) -> Vec<u8> {
     let model = state.host.index_of(model);
     let kept = model.and_then(|model| state.host.with_keeper(model, |keeper| Some(keeper.get(group)?.state.clone())));
     distkv_codec::to_vec(&*kept.unwrap_or_default())
 }
 
-/// The reply to [`Call::Collect`].
+/// The reply to [`PeerCall::Collect`].
 pub async fn collect(state: &Arc<Node>, model: ModelId, group: u64, from: NodeId) -> Vec<u8> {
     let Some(model) = state.host.index_of(model) else { return Vec::new() };
     let keeping = Keeping { state, model };
@@ -231,7 +231,7 @@ pub async fn collect(state: &Arc<Node>, model: ModelId, group: u64, from: NodeId
     Vec::from_iter(state.host.with_keeper(model, |keeper| keeper.missing(group).is_empty()).then_some(1))
 }
 
-/// The reply to [`Call::Adapter`].
+/// The reply to [`PeerCall::Adapter`].
 pub fn kept_adapter(state: &Arc<Node>, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
     let Some(model) = state.host.index_of(model) else { return Vec::new() };
     state.host.observe_adapters(model);

@@ -56,7 +56,7 @@ impl UpdateApi {
 
 /// What trainers ask about an instance. The node remembers it while it sleeps.
 #[derive(Clone, Copy)]
-pub struct Setup {
+pub struct TrainerSetup {
     pub ranks: u32,
     pub dtype: &'static str,
     pub max_len: usize,
@@ -65,7 +65,7 @@ pub struct Setup {
     pub adapters: Option<(usize, usize)>,
 }
 
-impl Setup {
+impl TrainerSetup {
     /// `None` unless the instance takes updates.
     pub fn of(instance: &LoadedModel) -> Option<Self> {
         let (UpdateApi { updates, ranks, dtype }, model) = (instance.updates.as_ref()?, &instance.description.settings);

@@ -10,12 +10,12 @@ use distkv_text::parser::{OutputParser, ParsedOutput, ParserConfig, Part, ToolCa
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::arrival::Origin;
-use crate::envelope::Envelope;
-use crate::formatter::{ChoiceOutput, Collected, Events, ResponseFormatter, Usage};
+use crate::arrival::ResponseOrigin;
+use crate::envelope::ReplyEnvelope;
+use crate::formatter::{ChoiceOutput, CollectedOutput, Events, ResponseFormatter, TokenUsage};
 use crate::generation::{Finish, OutputToken};
-use crate::reply::{Array, Sink};
-use crate::request::{Options, logprob_json, top_logprobs};
+use crate::reply::{LazyArray, ReplySink};
+use crate::request::{GenerationOptions, logprob_json, top_logprobs};
 use crate::token_details::{Both, Generated, Nulls, Optional, TokenDetails};
 use crate::token_names::TokenNames;
 
@@ -114,7 +114,7 @@ struct Logprob<T> {
 }
 
 pub(super) struct ChatFormatter {
-    envelope: Envelope,
+    envelope: ReplyEnvelope,
     text: Arc<dyn TextModel>,
     /// The number of top logprobs.
     logprobs: Option<u32>,
@@ -135,16 +135,16 @@ struct ChoiceState {
 
 impl ChatFormatter {
     pub fn new(
-        origin: Origin,
+        origin: ResponseOrigin,
         model: &Model,
-        options: &Options,
+        options: &GenerationOptions,
         parser_config: &ParserConfig,
         names: TokenNames,
         include_reasoning: bool,
     ) -> Self {
         let streamed = 0..if options.stream { options.n } else { 0 };
         Self {
-            envelope: Envelope::new("chatcmpl", origin, model, options),
+            envelope: ReplyEnvelope::new("chatcmpl", origin, model, options),
             text: model.text.clone(),
             logprobs: options.sampling.logprobs,
             details: TokenDetails::new(options.details, options.n),
@@ -217,9 +217,9 @@ impl ChatFormatter {
         let count = self.logprobs?;
         let token = move |OutputToken { id, logprobs, .. }: &'a OutputToken| {
             let top = move || top_logprobs(*id, logprobs, count, false).map(|it| self.logprob(it, None::<()>));
-            self.logprob((*id, logprobs.sampled), Some(Array(top)))
+            self.logprob((*id, logprobs.sampled), Some(LazyArray(top)))
         };
-        Some(Logprobs { content: Array(move || tokens.iter().map(token)), refusal: () })
+        Some(Logprobs { content: LazyArray(move || tokens.iter().map(token)), refusal: () })
     }
 
     fn logprob<T>(&self, (id, logprob): (u32, f32), top_logprobs: Option<T>) -> Logprob<T> {
@@ -282,7 +282,7 @@ impl ResponseFormatter for ChatFormatter {
         Some(&mut self.details)
     }
 
-    fn on_choice_usage(&mut self, usage: Usage) {
+    fn on_choice_usage(&mut self, usage: TokenUsage) {
         self.envelope.choice_usage = usage;
     }
 
@@ -308,14 +308,18 @@ impl ResponseFormatter for ChatFormatter {
         self.chunk(choice, Delta::default(), None, Some(end), events);
     }
 
-    fn on_done(&mut self, usage: &Usage, events: &mut Events) {
+    fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
         self.envelope.done(CHUNK_OBJECT, usage, events);
     }
 
-    fn write(&mut self, Collected { choices, usage, version }: &Collected, sink: &mut Sink) -> io::Result<()> {
+    fn write(
+        &mut self,
+        CollectedOutput { choices, usage, version }: &CollectedOutput,
+        sink: &mut ReplySink,
+    ) -> io::Result<()> {
         let nulls = self.details.nulls();
         let generated = Vec::from_iter((0..choices.len()).map(|index| self.details.take_generated(index, nulls)));
-        let whole = Array(|| (0..choices.len()).map(|index| self.whole(index, &choices[index], &generated[index])));
+        let whole = LazyArray(|| (0..choices.len()).map(|index| self.whole(index, &choices[index], &generated[index])));
         let prompt_logprobs = choices.first().and_then(|choice| choice.prompt_logprobs.as_deref());
         let first = self.details.of_prompt(0, prompt_logprobs, &*self.text, nulls);
         let rest = Both { first, second: nulls.of(&REPLY_FIELDS) };

@@ -10,13 +10,13 @@ use distkv_node::model::Model;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::Prompt;
-use crate::arrival::Origin;
-use crate::envelope::Envelope;
-use crate::formatter::{Collected, Events, ResponseFormatter, Usage};
+use super::TokenizedPrompt;
+use crate::arrival::ResponseOrigin;
+use crate::envelope::ReplyEnvelope;
+use crate::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage};
 use crate::generation::{Finish, OutputToken};
-use crate::reply::{Array, Object, Sink};
-use crate::request::{Options, logprob_json, top_logprobs};
+use crate::reply::{LazyArray, Object, ReplySink};
+use crate::request::{GenerationOptions, logprob_json, top_logprobs};
 use crate::token_details::{Generated, Nulls, TokenDetails};
 use crate::token_names::TokenNames;
 
@@ -70,10 +70,10 @@ struct Content<'a> {
 }
 
 pub(super) struct CompletionFormatter {
-    envelope: Envelope,
+    envelope: ReplyEnvelope,
     text: Arc<dyn TextModel>,
     /// Empty unless `echo` is set. Each has the number of its characters.
-    echoed: Vec<(Prompt, usize)>,
+    echoed: Vec<(TokenizedPrompt, usize)>,
     n: usize,
     /// The number of top logprobs.
     logprobs: Option<u32>,
@@ -82,13 +82,19 @@ pub(super) struct CompletionFormatter {
 }
 
 impl CompletionFormatter {
-    pub fn new(origin: Origin, model: &Model, options: &Options, echoed: Vec<Prompt>, names: TokenNames) -> Self {
-        let counted = |prompt: Prompt| {
+    pub fn new(
+        origin: ResponseOrigin,
+        model: &Model,
+        options: &GenerationOptions,
+        echoed: Vec<TokenizedPrompt>,
+        names: TokenNames,
+    ) -> Self {
+        let counted = |prompt: TokenizedPrompt| {
             let characters = prompt.text.chars().count();
             (prompt, characters)
         };
         Self {
-            envelope: Envelope::new("cmpl", origin, model, options),
+            envelope: ReplyEnvelope::new("cmpl", origin, model, options),
             text: model.text.clone(),
             echoed: echoed.into_iter().map(counted).collect(),
             n: options.n,
@@ -139,10 +145,10 @@ impl CompletionFormatter {
             of_prompt.chain(tokens.iter().map(move |token| ((token.id, base + token.offset), Some(&token.logprobs))))
         };
         Some(Logprobs {
-            tokens: Array(move || all().map(|((id, _), _)| self.names.name(&*self.text, id))),
-            token_logprobs: Array(move || all().map(|(_, it)| it.map(|it| logprob_json(it.sampled)))),
-            top_logprobs: Array(move || all().map(move |((id, _), it)| it.map(|it| self.top(id, it, count)))),
-            text_offset: Array(move || all().map(|((_, offset), _)| offset)),
+            tokens: LazyArray(move || all().map(|((id, _), _)| self.names.name(&*self.text, id))),
+            token_logprobs: LazyArray(move || all().map(|(_, it)| it.map(|it| logprob_json(it.sampled)))),
+            top_logprobs: LazyArray(move || all().map(move |((id, _), it)| it.map(|it| self.top(id, it, count)))),
+            text_offset: LazyArray(move || all().map(|((_, offset), _)| offset)),
         })
     }
 
@@ -168,7 +174,7 @@ impl ResponseFormatter for CompletionFormatter {
         self.n * self.echoed.iter().map(|(prompt, _)| prompt.text.len()).sum::<usize>()
     }
 
-    fn on_choice_usage(&mut self, usage: Usage) {
+    fn on_choice_usage(&mut self, usage: TokenUsage) {
         self.envelope.choice_usage = usage;
     }
 
@@ -187,11 +193,15 @@ impl ResponseFormatter for CompletionFormatter {
         self.chunk(index, Content { end: Some(end), ..Content::default() }, events);
     }
 
-    fn on_done(&mut self, usage: &Usage, events: &mut Events) {
+    fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
         self.envelope.done(OBJECT, usage, events);
     }
 
-    fn write(&mut self, Collected { choices, usage, version }: &Collected, sink: &mut Sink) -> io::Result<()> {
+    fn write(
+        &mut self,
+        CollectedOutput { choices, usage, version }: &CollectedOutput,
+        sink: &mut ReplySink,
+    ) -> io::Result<()> {
         let nulls = self.details.nulls();
         let generated = Vec::from_iter((0..choices.len()).map(|index| self.details.take_generated(index, nulls)));
         let whole = |index: usize| {
@@ -205,7 +215,7 @@ impl ResponseFormatter for CompletionFormatter {
             };
             self.choice(index, content, &generated[index], nulls)
         };
-        let choices = Array(|| (0..choices.len()).map(whole));
+        let choices = LazyArray(|| (0..choices.len()).map(whole));
         sink.object(&self.envelope.whole(OBJECT, choices, *usage, nulls.of(&REPLY_FIELDS)), version.as_deref())
     }
 }

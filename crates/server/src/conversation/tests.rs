@@ -47,7 +47,8 @@ fn render(template: &str, request: Value) -> Result<String, ApiError> {
 }
 
 fn render_with(text: &ModelText, request: &Value) -> Result<String, ApiError> {
-    let conversation = Conversation::read(&request.as_object().unwrap().clone().into(), text, Policy::default())?;
+    let conversation =
+        Conversation::read(&request.as_object().unwrap().clone().into(), text, RequestPolicy::default())?;
     Ok(conversation
         .prompt(text, Purpose::Count { context: 4096, salt: Default::default(), has_gone: &Default::default() })?
         .text)

@@ -9,12 +9,12 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error_body;
-use crate::blocks::{Block, Blocks, Change, Kind};
+use crate::blocks::{BlockChange, BlockKind, ContentBlock, ContentBlocks};
 use crate::chat::call_id;
 use crate::error::ApiError;
-use crate::formatter::{Collected, Events, ResponseFormatter, Usage, item_id};
+use crate::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage, item_id};
 use crate::generation::{Finish, OutputToken};
-use crate::reply::Sink;
+use crate::reply::ReplySink;
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "content_block_delta")]
@@ -39,13 +39,13 @@ pub(super) struct MessagesFormatter {
     model: String,
     parser: OutputParser,
     parser_config: ParserConfig,
-    blocks: Blocks,
+    blocks: ContentBlocks,
     /// Tool call ID of each block; empty for other kinds of block.
     ids: Vec<String>,
     /// The request's limit, which the context window may undercut.
     max_tokens: Option<usize>,
     /// The usage before the first token.
-    prompt_usage: Usage,
+    prompt_usage: TokenUsage,
     end: Finish,
 }
 
@@ -56,15 +56,15 @@ impl MessagesFormatter {
             model: model.name.clone(),
             parser: OutputParser::new(parser_config),
             parser_config: parser_config.clone(),
-            blocks: Blocks::default(),
+            blocks: ContentBlocks::default(),
             ids: Vec::new(),
             max_tokens,
-            prompt_usage: Usage::default(),
+            prompt_usage: TokenUsage::default(),
             end: Finish::default(),
         }
     }
 
-    fn body(&self, content: Vec<Value>, reason: Option<&str>, usage: &Usage) -> Value {
+    fn body(&self, content: Vec<Value>, reason: Option<&str>, usage: &TokenUsage) -> Value {
         json!({
             "id": self.id, "type": "message", "role": "assistant", "model": self.model, "content": content,
             "stop_reason": reason, "stop_sequence": self.end.stop,
@@ -79,25 +79,25 @@ impl MessagesFormatter {
 
     fn parts(&mut self, parts: Vec<Part>, end: bool, events: &mut Events) {
         let (ids, format) = (&mut self.ids, self.parser_config.call_format);
-        let mut on_change = |change: Change, index: usize, block: &Block| {
+        let mut on_change = |change: BlockChange, index: usize, block: &ContentBlock| {
             let event = match change {
-                Change::Start => {
-                    ids.push(if matches!(block.kind, Kind::ToolCall(_)) {
+                BlockChange::Start => {
+                    ids.push(if matches!(block.kind, BlockKind::ToolCall(_)) {
                         call_id(format, rand::random())
                     } else {
                         String::new()
                     });
                     json!({"type": "content_block_start", "index": index, "content_block": content(block, &ids[index], "", true)})
                 }
-                Change::Delta(more) => {
+                BlockChange::Delta(more) => {
                     let delta = match block.kind {
-                        Kind::Text => Delta::Text { text: more },
-                        Kind::Reasoning => Delta::Thinking { thinking: more },
-                        Kind::ToolCall(_) => Delta::Input { partial_json: more },
+                        BlockKind::Text => Delta::Text { text: more },
+                        BlockKind::Reasoning => Delta::Thinking { thinking: more },
+                        BlockKind::ToolCall(_) => Delta::Input { partial_json: more },
                     };
                     return events.named("content_block_delta", &DeltaEvent { index, delta });
                 }
-                Change::Stop => json!({"type": "content_block_stop", "index": index}),
+                BlockChange::Stop => json!({"type": "content_block_stop", "index": index}),
             };
             events.typed(&event);
         };
@@ -107,7 +107,7 @@ impl MessagesFormatter {
         }
     }
 
-    fn reason(&self, usage: &Usage) -> &'static str {
+    fn reason(&self, usage: &TokenUsage) -> &'static str {
         match self.end.reason {
             "length" if self.max_tokens.is_none_or(|limit| usage.completion_tokens < limit) => {
                 "model_context_window_exceeded"
@@ -123,11 +123,11 @@ impl MessagesFormatter {
 
 /// The content block of `block`, with this `text`. Arguments that are cut off become an empty object, and others that are not
 /// valid are wrapped as Anthropic recommends, so that no tool runs without them.
-fn content(block: &Block, id: &str, text: &str, is_cut: bool) -> Value {
+fn content(block: &ContentBlock, id: &str, text: &str, is_cut: bool) -> Value {
     match &block.kind {
-        Kind::Text => json!({"type": "text", "text": text}),
-        Kind::Reasoning => json!({"type": "thinking", "thinking": text, "signature": ""}),
-        Kind::ToolCall(name) => {
+        BlockKind::Text => json!({"type": "text", "text": text}),
+        BlockKind::Reasoning => json!({"type": "thinking", "thinking": text, "signature": ""}),
+        BlockKind::ToolCall(name) => {
             let input = serde_json::from_str(text)
                 .unwrap_or_else(|_| if is_cut { json!({}) } else { json!({"INVALID_JSON": text}) });
             json!({"type": "tool_use", "id": id, "name": name, "input": input})
@@ -136,7 +136,7 @@ fn content(block: &Block, id: &str, text: &str, is_cut: bool) -> Value {
 }
 
 impl ResponseFormatter for MessagesFormatter {
-    fn on_prompt_usage(&mut self, usage: &Usage) {
+    fn on_prompt_usage(&mut self, usage: &TokenUsage) {
         self.prompt_usage = *usage;
     }
 
@@ -155,7 +155,7 @@ impl ResponseFormatter for MessagesFormatter {
         self.end = end.clone();
     }
 
-    fn on_done(&mut self, usage: &Usage, events: &mut Events) {
+    fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
         let delta = json!({"stop_reason": self.reason(usage), "stop_sequence": self.end.stop});
         let usage = self.body(Vec::new(), None, usage)["usage"].take();
         events.typed(&json!({"type": "message_delta", "delta": delta, "usage": usage}));
@@ -170,7 +170,7 @@ impl ResponseFormatter for MessagesFormatter {
         events.typed(&json!({"type": "ping"}));
     }
 
-    fn write(&mut self, output: &Collected, sink: &mut Sink) -> io::Result<()> {
+    fn write(&mut self, output: &CollectedOutput, sink: &mut ReplySink) -> io::Result<()> {
         output.replay(self);
         let is_cut = self.end.for_parser() == End::Cut;
         let content = self

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use distkv_model::encoder::Input;
-use distkv_node::dispatch::work::Work;
+use distkv_node::dispatch::work::TokenizedRequest;
 use distkv_node::model::Model;
 use serde_json::Value;
 
 use super::check_count;
-use super::tokens::{Source, Tokenizing};
+use super::tokens::{InputSource, Tokenizing};
 use crate::completions::read_inputs;
 use crate::conversation::Conversation;
 use crate::conversation::images::Attachments;
@@ -20,7 +20,7 @@ use crate::tools::ToolExtensions;
 /// The most bytes of the other fields of a request, times its conversations, each of which gets a copy.
 const MAX_REPEATED_BYTES: usize = 64 << 20;
 
-pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Result<Vec<Input>, ApiError> {
+pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &TokenizedRequest) -> Result<Vec<Input>, ApiError> {
     let field = match (fields.has("input"), fields.has("messages")) {
         (true, true) => return Err(ApiError::field("messages", "set only one of `input` and `messages`")),
         (false, true) => "messages",
@@ -48,7 +48,7 @@ pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &Work) -> Res
                 Err(error) if error.code == "context_length_exceeded" => {
                     Err(tokenizing.too_long(format_args!("prompt is too long")))
                 }
-                prompt => Ok(Source::Tokens(prompt?.tokens)),
+                prompt => Ok(InputSource::Tokens(prompt?.tokens)),
             }
         };
         tokenizing.each(conversations.into_iter().map(tokens).collect::<Result<_, _>>()?)

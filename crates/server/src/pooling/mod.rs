@@ -9,12 +9,12 @@ use std::io;
 use std::sync::Arc;
 
 use axum::response::Response;
-use distkv_cluster::dispatch::message::Output;
+use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_engine::engine::InputSpan;
 use distkv_model::encoder::Input;
 use distkv_node::budget::Reservation;
 use distkv_node::dispatch::Choice;
-use distkv_node::dispatch::work::{Detail, MAX_ELEMENTS, Work};
+use distkv_node::dispatch::work::{Detail, MAX_ELEMENTS, TokenizedRequest};
 use distkv_node::model::Model;
 use distkv_node::provenance::Provenances;
 use serde::Serialize;
@@ -22,7 +22,7 @@ use serde::Serialize;
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::offload::aside;
-use crate::reply::{self, Sink};
+use crate::reply::{self, ReplySink};
 use crate::state::ServerState;
 
 /// Maximum inputs per request, as in OpenAI's API.
@@ -87,7 +87,7 @@ impl Summary {
     pub fn respond(
         self,
         bytes: usize,
-        write: impl FnOnce(&Self, &mut Sink) -> io::Result<()> + Send + 'static,
+        write: impl FnOnce(&Self, &mut ReplySink) -> io::Result<()> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let (provenances, reservation) = (self.provenances.clone(), self.reservation.clone());
         Ok(reply::label(&provenances, reply::respond(bytes, reservation, move |sink| write(&self, sink))?))
@@ -113,7 +113,7 @@ pub(crate) fn check_count(field: &str, inputs: usize) -> Result<(), ApiError> {
 pub(crate) async fn compute(
     state: &Arc<ServerState>,
     model: &Arc<Model>,
-    work: Work,
+    work: TokenizedRequest,
     inputs: Vec<Input>,
     kept_bytes: usize,
 ) -> Result<Pooled, ApiError> {
@@ -149,7 +149,7 @@ pub(crate) async fn compute(
 }
 
 /// Divides `inputs` among choices. A choice of an encoder has at most `max_inputs`, and one of a decoder has one.
-fn pack(work: &Work, inputs: Vec<Input>, max_inputs: Option<usize>) -> Vec<Work> {
+fn pack(work: &TokenizedRequest, inputs: Vec<Input>, max_inputs: Option<usize>) -> Vec<TokenizedRequest> {
     let lengths = || inputs.iter().map(|input| input.tokens.len());
     let max_tokens = PACK_TOKENS.max(lengths().sum::<usize>() / WINDOW + lengths().max().unwrap_or(0));
     let mut packs = Vec::<(Vec<u32>, Vec<InputSpan>)>::new();
@@ -165,7 +165,10 @@ fn pack(work: &Work, inputs: Vec<Input>, max_inputs: Option<usize>) -> Vec<Work>
             _ => packs.push((input.tokens, Vec::from_iter(span))),
         }
     }
-    packs.into_iter().map(|(tokens, inputs)| Work { prompt: tokens.into(), inputs, ..work.clone() }).collect()
+    packs
+        .into_iter()
+        .map(|(tokens, inputs)| TokenizedRequest { prompt: tokens.into(), inputs, ..work.clone() })
+        .collect()
 }
 
 /// Sets `version` to the weights' version, if the engine names one.
@@ -173,9 +176,9 @@ async fn result(mut choice: Choice, version: &mut Option<String>) -> Result<Vec<
     let mut vectors = None;
     loop {
         match choice.next().await? {
-            Output::Detail(Detail::Embedding(values)) => vectors = Some(values),
-            Output::Detail(Detail::Version(name)) => *version = Some(name),
-            Output::Finished(_) => {
+            RunnerOutput::Detail(Detail::Embedding(values)) => vectors = Some(values),
+            RunnerOutput::Detail(Detail::Version(name)) => *version = Some(name),
+            RunnerOutput::Finished(_) => {
                 return vectors.ok_or_else(|| ApiError::not_ready("a pause has aborted the request"));
             }
             _ => {}

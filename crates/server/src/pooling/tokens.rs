@@ -9,7 +9,7 @@ use distkv_model::encoder::Input;
 use distkv_model::load::{EmbeddingConfig, PairFormat};
 use distkv_node::TextModel;
 use distkv_node::budget::Reservation;
-use distkv_node::dispatch::work::Work;
+use distkv_node::dispatch::work::TokenizedRequest;
 use distkv_node::model::Model;
 use distkv_text::chat::{Chat, Ending};
 use distkv_text::tokenizer::{Joined, Purpose, Tokenizer};
@@ -19,8 +19,8 @@ use serde_json::{Map, Value, json};
 use crate::conversation::{check_trust, variables};
 use crate::error::{ApiError, tokenize_error};
 use crate::fields::Fields;
-use crate::offload::{Checkpoint, for_client};
-use crate::truncation::{Side, Truncation};
+use crate::offload::{ClientWatch, for_client};
+use crate::truncation::{Truncation, TruncationSide};
 use crate::{completions, unsupported};
 
 /// Less text than this takes less time to tokenize than a handoff to the blocking pool.
@@ -34,22 +34,22 @@ const BYTES_PER_TOKEN: usize = 8;
 const MARGIN_TOKENS: usize = 128;
 
 /// What becomes one input. The numbers are limits on the tokens of each text.
-pub(crate) enum Source {
+pub(crate) enum InputSource {
     Tokens(Vec<u32>),
     Text(String, Option<usize>),
     Pair([(Arc<str>, Option<usize>); 2]),
 }
 
-impl From<completions::Input> for Source {
-    fn from(input: completions::Input) -> Self {
+impl From<completions::GivenInput> for InputSource {
+    fn from(input: completions::GivenInput) -> Self {
         match input {
-            completions::Input::Text(text) => Self::Text(text, None),
-            completions::Input::Tokens(tokens) => Self::Tokens(tokens),
+            completions::GivenInput::Text(text) => Self::Text(text, None),
+            completions::GivenInput::Tokens(tokens) => Self::Tokens(tokens),
         }
     }
 }
 
-impl Source {
+impl InputSource {
     fn bytes(&self) -> usize {
         match self {
             Self::Tokens(_) => 0,
@@ -69,21 +69,26 @@ pub(crate) struct Tokenizing {
     limit: usize,
     /// Inputs are truncated to this length.
     keep: Option<usize>,
-    side: Option<Side>,
+    side: Option<TruncationSide>,
     add_special: bool,
     salt: Salt,
     pairs: PairFormat,
     /// Replaces the template of pairs.
     template: Option<String>,
     variables: Map<String, Value>,
-    pub checkpoint: Checkpoint,
+    pub checkpoint: ClientWatch,
     /// It lasts until the texts are tokenized, even if the client disconnects.
     _reservation: Arc<Reservation>,
 }
 
 impl Tokenizing {
     /// `field` has the texts.
-    pub fn read(fields: &Fields, field: &'static str, model: &Arc<Model>, work: &Work) -> Result<Self, ApiError> {
+    pub fn read(
+        fields: &Fields,
+        field: &'static str,
+        model: &Arc<Model>,
+        work: &TokenizedRequest,
+    ) -> Result<Self, ApiError> {
         let mut config = model.embedding.clone().unwrap_or_default();
         let limit = model.max_len.min(config.max_tokens.unwrap_or(usize::MAX));
         let truncation = Truncation::read(fields, model.pooler.truncate_prompt_tokens, limit, limit)?;
@@ -107,7 +112,7 @@ impl Tokenizing {
             add_special: fields.bool("add_special_tokens")?.unwrap_or(true),
             salt: work.salts.of(model.separation),
             variables: Map::new(),
-            checkpoint: Checkpoint::default(),
+            checkpoint: ClientWatch::default(),
             _reservation: fields.reservation(),
         })
     }
@@ -128,9 +133,9 @@ impl Tokenizing {
     }
 
     /// Uses several threads for much text.
-    pub async fn inputs(self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
+    pub async fn inputs(self, sources: Vec<InputSource>) -> Result<Vec<Input>, ApiError> {
         static CORES: OnceLock<usize> = OnceLock::new();
-        let bytes: usize = sources.iter().map(Source::bytes).sum();
+        let bytes: usize = sources.iter().map(InputSource::bytes).sum();
         let has_template = self.config.chat.is_some() || matches!(self.pairs, PairFormat::Template(_));
         if bytes + sources.len() * (self.config.prompt.len() + 1) <= MAX_INLINE_BYTES && !has_template {
             return self.each(sources);
@@ -155,7 +160,7 @@ impl Tokenizing {
         }
     }
 
-    pub fn each(&self, sources: Vec<Source>) -> Result<Vec<Input>, ApiError> {
+    pub fn each(&self, sources: Vec<InputSource>) -> Result<Vec<Input>, ApiError> {
         let Self { field, limit, .. } = *self;
         let failed = |error: anyhow::Error| match error.downcast_ref() {
             Some(ModelError::TooManyTokens { estimate, .. }) => self.too_long(format_args!(
@@ -164,24 +169,25 @@ impl Tokenizing {
             _ => tokenize_error(field, &error),
         };
         let prompt_tokens = self.unpooled_tokens().map_err(failed)?;
-        let input = |source| {
-            self.checkpoint.pass()?;
-            let input = match source {
-                Source::Tokens(tokens) => Ok(self.sliced(Joined { tokens, second_segment: None })),
-                Source::Text(text, limit) => self.single(&text, limit).map(|input| Input { prompt_tokens, ..input }),
-                Source::Pair(texts) => self.pair(texts.each_ref().map(|(text, limit)| (&**text, *limit))),
+        let input =
+            |source| {
+                self.checkpoint.pass()?;
+                let input = match source {
+                    InputSource::Tokens(tokens) => Ok(self.sliced(Joined { tokens, second_segment: None })),
+                    InputSource::Text(text, limit) => {
+                        self.single(&text, limit).map(|input| Input { prompt_tokens, ..input })
+                    }
+                    InputSource::Pair(texts) => self.pair(texts.each_ref().map(|(text, limit)| (&**text, *limit))),
+                };
+                match input.map_err(failed)? {
+                    Input { tokens, .. } if tokens.is_empty() => {
+                        Err(ApiError::field(field, format!("an entry of `{field}` is empty")))
+                    }
+                    Input { tokens, .. } if tokens.len() > limit => Err(self
+                        .too_long(format_args!("an input has {} tokens; the model's limit is {limit}", tokens.len()))),
+                    input => Ok(Input { prompt_tokens: input.prompt_tokens.min(input.tokens.len() - 1), ..input }),
+                }
             };
-            match input.map_err(failed)? {
-                Input { tokens, .. } if tokens.is_empty() => {
-                    Err(ApiError::field(field, format!("an entry of `{field}` is empty")))
-                }
-                Input { tokens, .. } if tokens.len() > limit => {
-                    Err(self
-                        .too_long(format_args!("an input has {} tokens; the model's limit is {limit}", tokens.len())))
-                }
-                input => Ok(Input { prompt_tokens: input.prompt_tokens.min(input.tokens.len() - 1), ..input }),
-            }
-        };
         sources.into_iter().map(input).collect()
     }
 
@@ -257,14 +263,14 @@ impl Tokenizing {
         }
         let tokenizer = self.tokenizer()?;
         if let Some(keep) = self.keep.and_then(|keep| keep.checked_sub(tokenizer.added_tokens(false))) {
-            self.side.unwrap_or(Side::Right).cut(&mut tokens, keep);
+            self.side.unwrap_or(TruncationSide::Right).cut(&mut tokens, keep);
         }
         Ok(self.sliced(tokenizer.join(&tokens, None, None)?))
     }
 
     /// Truncates without regard to special tokens.
     fn sliced(&self, Joined { mut tokens, second_segment }: Joined) -> Input {
-        let removed = self.side.unwrap_or(Side::Right).cut(&mut tokens, self.keep.unwrap_or(usize::MAX));
+        let removed = self.side.unwrap_or(TruncationSide::Right).cut(&mut tokens, self.keep.unwrap_or(usize::MAX));
         let second_segment = second_segment.map(|at| at.saturating_sub(removed)).filter(|at| *at < tokens.len());
         Input { tokens, second_segment, prompt_tokens: 0 }
     }
@@ -272,23 +278,31 @@ impl Tokenizing {
     /// The first `limit` tokens of `text`, without special ones. It may lack some that truncation would remove.
     fn bare(&self, text: &str, limit: Option<usize>) -> anyhow::Result<Vec<u32>> {
         match (limit, self.keep) {
-            (Some(limit), _) => self.end(text, limit, Side::Right).map(|it| it.into_iter().take(limit).collect()),
-            (None, Some(keep)) => self.end(text, keep, self.side.unwrap_or(Side::Right)),
+            (Some(limit), _) => {
+                self.end(text, limit, TruncationSide::Right).map(|it| it.into_iter().take(limit).collect())
+            }
+            (None, Some(keep)) => self.end(text, keep, self.side.unwrap_or(TruncationSide::Right)),
             (None, None) => self.text().encode_for(self.purpose(), text, false),
         }
     }
 
     /// The tokens of `text`, or of enough of it that `keep` correct ones remain after cutting on this `side`.
-    fn end(&self, text: &str, keep: usize, side: Side) -> anyhow::Result<Vec<u32>> {
+    fn end(&self, text: &str, keep: usize, side: TruncationSide) -> anyhow::Result<Vec<u32>> {
         Ok(self.end_with_text(text, keep, side)?.1)
     }
 
-    fn end_with_text<'a>(&self, text: &'a str, keep: usize, side: Side) -> anyhow::Result<(&'a str, Vec<u32>)> {
+    fn end_with_text<'a>(
+        &self,
+        text: &'a str,
+        keep: usize,
+        side: TruncationSide,
+    ) -> anyhow::Result<(&'a str, Vec<u32>)> {
         let mut bytes = (keep + MARGIN_TOKENS) * BYTES_PER_TOKEN;
         loop {
-            let cut = if side == Side::Right { bytes.min(text.len()) } else { text.len().saturating_sub(bytes) };
+            let cut =
+                if side == TruncationSide::Right { bytes.min(text.len()) } else { text.len().saturating_sub(bytes) };
             let cut = (0..=cut).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
-            let part = if side == Side::Right { &text[..cut] } else { &text[cut..] };
+            let part = if side == TruncationSide::Right { &text[..cut] } else { &text[cut..] };
             let tokens = self.text().encode_for(self.model.counting(self.salt, &self.checkpoint), part, false)?;
             if part.len() == text.len() || tokens.len() >= keep + MARGIN_TOKENS {
                 return Ok((part, tokens));
@@ -303,15 +317,15 @@ impl Tokenizing {
         let limit = match (limit, self.keep) {
             (Some(limit), _) => limit,
             (None, Some(keep)) if text.len() > (keep + MARGIN_TOKENS) * BYTES_PER_TOKEN => {
-                return Ok(self.end_with_text(text, keep, self.side.unwrap_or(Side::Right))?.0.into());
+                return Ok(self.end_with_text(text, keep, self.side.unwrap_or(TruncationSide::Right))?.0.into());
             }
             (None, _) => return Ok(text.into()),
         };
-        self.cut(text, limit, Side::Right)
+        self.cut(text, limit, TruncationSide::Right)
     }
 
     /// What is left of `text` if it is truncated to `keep` tokens.
-    fn cut(&self, text: &str, keep: usize, side: Side) -> anyhow::Result<String> {
+    fn cut(&self, text: &str, keep: usize, side: TruncationSide) -> anyhow::Result<String> {
         let mut tokens = self.end(text, keep, side)?;
         if tokens.len() <= keep {
             return Ok(text.into());
@@ -344,7 +358,7 @@ impl Tokenizing {
             }
             let before: usize = kept.iter().map(String::len).sum();
             for (text, length) in kept.iter_mut().zip(lengths) {
-                *text = self.cut(text, length, self.side.unwrap_or(Side::Right))?;
+                *text = self.cut(text, length, self.side.unwrap_or(TruncationSide::Right))?;
             }
             anyhow::ensure!(kept.iter().map(String::len).sum::<usize>() < before, "the text cannot be truncated");
         }

@@ -14,7 +14,7 @@ use distkv_node::peer;
 use futures_util::{StreamExt, stream};
 use serde_json::Value;
 
-use super::store::{Entry, Json, StoreCall, StoreReply};
+use super::store::{StoreCall, StoreReply, StoredJson, StoredResponse};
 use crate::error::ApiError;
 use crate::peer::ApiCall;
 use crate::state::ServerState;
@@ -33,12 +33,12 @@ pub(super) fn hint(node: NodeId) -> u32 {
 
 /// The stored responses of one API key.
 #[derive(Clone)]
-pub(super) struct Stores {
+pub(super) struct ResponseStores {
     pub state: Arc<ServerState>,
     pub caller: Caller,
 }
 
-impl Stores {
+impl ResponseStores {
     async fn ask(&self, node: NodeId, call: StoreCall) -> Result<StoreReply, Loss> {
         if node == self.state.member.id() {
             return Ok(self.state.responses.answer(call, self.caller.tenant));
@@ -80,7 +80,7 @@ impl Stores {
 
     /// The input and output items of a response and of all before it, oldest first, and the node that has the response.
     /// It stops once they have more than `max_bytes`.
-    pub async fn history(&self, id: &str, max_bytes: usize) -> Result<(Vec<Json>, Option<NodeId>), ApiError> {
+    pub async fn history(&self, id: &str, max_bytes: usize) -> Result<(Vec<StoredJson>, Option<NodeId>), ApiError> {
         let (mut all, mut holder, mut next, mut room) = (Vec::new(), None, Some(id.to_owned()), Some(max_bytes));
         while let (Some(current), Some(max_bytes)) = (next.take(), room) {
             let call = StoreCall::History { id: current.clone(), max_bytes };
@@ -101,7 +101,7 @@ impl Stores {
     }
 
     /// An output item, for the input item with this `index`.
-    pub async fn item(&self, id: &str, index: usize) -> Result<Json, ApiError> {
+    pub async fn item(&self, id: &str, index: usize) -> Result<StoredJson, ApiError> {
         match self.find(id, StoreCall::Item(id.into())).await? {
             Some((_, StoreReply::Found(item))) => Ok(item),
             _ => Err(not_found("Item", id, &format!("input[{index}]"))),
@@ -121,10 +121,10 @@ impl Stores {
 
 /// The input of a running response, which is stored when it has its output.
 pub(super) struct PendingEntry {
-    pub stores: Stores,
+    pub stores: ResponseStores,
     pub nodes: Vec<NodeId>,
     pub previous: Option<String>,
-    pub input: Vec<Json>,
+    pub input: Vec<StoredJson>,
 }
 
 impl PendingEntry {
@@ -132,8 +132,11 @@ impl PendingEntry {
         let Self { stores, nodes, previous, input } = self;
         let id = |object: &Value| object["id"].as_str().unwrap_or_default().to_owned();
         let items = response["output"].as_array().into_iter().flatten();
-        let output = items.map(|item| (id(item), Json::of(item))).collect();
-        let call = StoreCall::Insert(id(response), Entry { previous, input, output, response: Json::of(response) });
+        let output = items.map(|item| (id(item), StoredJson::of(item))).collect();
+        let call = StoreCall::Insert(
+            id(response),
+            StoredResponse { previous, input, output, response: StoredJson::of(response) },
+        );
         async move {
             let mut losses = 0;
             for node in nodes {

@@ -11,23 +11,23 @@ use serde_json::{Map, Value, json};
 
 use super::locate::PendingEntry;
 use super::tools::{Declared, ToolKind, Toolbox, custom_input};
-use crate::arrival::Origin;
-use crate::blocks::{Block, Blocks, Change, Kind};
+use crate::arrival::ResponseOrigin;
+use crate::blocks::{BlockChange, BlockKind, ContentBlock, ContentBlocks};
 use crate::chat::call_id;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::formatter::{Collected, Events, ResponseFormatter, Usage};
+use crate::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage};
 use crate::generation::{Finish, OutputToken};
-use crate::reply::Sink;
+use crate::reply::ReplySink;
 
 /// The request fields that the response echoes.
-pub(super) struct Echo {
+pub(super) struct RequestEcho {
     fields: Map<String, Value>,
     /// The size of the request, of which the formatter keeps these fields and the input.
     bytes: usize,
 }
 
-pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Echo {
+pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> RequestEcho {
     let defaults = [
         ("instructions", Value::Null),
         ("max_output_tokens", Value::Null),
@@ -44,16 +44,16 @@ pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Echo {
     ];
     let echoed =
         defaults.into_iter().map(|(name, value)| (name.to_owned(), fields.get(name).cloned().unwrap_or(value)));
-    Echo { fields: echoed.chain([("store".to_owned(), is_stored.into())]).collect(), bytes: fields.body_bytes() }
+    RequestEcho { fields: echoed.chain([("store".to_owned(), is_stored.into())]).collect(), bytes: fields.body_bytes() }
 }
 
 pub(super) struct ResponsesFormatter {
     id: String,
     created: u64,
     model: String,
-    echo: Echo,
+    echo: RequestEcho,
     parser: OutputParser,
-    blocks: Blocks,
+    blocks: ContentBlocks,
     items: Items,
     /// `None` if the response is not to be stored.
     entry: Option<PendingEntry>,
@@ -64,7 +64,7 @@ pub(super) struct ResponsesFormatter {
 
 /// Turns the changes of output blocks into events.
 struct Items {
-    origin: Origin,
+    origin: ResponseOrigin,
     toolbox: Toolbox,
     call_format: Option<ToolCallFormat>,
     /// One for each block.
@@ -88,11 +88,11 @@ impl Item {
         self.call.as_ref().map(|(_, tool)| tool.kind)
     }
 
-    fn json(&self, block: &Block) -> Value {
+    fn json(&self, block: &ContentBlock) -> Value {
         let (id, status, text) = (&self.id, self.status, &block.content);
         let content = |part: Value| if status == "in_progress" { json!([]) } else { json!([part]) };
         let Some((call_id, tool)) = &self.call else {
-            return if block.kind == Kind::Reasoning {
+            return if block.kind == BlockKind::Reasoning {
                 let content = content(json!({"type": "reasoning_text", "text": text}));
                 json!({"type": "reasoning", "id": id, "summary": [], "content": content, "status": status})
             } else {
@@ -136,11 +136,11 @@ struct Delta<'a> {
 }
 
 impl Items {
-    fn delta(&mut self, delta: &str, output_index: usize, block: &Block, events: &mut Events) {
+    fn delta(&mut self, delta: &str, output_index: usize, block: &ContentBlock, events: &mut Events) {
         let item = &self.all[output_index];
         let (kind, is_text) = match (&block.kind, item.tool_kind()) {
-            (Kind::Text, _) => ("response.output_text.delta", true),
-            (Kind::Reasoning, _) => ("response.reasoning_text.delta", true),
+            (BlockKind::Text, _) => ("response.output_text.delta", true),
+            (BlockKind::Reasoning, _) => ("response.reasoning_text.delta", true),
             (_, Some(ToolKind::Function)) => ("response.function_call_arguments.delta", false),
             _ => return,
         };
@@ -157,13 +157,13 @@ impl Items {
         events.typed(&event);
     }
 
-    fn start(&mut self, block: &Block) {
-        let tool = if let Kind::ToolCall(name) = &block.kind { Some(self.toolbox.resolve(name)) } else { None };
+    fn start(&mut self, block: &ContentBlock) {
+        let tool = if let BlockKind::ToolCall(name) = &block.kind { Some(self.toolbox.resolve(name)) } else { None };
         let prefix = match tool.as_ref().map(|tool| tool.kind) {
             Some(ToolKind::Function) => "fc",
             Some(ToolKind::Custom) => "ctc",
             Some(ToolKind::Search) => "tsc",
-            None if block.kind == Kind::Reasoning => "rs",
+            None if block.kind == BlockKind::Reasoning => "rs",
             None => "msg",
         };
         let (item, call) = (self.origin.new_item_id(), rand::random());
@@ -171,11 +171,11 @@ impl Items {
         self.all.push(Item { id: format!("{prefix}_{item:032x}"), call, status: "in_progress" });
     }
 
-    fn change(&mut self, change: &Change, index: usize, block: &Block, events: &mut Events) {
+    fn change(&mut self, change: &BlockChange, index: usize, block: &ContentBlock, events: &mut Events) {
         match change {
-            Change::Start => self.start(block),
-            Change::Delta(more) => return self.delta(more, index, block, events),
-            Change::Stop => self.all[index].status = if self.truncated { "incomplete" } else { "completed" },
+            BlockChange::Start => self.start(block),
+            BlockChange::Delta(more) => return self.delta(more, index, block, events),
+            BlockChange::Stop => self.all[index].status = if self.truncated { "incomplete" } else { "completed" },
         }
         let item = &self.all[index];
         let whole = |kind| (kind, json!({"output_index": index, "item": item.json(block)}));
@@ -183,28 +183,30 @@ impl Items {
             (event["item_id"], event["output_index"]) = (item.id.as_str().into(), index.into());
             (kind, event)
         });
-        let added = (*change == Change::Start).then(|| whole("output_item.added"));
-        let done = (*change == Change::Stop).then(|| whole("output_item.done"));
+        let added = (*change == BlockChange::Start).then(|| whole("output_item.added"));
+        let done = (*change == BlockChange::Stop).then(|| whole("output_item.done"));
         let all: Vec<_> = added.into_iter().chain(inner).chain(done).collect();
         all.into_iter().for_each(|(kind, event)| self.frame(kind, event, events));
     }
 }
 
 /// The events at the start or the end of what is inside an item, each with its type.
-fn content_events(change: &Change, item: &Item, block: &Block) -> Vec<(&'static str, Value)> {
+fn content_events(change: &BlockChange, item: &Item, block: &ContentBlock) -> Vec<(&'static str, Value)> {
     let text = block.content.as_str();
     let part = |kind| (kind, json!({"content_index": 0, "part": text_part(text)}));
     let with = |kind, field: &str, text: &str| (kind, json!({"content_index": 0, field: text, "logprobs": []}));
     match (&block.kind, item.tool_kind(), change) {
-        (Kind::Text, _, Change::Start) => vec![part("content_part.added")],
-        (Kind::Text, _, Change::Stop) => vec![with("output_text.done", "text", text), part("content_part.done")],
-        (Kind::Reasoning, _, Change::Stop) => vec![with("reasoning_text.done", "text", text)],
-        (_, Some(ToolKind::Function), Change::Stop) => {
+        (BlockKind::Text, _, BlockChange::Start) => vec![part("content_part.added")],
+        (BlockKind::Text, _, BlockChange::Stop) => {
+            vec![with("output_text.done", "text", text), part("content_part.done")]
+        }
+        (BlockKind::Reasoning, _, BlockChange::Stop) => vec![with("reasoning_text.done", "text", text)],
+        (_, Some(ToolKind::Function), BlockChange::Stop) => {
             let name = item.call.as_ref().map(|(_, tool)| &tool.name);
             vec![("function_call_arguments.done", json!({"name": name, "arguments": text}))]
         }
         // The input can be extracted only from complete arguments.
-        (_, Some(ToolKind::Custom), Change::Stop) => {
+        (_, Some(ToolKind::Custom), BlockChange::Stop) => {
             let input = custom_input(text);
             vec![
                 ("custom_tool_call_input.delta", json!({"delta": input})),
@@ -217,11 +219,11 @@ fn content_events(change: &Change, item: &Item, block: &Block) -> Vec<(&'static 
 
 impl ResponsesFormatter {
     pub(super) fn new(
-        origin: Origin,
+        origin: ResponseOrigin,
         model: &Model,
         parser_config: &ParserConfig,
         toolbox: Toolbox,
-        echo: Echo,
+        echo: RequestEcho,
         entry: Option<PendingEntry>,
     ) -> Self {
         let call_format = parser_config.call_format;
@@ -231,7 +233,7 @@ impl ResponsesFormatter {
             model: model.name.clone(),
             echo,
             parser: OutputParser::new(parser_config),
-            blocks: Blocks::default(),
+            blocks: ContentBlocks::default(),
             items: Items { origin, toolbox, call_format, all: Vec::new(), sent: 0, truncated: false },
             entry,
             storing: None,
@@ -239,7 +241,7 @@ impl ResponsesFormatter {
         }
     }
 
-    fn body(&self, status: &str, usage: Option<&Usage>) -> Value {
+    fn body(&self, status: &str, usage: Option<&TokenUsage>) -> Value {
         let output: Value = self.items.all.iter().zip(&self.blocks.all).map(|(item, block)| item.json(block)).collect();
         let mut body = json!({
             "id": self.id, "object": "response", "created_at": self.created, "status": status, "error": null,
@@ -260,7 +262,7 @@ impl ResponsesFormatter {
     }
 
     /// The finished response. It is stored before the client can learn that it has finished.
-    fn complete(&mut self, usage: &Usage) -> (&'static str, Value) {
+    fn complete(&mut self, usage: &TokenUsage) -> (&'static str, Value) {
         let status = if self.items.truncated { "incomplete" } else { "completed" };
         let response = self.body(status, Some(usage));
         self.storing = self.entry.take().map(|entry| Box::pin(entry.complete(&response)) as _);
@@ -305,7 +307,7 @@ impl ResponseFormatter for ResponsesFormatter {
         self.blocks.end(&mut |change, index, block| self.items.change(&change, index, block, events));
     }
 
-    fn on_done(&mut self, usage: &Usage, events: &mut Events) {
+    fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
         let (status, response) = self.complete(usage);
         self.items.frame(status, Value::from_iter([("response", response)]), events);
     }
@@ -323,7 +325,7 @@ impl ResponseFormatter for ResponsesFormatter {
         if self.items.sent == 0 { self.open(events) } else { self.report("in_progress", events) }
     }
 
-    fn conclude(&mut self, output: &Collected) {
+    fn conclude(&mut self, output: &CollectedOutput) {
         output.replay(self);
         self.concluded = self.complete(&output.usage).1;
     }
@@ -332,7 +334,7 @@ impl ResponseFormatter for ResponsesFormatter {
         self.storing.take()
     }
 
-    fn write(&mut self, output: &Collected, sink: &mut Sink) -> io::Result<()> {
+    fn write(&mut self, output: &CollectedOutput, sink: &mut ReplySink) -> io::Result<()> {
         sink.object(&self.concluded, output.version.as_deref())
     }
 }

@@ -18,15 +18,15 @@ const ITEM_USE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serialized JSON, because a `Value` takes many times the memory. Clones share the text.
 #[derive(Clone)]
-pub struct Json(Arc<str>);
+pub struct StoredJson(Arc<str>);
 
-impl Json {
+impl StoredJson {
     pub(super) fn of(value: &Value) -> Self {
         Self(value.to_string().into())
     }
 }
 
-impl Deref for Json {
+impl Deref for StoredJson {
     type Target = str;
 
     fn deref(&self) -> &str {
@@ -34,25 +34,25 @@ impl Deref for Json {
     }
 }
 
-impl Serialize for Json {
+impl Serialize for StoredJson {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for Json {
+impl<'de> Deserialize<'de> for StoredJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         <&str>::deserialize(deserializer).map(|text| Self(text.into()))
     }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Entry {
+pub struct StoredResponse {
     pub(super) previous: Option<String>,
-    pub(super) input: Vec<Json>,
+    pub(super) input: Vec<StoredJson>,
     /// Items with their IDs.
-    pub(super) output: Vec<(String, Json)>,
-    pub(super) response: Json,
+    pub(super) output: Vec<(String, StoredJson)>,
+    pub(super) response: StoredJson,
 }
 
 /// What this node or another asks of a store.
@@ -62,7 +62,7 @@ pub enum StoreCall {
     Item(String),
     Get(String),
     Delete(String),
-    Insert(String, Entry),
+    Insert(String, StoredResponse),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,10 +71,10 @@ pub enum StoreReply {
     /// The items of a response and of its ancestors, the latest first. They end at one that this node lacks, which is
     /// then `previous`, or once they exceed the limit.
     History {
-        items: Vec<Json>,
+        items: Vec<StoredJson>,
         previous: Option<String>,
     },
-    Found(Json),
+    Found(StoredJson),
     Done,
 }
 
@@ -96,14 +96,14 @@ struct Contents {
 }
 
 struct Slot {
-    entry: Entry,
+    entry: StoredResponse,
     tenant: u64,
     /// Its key in `by_use`, and the time of that use.
     used: (u64, Instant),
 }
 
-impl Entry {
-    fn items(&self) -> impl DoubleEndedIterator<Item = &Json> {
+impl StoredResponse {
+    fn items(&self) -> impl DoubleEndedIterator<Item = &StoredJson> {
         self.input.iter().chain(self.output.iter().map(|(_, item)| item))
     }
 
@@ -155,7 +155,7 @@ impl Contents {
         Some(StoreReply::History { items, previous })
     }
 
-    fn item(&mut self, id: &str, tenant: u64) -> Option<Json> {
+    fn item(&mut self, id: &str, tenant: u64) -> Option<StoredJson> {
         let response = self.items.get(id)?.clone();
         let Slot { entry, used, .. } = self.get(&response, tenant)?;
         let item = entry.output.iter().find(|(item, _)| item == id)?.1.clone();
@@ -165,7 +165,7 @@ impl Contents {
         Some(item)
     }
 
-    fn insert(&mut self, id: String, entry: Entry, tenant: u64, capacity: usize) {
+    fn insert(&mut self, id: String, entry: StoredResponse, tenant: u64, capacity: usize) {
         // It would evict everything else, and then itself.
         if entry.bytes() > capacity || self.entries.contains_key(&id) {
             return;

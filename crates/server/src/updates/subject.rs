@@ -6,12 +6,12 @@ use std::sync::Arc;
 use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
 use distkv_engine::updates::{UpdateError, read_confined};
-use distkv_node::catalog::{self, Ask, Site, Table};
+use distkv_node::catalog::{self, Ask, ModelSite, NameTable};
 use distkv_node::host::OwnModel;
 use distkv_node::instance::{Active, LoadedModel};
 use distkv_node::model::unknown_model;
 use distkv_node::updates::keeping::Keeping;
-use distkv_node::updates::{Setup, UpdateApi, UpdateRoutes};
+use distkv_node::updates::{TrainerSetup, UpdateApi, UpdateRoutes};
 
 use super::{Parameters, has_route};
 use crate::error::ApiError;
@@ -20,7 +20,7 @@ use crate::offload::blocking;
 use crate::state::ServerState;
 
 /// The `model` of the query, or else the node's first. A node with a fixed model ignores the query.
-pub(super) struct Subject {
+pub(super) struct UpdatedModel {
     pub state: Arc<ServerState>,
     pub index: usize,
     own: Arc<OwnModel>,
@@ -38,7 +38,7 @@ impl Entered {
     }
 }
 
-impl FromRequestParts<Arc<ServerState>> for Subject {
+impl FromRequestParts<Arc<ServerState>> for UpdatedModel {
     type Rejection = ApiError;
 
     async fn from_request_parts(head: &mut Parts, state: &Arc<ServerState>) -> Result<Self, ApiError> {
@@ -68,7 +68,7 @@ impl FromRequestParts<Arc<ServerState>> for Subject {
     }
 }
 
-impl Subject {
+impl UpdatedModel {
     pub fn of(state: &Arc<ServerState>, index: usize) -> Self {
         Self { state: state.clone(), index, own: state.host.own(index) }
     }
@@ -86,10 +86,10 @@ impl Subject {
     }
 
     /// Loads the model only if the node never has.
-    pub async fn setup(&self) -> Result<Setup, ApiError> {
+    pub async fn setup(&self) -> Result<TrainerSetup, ApiError> {
         match self.state.host.setup(self.index) {
             Some(setup) => Ok(setup),
-            None => Ok(Setup::of(&self.enter().await?.instance).expect("the routes exist only with updates")),
+            None => Ok(TrainerSetup::of(&self.enter().await?.instance).expect("the routes exist only with updates")),
         }
     }
 
@@ -98,12 +98,12 @@ impl Subject {
     }
 
     /// True if `site` has this model, or gets the same adapters.
-    fn is_at(&self, site: &Site) -> bool {
+    fn is_at(&self, site: &ModelSite) -> bool {
         let host = &self.state.host;
         site.id == host.id(self.index) || site.group().is_some() && site.group() == host.group(self.index)
     }
 
-    pub fn has_adapter(&self, table: &Table, name: &str) -> bool {
+    pub fn has_adapter(&self, table: &NameTable, name: &str) -> bool {
         table.adapter(name).any(|(site, _)| self.is_at(site))
     }
 

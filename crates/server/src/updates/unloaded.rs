@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use distkv_cluster::control::row::Row;
 use distkv_cluster::updates::state::{Key, State, Value};
 
-use super::subject::Subject;
+use super::subject::UpdatedModel;
 use crate::error::ApiError;
 
 /// How long a change waits for the instances that are awake.
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Subject {
+impl UpdatedModel {
     /// True from `/sleep` until the node has woken fully.
     pub fn is_asleep(&self) -> bool {
         self.state.residence.is_asleep()

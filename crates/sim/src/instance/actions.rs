@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distkv_cluster::control::members::Relay;
-use distkv_cluster::dispatch::message::Output;
+use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::sequence::SeqId;
 use distkv_schedule::waits::Waiter;
@@ -15,7 +15,7 @@ use crate::transfers::{self, Timer};
 
 /// A message on a simulated connection.
 #[derive(Clone, Debug, Hash)]
-pub enum Payload {
+pub enum SimPayload {
     /// An encoded control-plane message.
     Control(Vec<u8>),
     Lane(Packet),
@@ -46,7 +46,7 @@ pub enum SimAction {
         bytes: u64,
         /// Start of the transmission, if it overlapped earlier work.
         since: Option<Duration>,
-        payload: Payload,
+        payload: SimPayload,
     },
     Datagram {
         to: Slot,
@@ -59,7 +59,7 @@ pub enum SimAction {
     Write {
         conn: u64,
         bytes: u64,
-        payload: Payload,
+        payload: SimPayload,
         then: Wake,
     },
     /// Schedules a call to [`on_timer`](super::Instance::on_timer).
@@ -86,7 +86,7 @@ pub enum SimAction {
     Output {
         seq: SeqId,
         request: usize,
-        output: Output<Weights>,
+        output: RunnerOutput<Weights>,
     },
     /// The memory that this instance can reach cannot hold more than these tokens of a request. Its last output follows.
     Exhausted {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_cluster::control::row::Backlog;
-use distkv_cluster::dispatch::message::Output;
+use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_cluster::policy::routing::Load;
 use distkv_schedule::encoding::{EncoderLimits, EncoderQueue, EncoderStep};
 use distkv_schedule::failure::FinishReason;
@@ -57,7 +57,7 @@ impl Encoder {
         if let Some((step, begun, _)) = self.step.take_if(|(.., end)| *end <= now) {
             self.queue.observe(&step, now - begun);
             for seq in step.items.iter().map(|item| item.job) {
-                let output = Output::Finished(FinishReason::Length);
+                let output = RunnerOutput::Finished(FinishReason::Length);
                 worker.actions.extend(self.requests.remove(&seq).map(|request| SimAction::Output {
                     seq,
                     request,
@@ -68,7 +68,7 @@ impl Encoder {
         self.queue.check();
         let Some(step) = self.step.is_none().then(|| self.queue.next_step(now)).flatten() else { return };
         for seq in step.items.iter().map(|item| item.job) {
-            let output = Output::Started { cached_tokens: 0 };
+            let output = RunnerOutput::Started { cached_tokens: 0 };
             worker.actions.push(SimAction::Output { seq, request: self.requests[&seq], output });
         }
         let cost = &worker.setup.cost;

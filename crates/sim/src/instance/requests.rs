@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_cluster::dispatch::message::Output;
+use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_cluster::policy::routing::Load;
 use distkv_cluster::step_loop::Verdict;
 use distkv_schedule::batch::BatchItem;
@@ -169,7 +169,7 @@ impl Clients {
         }
         for (index, &token) in next.iter().enumerate() {
             running.generated += 1;
-            actions.push(running.output(item.seq, Output::Token { id: token, detail: None }));
+            actions.push(running.output(item.seq, RunnerOutput::Token { id: token, detail: None }));
             if running.generated == running.want {
                 break;
             }
@@ -178,7 +178,9 @@ impl Clients {
                 return Verdict::Continues;
             }
         }
-        actions.extend(self.0.remove(&item.seq).map(|it| it.output(item.seq, Output::Finished(FinishReason::Length))));
+        actions.extend(
+            self.0.remove(&item.seq).map(|it| it.output(item.seq, RunnerOutput::Finished(FinishReason::Length))),
+        );
         Verdict::Over
     }
 
@@ -187,7 +189,7 @@ impl Clients {
         for seq in sequences {
             if let Some(running) = self.0.get_mut(&seq).filter(|running| !running.has_started) {
                 running.has_started = true;
-                actions.push(running.output(seq, Output::Started { cached_tokens: 0 }));
+                actions.push(running.output(seq, RunnerOutput::Started { cached_tokens: 0 }));
             }
         }
     }
@@ -198,8 +200,11 @@ impl Clients {
         let Running { request, prompt, generated, .. } = running;
         let is_exhausted = !error.is_temporary_lack_of_memory();
         actions.extend(is_exhausted.then_some(SimAction::Exhausted { request, tokens: prompt + generated }));
-        let end =
-            if is_exhausted && generated > 0 { Output::Finished(FinishReason::Length) } else { Output::Failed(error) };
+        let end = if is_exhausted && generated > 0 {
+            RunnerOutput::Finished(FinishReason::Length)
+        } else {
+            RunnerOutput::Failed(error)
+        };
         actions.push(running.output(seq, end));
     }
 
@@ -210,7 +215,7 @@ impl Clients {
 }
 
 impl Running {
-    fn output(&self, seq: SeqId, output: Output<Weights>) -> SimAction {
+    fn output(&self, seq: SeqId, output: RunnerOutput<Weights>) -> SimAction {
         SimAction::Output { seq, request: self.request, output }
     }
 }

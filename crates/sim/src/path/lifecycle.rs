@@ -7,7 +7,7 @@ use std::time::Duration;
 use distkv_cluster::control::controller::Input as ControlInput;
 use distkv_cluster::control::residency_row::{ResidencyRow, Room, Stage};
 use distkv_cluster::control::row::Row;
-use distkv_cluster::dispatch::message::Refusal;
+use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_cluster::residency::price::Survey;
 use distkv_cluster::residency::{
     Grant, Input, LOAN_PATIENCE, Listed, LoanWait, Residency, ResidencyAction, Ticket, lends_to_neighbor,
@@ -48,7 +48,7 @@ pub enum Change {
 
 pub(super) enum Decision {
     Admit(Ticket),
-    Refuse(Ticket, Refusal),
+    Refuse(Ticket, OfferRefusal),
     /// The requests that the instance holds back would keep it from being unloaded.
     Unload,
     /// The drain's time for requests is over.
@@ -56,7 +56,7 @@ pub(super) enum Decision {
 }
 
 /// What the rest of the node is doing.
-pub(super) struct Activity {
+pub(super) struct NodeActivity {
     /// Those whose engines have requests.
     pub busy_seats: BTreeSet<usize>,
     /// The node's ingress has requests.
@@ -222,7 +222,7 @@ impl Lifecycle {
         self.residency.handle(now, Input::Release(ticket));
     }
 
-    pub(super) fn tick(&mut self, cx: &mut Context<'_>, activity: &Activity) {
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>, activity: &NodeActivity) {
         let now = cx.now;
         // A process that was paused has neglected nobody.
         self.neglected_since.take_if(|_| self.next_tick.is_some_and(|due| now > due + TICK));
@@ -258,7 +258,7 @@ impl Lifecycle {
     }
 
     /// Returns true if the work has reached its next stage.
-    fn advance(&mut self, cx: &mut Context<'_>, activity: &Activity) -> bool {
+    fn advance(&mut self, cx: &mut Context<'_>, activity: &NodeActivity) -> bool {
         let (now, paths, fault) = (cx.now, &cx.config.paths, self.load_fault(cx.now));
         let deadline = self.drain.map_or(self.idle_since, |(since, _)| since) + DRAIN_LIMIT;
         let is_cut_off = self.drain.is_some_and(|(since, _)| now >= since + DRAIN_LIMIT.mul_f64(0.8));
@@ -346,7 +346,7 @@ impl Lifecycle {
             match self.residency.poll_action()? {
                 ResidencyAction::Admit(ticket) => return Some(Decision::Admit(ticket)),
                 ResidencyAction::Refuse(ticket, refusal) => {
-                    return Some(Decision::Refuse(ticket, Refusal::of_load(refusal, |name| name.to_string())));
+                    return Some(Decision::Refuse(ticket, OfferRefusal::of_load(refusal, |name| name.to_string())));
                 }
                 ResidencyAction::Open(name) => self.open(cx.now, name),
                 ResidencyAction::Discard(_) => {}

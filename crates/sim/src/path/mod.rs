@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distkv_cluster::dispatch::message::{Frame, Message, Offer, OfferId, Output, Refusal, Source};
+use distkv_cluster::dispatch::message::{
+    IngressMessage, OfferId, OfferRefusal, RequestOffer, RunnerFrame, RunnerOutput, WeightsSource,
+};
 use distkv_cluster::dispatch::{
-    Action, Circumstances, Cluster, Dispatcher, Event, Loss, Payload, Progress, Runner, RunnerAction,
+    Circumstances, Cluster, DispatchAction, DispatchEvent, Dispatcher, Loss, Payload, RunProgress, Runner, RunnerAction,
 };
 use distkv_cluster::residency::{self, Input};
 use distkv_cluster::updates::message::UpdateError;
@@ -22,7 +24,7 @@ use distkv_schedule::failure::Rejected;
 use distkv_schedule::sequence::SeqId;
 use serde::{Deserialize, Serialize};
 
-use self::lifecycle::{Activity, Decision};
+use self::lifecycle::{Decision, NodeActivity};
 use self::view::View;
 use crate::config::Config;
 use crate::instance::{self, Instance, SimAction, slot_of_node};
@@ -41,18 +43,18 @@ pub type Weights = u8;
 
 /// A request on a link. The runner finds its prompt by the `index` of its job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Request {
+pub struct LinkRequest {
     pub index: usize,
     pub ingress: NodeId,
     #[serde(skip)]
     pub names: Rc<[BlockName]>,
 }
 
-impl Payload for Request {
+impl Payload for LinkRequest {
     type Detail = Weights;
 
-    fn allows(&self, output: &Output<Weights>) -> bool {
-        matches!(output, Output::Token { detail: Some(_), .. })
+    fn allows(&self, output: &RunnerOutput<Weights>) -> bool {
+        matches!(output, RunnerOutput::Token { detail: Some(_), .. })
     }
 
     fn stops_at(&self, _: u32) -> bool {
@@ -90,13 +92,13 @@ type Sequence = (usize, SeqId);
 
 /// A link that this node has opened.
 enum Outgoing {
-    Dialing { ask: u64, messages: Vec<Message<Request>> },
+    Dialing { ask: u64, messages: Vec<IngressMessage<LinkRequest>> },
     Open(u64),
 }
 
 /// A link to this node.
 struct Incoming {
-    runner: Runner<Request, Weights>,
+    runner: Runner<LinkRequest, Weights>,
     ingress: Option<NodeId>,
     has_first_token: bool,
 }
@@ -105,14 +107,14 @@ struct Incoming {
 struct Run {
     weights: Weights,
     /// Set while it waits for its model.
-    offer: Option<Box<Offer<Request>>>,
+    offer: Option<Box<RequestOffer<LinkRequest>>>,
     seq: Option<Sequence>,
     ticket: u64,
 }
 
 pub struct Path {
     slot: Slot,
-    pub dispatcher: Dispatcher<Request>,
+    pub dispatcher: Dispatcher<LinkRequest>,
     outgoing: BTreeMap<NodeId, Outgoing>,
     /// By their connections.
     incoming: BTreeMap<u64, Incoming>,
@@ -130,7 +132,7 @@ pub struct Path {
     last_number: u64,
     pub actions: Vec<SimAction>,
     /// The dispatcher's actions for this node's clients, and its notes.
-    pub for_clients: Vec<Action<Request>>,
+    pub for_clients: Vec<DispatchAction<LinkRequest>>,
 }
 
 impl Path {
@@ -157,7 +159,7 @@ impl Path {
         }
     }
 
-    pub fn dispatch(&mut self, cx: &mut Context<'_>, event: Event<Request>) {
+    pub fn dispatch(&mut self, cx: &mut Context<'_>, event: DispatchEvent<LinkRequest>) {
         self.dispatcher.handle(cx.now, event, &View::new(cx, self.lifecycle.row(cx.now)));
     }
 
@@ -169,12 +171,12 @@ impl Path {
     }
 
     /// True if `arrival` concerns a link or a call.
-    pub fn takes(&self, arrival: &Arrival<instance::Payload>) -> bool {
+    pub fn takes(&self, arrival: &Arrival<instance::SimPayload>) -> bool {
         match arrival {
             _ if Updates::takes(self.updates.as_ref(), arrival) => true,
             Arrival::Connected { ask, .. } | Arrival::ConnectFailed { ask } => ask & LINK_ASK != 0,
             Arrival::Accepted { port, .. } => *port == Port::Requests,
-            Arrival::Message { message, .. } => matches!(message, instance::Payload::Link { .. }),
+            Arrival::Message { message, .. } => matches!(message, instance::SimPayload::Link { .. }),
             Arrival::Closed { conn } => self.incoming.contains_key(conn) || self.runner_of(*conn).is_some(),
             Arrival::Datagram { .. } => false,
         }
@@ -184,14 +186,14 @@ impl Path {
         self.outgoing.iter().find(|(_, link)| matches!(link, Outgoing::Open(it) if *it == conn)).map(|(node, _)| *node)
     }
 
-    fn take_dialing(&mut self, wanted: u64) -> Option<(NodeId, Vec<Message<Request>>)> {
+    fn take_dialing(&mut self, wanted: u64) -> Option<(NodeId, Vec<IngressMessage<LinkRequest>>)> {
         let is_wanted = |link: &Outgoing| matches!(link, Outgoing::Dialing { ask, .. } if *ask == wanted);
         let node = *self.outgoing.iter().find(|(_, link)| is_wanted(link))?.0;
         let Outgoing::Dialing { messages, .. } = self.outgoing.remove(&node)? else { return None };
         Some((node, messages))
     }
 
-    pub fn arrived(&mut self, cx: &mut Context<'_>, arrival: Arrival<instance::Payload>) {
+    pub fn arrived(&mut self, cx: &mut Context<'_>, arrival: Arrival<instance::SimPayload>) {
         if Updates::takes(self.updates.as_ref(), &arrival) {
             return self.updates.as_mut().expect("only nodes that take updates are called").arrived(cx, arrival);
         }
@@ -205,35 +207,39 @@ impl Path {
             },
             Arrival::ConnectFailed { ask } => {
                 if let Some((node, _)) = self.take_dialing(ask) {
-                    self.dispatch(cx, Event::Closed(node, Loss::Unreachable("the connection was refused".into())));
+                    self.dispatch(
+                        cx,
+                        DispatchEvent::Closed(node, Loss::Unreachable("the connection was refused".into())),
+                    );
                 }
             }
             Arrival::Accepted { conn, .. } => {
                 let runner = Runner::new(cx.now, false);
                 self.incoming.insert(conn, Incoming { runner, ingress: None, has_first_token: false });
             }
-            Arrival::Message { conn, message: instance::Payload::Link { bytes, .. } } => {
+            Arrival::Message { conn, message: instance::SimPayload::Link { bytes, .. } } => {
                 if let Some(link) = self.incoming.get_mut(&conn) {
-                    let (to, message): (NodeId, Message<Request>) = distkv_codec::decode(&bytes).expect(VALID);
+                    let (to, message): (NodeId, IngressMessage<LinkRequest>) =
+                        distkv_codec::decode(&bytes).expect(VALID);
                     message.check().expect(VALID);
                     if to != cx.instance.id.node() {
                         // The link is for an earlier process at this address.
                         return self.close(cx, conn);
                     }
-                    if let Message::Offer(offer) = &message {
+                    if let IngressMessage::Offer(offer) = &message {
                         link.ingress = Some(offer.request.ingress);
                     }
                     link.runner.handle_message(cx.now, message);
                 } else if let Some(node) = self.runner_of(conn) {
-                    let frame: Frame<Weights> = distkv_codec::decode(&bytes).expect(VALID);
+                    let frame: RunnerFrame<Weights> = distkv_codec::decode(&bytes).expect(VALID);
                     frame.check().expect(VALID);
-                    self.dispatch(cx, Event::Frame(node, frame));
+                    self.dispatch(cx, DispatchEvent::Frame(node, frame));
                 }
             }
             Arrival::Closed { conn } => match self.runner_of(conn) {
                 Some(node) => {
                     self.outgoing.remove(&node);
-                    self.dispatch(cx, Event::Closed(node, Loss::Closed("the connection was closed".into())));
+                    self.dispatch(cx, DispatchEvent::Closed(node, Loss::Closed("the connection was closed".into())));
                 }
                 None => self.close(cx, conn),
             },
@@ -242,15 +248,15 @@ impl Path {
     }
 
     /// Passes on what the engine has yielded. A token `is_first` if it is the first of its request.
-    pub fn engine_output(&mut self, now: Duration, seq: Sequence, mut output: Output<Weights>, is_first: bool) {
+    pub fn engine_output(&mut self, now: Duration, seq: Sequence, mut output: RunnerOutput<Weights>, is_first: bool) {
         let Some(&(conn, id)) = self.by_seq.get(&seq) else { return };
         let link = self.incoming.get_mut(&conn).expect("a run has a link");
-        if let Output::Token { detail, .. } = &mut output {
+        if let RunnerOutput::Token { detail, .. } = &mut output {
             link.has_first_token |= is_first;
             *detail = Some(self.runs[&(conn, id)].weights);
         }
-        let is_last = matches!(output, Output::Finished(_) | Output::Failed(_));
-        link.runner.handle_progress(now, id, Progress::Output(output));
+        let is_last = matches!(output, RunnerOutput::Finished(_) | RunnerOutput::Failed(_));
+        link.runner.handle_progress(now, id, RunProgress::Output(output));
         if is_last {
             self.end_run(now, (conn, id));
         }
@@ -274,14 +280,14 @@ impl Path {
                 .handle_timeout(cx.now, Circumstances { is_ingress_up, is_leaving: self.lifecycle.is_draining() });
         }
         if self.dispatcher.poll_timeout().is_some_and(|at| at <= cx.now) {
-            self.dispatch(cx, Event::Timeout);
+            self.dispatch(cx, DispatchEvent::Timeout);
         }
         let (has_engine_requests, fault) = (!self.by_seq.is_empty(), self.lifecycle.load_fault(cx.now));
         self.updates.iter_mut().for_each(|updates| updates.on_timer(cx, has_engine_requests, fault));
         if self.lifecycle.next_tick.is_some_and(|at| at <= cx.now) {
             let has_caught_up = self.updates.as_ref().is_none_or(Updates::has_caught_up);
             let busy_seats = self.by_seq.keys().map(|(seat, _)| *seat).collect();
-            let activity = Activity { busy_seats, has_clients: self.dispatcher.requests() > 0, has_caught_up };
+            let activity = NodeActivity { busy_seats, has_clients: self.dispatcher.requests() > 0, has_caught_up };
             self.lifecycle.tick(cx, &activity);
         }
     }
@@ -326,8 +332,8 @@ impl Path {
         while let Some(action) = self.dispatcher.poll_action() {
             has_acted = true;
             match action {
-                Action::Send(node, message) => self.send(cx, node, message),
-                Action::Disconnect(node) => {
+                DispatchAction::Send(node, message) => self.send(cx, node, message),
+                DispatchAction::Disconnect(node) => {
                     if let Some(Outgoing::Open(conn)) = self.outgoing.remove(&node) {
                         self.actions.push(SimAction::Close { conn });
                     }
@@ -338,7 +344,7 @@ impl Path {
         has_acted
     }
 
-    fn send(&mut self, cx: &Context<'_>, node: NodeId, message: Message<Request>) {
+    fn send(&mut self, cx: &Context<'_>, node: NodeId, message: IngressMessage<LinkRequest>) {
         if node == cx.instance.id.node() {
             return self.incoming.get_mut(&LOCAL).expect("it is never closed").runner.handle_message(cx.now, message);
         }
@@ -352,8 +358,8 @@ impl Path {
         match link {
             Outgoing::Dialing { messages, .. } => messages.push(message),
             Outgoing::Open(conn) => {
-                let is_large = matches!(message, Message::Offer(_));
-                let payload = instance::Payload::Link { bytes: distkv_codec::to_vec(&(node, message)), is_large };
+                let is_large = matches!(message, IngressMessage::Offer(_));
+                let payload = instance::SimPayload::Link { bytes: distkv_codec::to_vec(&(node, message)), is_large };
                 self.actions.push(SimAction::Send { conn: *conn, bytes: 0, since: None, payload });
             }
         }
@@ -378,9 +384,9 @@ impl Path {
             {
                 (link.has_first_token, has_acted) = (false, true);
                 if conn == LOCAL {
-                    self.dispatch(cx, Event::Frame(cx.instance.id.node(), frame));
+                    self.dispatch(cx, DispatchEvent::Frame(cx.instance.id.node(), frame));
                 } else {
-                    let payload = instance::Payload::Link { bytes: distkv_codec::to_vec(&frame), is_large: false };
+                    let payload = instance::SimPayload::Link { bytes: distkv_codec::to_vec(&frame), is_large: false };
                     self.actions.push(SimAction::Send { conn, bytes: 0, since: None, payload });
                 }
             }
@@ -409,14 +415,14 @@ impl Path {
                 // The requests of this node's own clients end with the process.
                 Decision::CutOff => {
                     for run in Vec::from_iter(self.by_seq.values().copied().filter(|(conn, _)| *conn != LOCAL)) {
-                        self.report(cx.now, run, Progress::Evicted(Refusal::Engine(Rejected::Draining)));
+                        self.report(cx.now, run, RunProgress::Evicted(OfferRefusal::Engine(Rejected::Draining)));
                         self.stop(cx, run);
                     }
                 }
                 Decision::Unload => {
                     std::mem::take(&mut self.held)
                         .into_iter()
-                        .for_each(|run| self.refuse(cx.now, run, Refusal::Asleep));
+                        .for_each(|run| self.refuse(cx.now, run, OfferRefusal::Asleep));
                 }
             }
         }
@@ -438,16 +444,16 @@ impl Path {
         self.lifecycle.release(now, ticket);
     }
 
-    fn start(&mut self, cx: &mut Context<'_>, conn: u64, offer: Box<Offer<Request>>) {
+    fn start(&mut self, cx: &mut Context<'_>, conn: u64, offer: Box<RequestOffer<LinkRequest>>) {
         self.last_number += 1;
         let (key, ticket, job) = ((conn, offer.id), self.last_number, &cx.config.jobs[offer.request.index]);
         let (name, has_place) = (view::name_of(offer.model), offer.has_place);
         let weights = cx.config.paths.weights(self.slot, name);
         self.runs.insert(key, Run { weights, offer: Some(offer), seq: None, ticket });
         self.by_ticket.insert(ticket, key);
-        let request = residency::Request { model: name, tenant: job.tenant, has_place };
+        let request = residency::ModelRequest { model: name, tenant: job.tenant, has_place };
         if self.lifecycle.is_draining() && conn != LOCAL {
-            self.refuse(cx.now, key, Refusal::Engine(Rejected::Draining));
+            self.refuse(cx.now, key, OfferRefusal::Engine(Rejected::Draining));
         } else if !self.lifecycle.enter(cx.now, ticket, Input::Request(ticket, request)) {
             self.wait(cx.now, key);
         }
@@ -456,12 +462,12 @@ impl Path {
     fn wait(&mut self, now: Duration, key: (u64, OfferId)) {
         let offer = self.runs.get_mut(&key).and_then(|run| run.offer.as_mut()).expect("the run has not been submitted");
         offer.has_place = true;
-        self.report(now, key, Progress::Waiting);
+        self.report(now, key, RunProgress::Waiting);
     }
 
     fn submit(&mut self, cx: &mut Context<'_>, key: (u64, OfferId)) {
         if let Some(cause) = self.updates.as_ref().and_then(Updates::unready) {
-            return self.refuse(cx.now, key, Refusal::NotReady(cause));
+            return self.refuse(cx.now, key, OfferRefusal::NotReady(cause));
         }
         let run = self.runs.get_mut(&key).expect("the run has been started");
         if self.updates.as_ref().is_some_and(Updates::holds_requests) {
@@ -470,7 +476,8 @@ impl Path {
             return self.wait(cx.now, key);
         }
         let offer = run.offer.take().expect("a run is submitted once");
-        let (source, index) = (Source { weights: [run.weights; 32], ..Source::default() }, offer.request.index);
+        let (source, index) =
+            (WeightsSource { weights: [run.weights; 32], ..WeightsSource::default() }, offer.request.index);
         let (now, config, seat) = (cx.now, cx.config, self.lifecycle.seat_of(view::name_of(offer.model)));
         let (job, instance) = (&config.jobs[index], cx.seat(seat));
         let waiting = instance.waiting();
@@ -478,25 +485,25 @@ impl Path {
         let refusal = if let Some(Err(refusal)) = offer.pin.map(|pin| source.continues(&pin)) {
             refusal
         } else if let Some(rejected) = instance.admit(tokens).err().filter(|_| !offer.resume.is_empty()) {
-            Refusal::Engine(rejected)
+            OfferRefusal::Engine(rejected)
         } else if !offer.has_place && waiting >= config.paths.max_waiting {
-            Refusal::Engine(Rejected::Overloaded { waiting })
+            OfferRefusal::Engine(Rejected::Overloaded { waiting })
         } else {
             let seq = (seat, instance.submit(now, index, offer.resume, job));
             run.seq = Some(seq);
             self.by_seq.insert(seq, key);
             self.lifecycle.release(cx.now, run.ticket);
-            return self.report(cx.now, key, Progress::Accepted(source));
+            return self.report(cx.now, key, RunProgress::Accepted(source));
         };
         self.refuse(cx.now, key, refusal);
     }
 
-    fn report(&mut self, now: Duration, (conn, id): (u64, OfferId), progress: Progress<Weights>) {
+    fn report(&mut self, now: Duration, (conn, id): (u64, OfferId), progress: RunProgress<Weights>) {
         self.incoming.get_mut(&conn).expect("a run has a link").runner.handle_progress(now, id, progress);
     }
 
-    fn refuse(&mut self, now: Duration, key: (u64, OfferId), refusal: Refusal) {
-        self.report(now, key, Progress::Refused(refusal));
+    fn refuse(&mut self, now: Duration, key: (u64, OfferId), refusal: OfferRefusal) {
+        self.report(now, key, RunProgress::Refused(refusal));
         self.end_run(now, key);
     }
 

@@ -6,7 +6,7 @@ use distkv_cluster::dispatch::message::Status;
 use distkv_cluster::dispatch::{Cluster, Holder};
 use distkv_cluster::policy::routing::Prompt;
 
-use super::{Context, Request};
+use super::{Context, LinkRequest};
 use crate::config::Config;
 use crate::instance::{Instance, slot_of_instance};
 
@@ -32,8 +32,8 @@ impl<'a> View<'a> {
     }
 }
 
-impl Cluster<Request> for View<'_> {
-    fn holders(&self, request: &Request) -> Vec<Holder> {
+impl Cluster<LinkRequest> for View<'_> {
+    fn holders(&self, request: &LinkRequest) -> Vec<Holder> {
         let (Self { config, instance, .. }, paths) = (self, &self.config.paths);
         let (model, name) = (config.jobs[request.index].model, config.name_of(request.index));
         let holder = |row: &Row| {
@@ -61,7 +61,7 @@ impl Cluster<Request> for View<'_> {
         !self.instance.worker.control.controller().knows_all_members()
     }
 
-    fn prompt<'a>(&self, request: &'a Request) -> Prompt<'a> {
+    fn prompt<'a>(&self, request: &'a LinkRequest) -> Prompt<'a> {
         let job = &self.config.jobs[request.index];
         let sizes = self.config.setup_of_job(request.index).cost.of_stage().sizes();
         Prompt { names: &request.names, tokens: job.prompt as usize, sizes }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
 
-use crate::instance::{Payload, SimAction, slot_of_node};
+use crate::instance::{SimAction, SimPayload, slot_of_node};
 use crate::network::{Arrival, Port};
 
 /// Marks the connection attempts of calls.
@@ -42,11 +42,11 @@ impl<P> Calls<P> {
         Self { pending: BTreeMap::new(), accepted: BTreeSet::new(), last_ask, actions: Vec::new() }
     }
 
-    pub fn takes(&self, arrival: &Arrival<Payload>) -> bool {
+    pub fn takes(&self, arrival: &Arrival<SimPayload>) -> bool {
         match arrival {
             Arrival::Connected { ask, .. } | Arrival::ConnectFailed { ask } => ask & CALL_ASK != 0,
             Arrival::Accepted { port, .. } => *port == Port::Updates,
-            Arrival::Message { message, .. } => matches!(message, Payload::Call(_)),
+            Arrival::Message { message, .. } => matches!(message, SimPayload::Call(_)),
             Arrival::Closed { conn } => self.accepted.contains(conn) || self.ask_of(*conn).is_some(),
             Arrival::Datagram { .. } => false,
         }
@@ -65,7 +65,7 @@ impl<P> Calls<P> {
         self.actions.push(SimAction::Close { conn });
     }
 
-    pub fn arrived(&mut self, arrival: Arrival<Payload>) -> Option<Event<P>> {
+    pub fn arrived(&mut self, arrival: Arrival<SimPayload>) -> Option<Event<P>> {
         match arrival {
             Arrival::Connected { conn, ask } => {
                 let request = self.pending.get_mut(&ask).map(|call| (call.conn = Some(conn), call.request.clone()).1);
@@ -80,7 +80,7 @@ impl<P> Calls<P> {
                 self.accepted.insert(conn);
                 None
             }
-            Arrival::Message { conn, message: Payload::Call(bytes) } => match self.ask_of(conn) {
+            Arrival::Message { conn, message: SimPayload::Call(bytes) } => match self.ask_of(conn) {
                 Some(ask) => self.end(ask, Some(bytes)),
                 None => Some(Event::Request(conn, bytes)),
             },
@@ -108,6 +108,6 @@ impl<P> Calls<P> {
     }
 
     fn send(&mut self, conn: u64, bytes: Vec<u8>) {
-        self.actions.push(SimAction::Send { conn, bytes: 0, since: None, payload: Payload::Call(bytes) });
+        self.actions.push(SimAction::Send { conn, bytes: 0, since: None, payload: SimPayload::Call(bytes) });
     }
 }

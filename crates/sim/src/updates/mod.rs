@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use self::calls::{Calls, Event};
 use self::member::Need;
-use crate::instance::{Payload, SimAction};
+use crate::instance::{SimAction, SimPayload};
 use crate::network::Arrival;
 use crate::path::{Context, LoadFault};
 
@@ -107,7 +107,7 @@ impl Updates {
         Self { keeper, member, catch_up, has_news, observed, listed, round, calls, next_tick: now }
     }
 
-    pub fn takes(updates: Option<&Self>, arrival: &Arrival<Payload>) -> bool {
+    pub fn takes(updates: Option<&Self>, arrival: &Arrival<SimPayload>) -> bool {
         updates.is_some_and(|updates| updates.calls.takes(arrival))
     }
 
@@ -167,7 +167,7 @@ impl Updates {
         }
     }
 
-    pub fn arrived(&mut self, cx: &mut Context<'_>, arrival: Arrival<Payload>) {
+    pub fn arrived(&mut self, cx: &mut Context<'_>, arrival: Arrival<SimPayload>) {
         self.calls.arrived(arrival).into_iter().for_each(|event| self.handle(cx, event));
     }
 

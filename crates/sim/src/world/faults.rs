@@ -8,7 +8,7 @@ use distkv_error::Problem;
 use super::{Event, Node, World};
 use crate::clients::State;
 use crate::fault::{Fault, STAGE_TIMEOUT, Timed};
-use crate::instance::{Instance, Payload};
+use crate::instance::{Instance, SimPayload};
 use crate::network::{Arrival, Network, Slot};
 use crate::path::LoadFault;
 use crate::{packet, transfers};
@@ -26,17 +26,17 @@ pub(super) struct Impairment {
 
 impl Impairment {
     /// The time until which `arrival` is held back, if it is.
-    fn holds(&mut self, now: Duration, arrival: &Arrival<Payload>) -> Option<Duration> {
+    fn holds(&mut self, now: Duration, arrival: &Arrival<SimPayload>) -> Option<Duration> {
         self.stalled.retain(|_, until| now < *until);
         let (conn, is_large) = match arrival {
-            Arrival::Message { conn, message: Payload::Lane(packet::Packet::Block { .. }) }
-            | Arrival::Message { conn, message: Payload::Transfer(transfers::Packet::Write(..)) }
-            | Arrival::Message { conn, message: Payload::Link { is_large: true, .. } } => (*conn, true),
+            Arrival::Message { conn, message: SimPayload::Lane(packet::Packet::Block { .. }) }
+            | Arrival::Message { conn, message: SimPayload::Transfer(transfers::Packet::Write(..)) }
+            | Arrival::Message { conn, message: SimPayload::Link { is_large: true, .. } } => (*conn, true),
             Arrival::Message { conn, .. } | Arrival::Closed { conn } => (*conn, false),
             _ => return None,
         };
         let until = self.silent_until.max(if is_large { self.lossy_until } else { Duration::ZERO });
-        if now < until && Network::<Payload>::is_accepted(conn) {
+        if now < until && Network::<SimPayload>::is_accepted(conn) {
             self.stalled.entry(conn).or_insert(until);
         }
         self.stalled.get(&conn).copied()
@@ -45,7 +45,7 @@ impl Impairment {
 
 impl World {
     /// The time until which `arrival` does not reach the node `slot`, if it does not. A datagram is then lost.
-    pub(super) fn held_until(&mut self, slot: Slot, arrival: &Arrival<Payload>) -> Option<Duration> {
+    pub(super) fn held_until(&mut self, slot: Slot, arrival: &Arrival<SimPayload>) -> Option<Duration> {
         let (now, (slot, _)) = (self.now, self.config.place_of(slot));
         let sender = self.network.sender(arrival).map(|sender| self.config.place_of(sender).0);
         // The seats of a node reach each other without its network.

@@ -5,7 +5,7 @@ use std::hash::Hasher;
 use distkv_cluster::transfer::wire::Message;
 
 use super::{Event, Outcome, World};
-use crate::instance::{Instance, Payload};
+use crate::instance::{Instance, SimPayload};
 use crate::network::Arrival;
 use crate::transfers::Packet;
 
@@ -24,19 +24,19 @@ impl World {
             Event::Tick(slot) => format!("tick {slot}"),
             Event::Timer(slot) => format!("timer {slot}"),
             Event::Client { id, is_full, .. } => format!("the buffer of {id} is full: {is_full}"),
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Link { bytes, .. } }) => {
+            Event::Net(slot, Arrival::Message { conn, message: SimPayload::Link { bytes, .. } }) => {
                 format!("{slot} < {conn}: {} bytes for a request", bytes.len())
             }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Call(bytes) }) => {
+            Event::Net(slot, Arrival::Message { conn, message: SimPayload::Call(bytes) }) => {
                 format!("{slot} < {conn}: {} bytes about updates", bytes.len())
             }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Control(bytes) }) => {
+            Event::Net(slot, Arrival::Message { conn, message: SimPayload::Control(bytes) }) => {
                 format!("{slot} < {conn}: {} bytes", bytes.len())
             }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Lane(packet) }) => {
+            Event::Net(slot, Arrival::Message { conn, message: SimPayload::Lane(packet) }) => {
                 format!("{slot} < {conn}: {packet}")
             }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Transfer(packet) }) => match packet {
+            Event::Net(slot, Arrival::Message { conn, message: SimPayload::Transfer(packet) }) => match packet {
                 Packet::Message(bytes) => format!("{slot} < {conn}: {:.200}", format!("{:?}", Message::decode(bytes))),
                 Packet::Write(to, blocks) => format!("{slot} < {conn}: {} blocks for slot {to}", blocks.len()),
                 Packet::Hello(_) => format!("{slot} < {conn}: hello"),

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use distkv_cluster::dispatch::message::{Output, Refusal};
-use distkv_cluster::dispatch::{self, Action, Failure, Job, Move, Note};
+use distkv_cluster::dispatch::message::{OfferRefusal, RunnerOutput};
+use distkv_cluster::dispatch::{self, DispatchAction, DispatchFailure, DispatchJob, DispatchNote, MoveCause};
 use distkv_error::Problem;
 use distkv_kv::name::BlockName;
 use distkv_kv::rblock::InstanceId;
@@ -95,8 +95,8 @@ impl World {
     fn send_to_ingress(&mut self, index: usize, slot: Slot, names: Rc<[BlockName]>) -> Result<(), Problem> {
         let (id, job) = (self.sent.len() as u64, &self.config.jobs[index]);
         let ingress = self.nodes[slot].instance.as_ref().expect("the node is responsive").id.node();
-        let job = Job {
-            request: path::Request { index, ingress, names },
+        let job = DispatchJob {
+            request: path::LinkRequest { index, ingress, names },
             tenant: job.tenant,
             max_tokens: job.output as usize,
             bytes: 4 * job.prompt as usize,
@@ -106,7 +106,7 @@ impl World {
         self.sent.push(index);
         self.clients.requests[index].state = State::Sent { ingress: slot, id };
         self.note(format_args!("request {index} arrives at {slot} as {id}"));
-        self.drive_path(slot, |path, cx| path.dispatch(cx, dispatch::Event::Submit(id, job)))
+        self.drive_path(slot, |path, cx| path.dispatch(cx, dispatch::DispatchEvent::Submit(id, job)))
     }
 
     /// For a baseline.
@@ -121,16 +121,16 @@ impl World {
         &mut self,
         slot: Slot,
         (seq, index): (SeqId, usize),
-        output: Output<Weights>,
+        output: RunnerOutput<Weights>,
     ) -> Result<(), Problem> {
-        if matches!(output, Output::Finished(_) | Output::Failed(_)) {
+        if matches!(output, RunnerOutput::Finished(_) | RunnerOutput::Failed(_)) {
             self.nodes[slot].requests.remove(&seq);
         }
         let is_first = self.clients.requests[index].first_token.is_none();
         let (node, seat) = self.config.place_of(slot);
         match (&mut self.nodes[node].path, output) {
             (Some(path), output) => path.engine_output(self.now, (seat, seq), output, is_first),
-            (None, Output::Failed(error)) => self.failed(index, &Failure::Failed(error))?,
+            (None, RunnerOutput::Failed(error)) => self.failed(index, &DispatchFailure::Failed(error))?,
             (None, output) => self.deliver(index, output)?,
         }
         Ok(())
@@ -150,42 +150,42 @@ impl World {
     }
 
     /// Carries out an action of the dispatcher of `slot`.
-    pub(super) fn tell_client(&mut self, slot: Slot, action: Action<path::Request>) -> Result<(), Problem> {
+    pub(super) fn tell_client(&mut self, slot: Slot, action: DispatchAction<path::LinkRequest>) -> Result<(), Problem> {
         let is_current = |world: &Self, id| {
             let index = world.sent[id as usize];
             let is_current = world.clients.requests[index].state == State::Sent { ingress: slot, id };
             if is_current { Ok(index) } else { Err(Problem(format!("request {index} has output after its end"))) }
         };
         match action {
-            Action::Deliver(id, output) => return self.deliver(is_current(self, id)?, output),
-            Action::Fail(id, failure) => return self.failed(is_current(self, id)?, &failure),
-            Action::Note(note) => {
+            DispatchAction::Deliver(id, output) => return self.deliver(is_current(self, id)?, output),
+            DispatchAction::Fail(id, failure) => return self.failed(is_current(self, id)?, &failure),
+            DispatchAction::Note(note) => {
                 match &note {
-                    Note::Forwarded(_) => self.report.forwarded += 1,
-                    Note::Withdrawn(_, Move::SlowClient) => self.report.held += 1,
-                    Note::Withdrawn(..) => self.report.moved += 1,
-                    Note::Interrupted(_, failure, _) => {
+                    DispatchNote::Forwarded(_) => self.report.forwarded += 1,
+                    DispatchNote::Withdrawn(_, MoveCause::SlowClient) => self.report.held += 1,
+                    DispatchNote::Withdrawn(..) => self.report.moved += 1,
+                    DispatchNote::Interrupted(_, failure, _) => {
                         self.report.resumed += 1;
                         self.report.handed_back +=
-                            u64::from(matches!(failure, distkv_cluster::dispatch::Failure::Leaving(_)));
+                            u64::from(matches!(failure, distkv_cluster::dispatch::DispatchFailure::Leaving(_)));
                     }
-                    Note::Declined(..) | Note::Abandoned => {}
+                    DispatchNote::Declined(..) | DispatchNote::Abandoned => {}
                 }
                 self.note(format_args!("{slot}: {note:?}"));
             }
-            Action::Accepted(..) | Action::Send(..) | Action::Disconnect(_) => {}
+            DispatchAction::Accepted(..) | DispatchAction::Send(..) | DispatchAction::Disconnect(_) => {}
         }
         Ok(())
     }
 
-    fn deliver(&mut self, index: usize, output: Output<Weights>) -> Result<(), Problem> {
+    fn deliver(&mut self, index: usize, output: RunnerOutput<Weights>) -> Result<(), Problem> {
         match output {
-            Output::Token { id, detail } => {
+            RunnerOutput::Token { id, detail } => {
                 let count = self.clients.token(self.now, index, id, detail)?;
                 self.read_slowly(index, count);
             }
-            Output::Finished(FinishReason::Length) => return self.complete(index),
-            Output::Started { .. } => self.note(format_args!("request {index} has started")),
+            RunnerOutput::Finished(FinishReason::Length) => return self.complete(index),
+            RunnerOutput::Started { .. } => self.note(format_args!("request {index} has started")),
             other => return Err(Problem(format!("request {index} has got {other:?}"))),
         }
         Ok(())
@@ -205,19 +205,19 @@ impl World {
         }
     }
 
-    fn failed(&mut self, index: usize, failure: &Failure) -> Result<(), Problem> {
+    fn failed(&mut self, index: usize, failure: &DispatchFailure) -> Result<(), Problem> {
         self.note(format_args!("request {index} has failed: {failure:?}"));
         match failure {
-            Failure::Failed(
+            DispatchFailure::Failed(
                 RequestError::MemoryUnavailable(_) | RequestError::MemoryAway(_) | RequestError::MemoryLost(_),
             ) => self.report.unavailable += 1,
             // The engine's own report has been checked.
-            Failure::Failed(RequestError::TooLong(_)) => return self.ended_early(index),
-            Failure::Refused(
-                Refusal::LoadQueueFull | Refusal::Needed | Refusal::Engine(Rejected::Overloaded { .. }),
+            DispatchFailure::Failed(RequestError::TooLong(_)) => return self.ended_early(index),
+            DispatchFailure::Refused(
+                OfferRefusal::LoadQueueFull | OfferRefusal::Needed | OfferRefusal::Engine(Rejected::Overloaded { .. }),
             ) => {}
             // A failed load is not repeated for a while after its fault.
-            Failure::Refused(Refusal::LoadFailed(_)) => self.liveness.excuse(self.now + RETRY_DELAY),
+            DispatchFailure::Refused(OfferRefusal::LoadFailed(_)) => self.liveness.excuse(self.now + RETRY_DELAY),
             _ if self.liveness.is_calm(self.now) => {
                 return Err(Problem(format!("request {index} has failed without a fault: {failure:?}")));
             }

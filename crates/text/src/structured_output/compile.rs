@@ -12,7 +12,7 @@ use llguidance::earley::lexerspec::LexerSpec;
 use llguidance::panic_utils::catch_unwind;
 
 use super::bounds::{Bound, MAX_COMPILE_TIME, MAX_GRAMMAR, MAX_SYMBOLS, describe, parser_limits};
-use super::lark::Outline;
+use super::lark::GrammarOutline;
 use super::{ALL_JSON_ESCAPES, Vocabulary};
 
 /// Only the pages of a stack that are used take memory.
@@ -95,7 +95,7 @@ fn no_thread(error: std::io::Error) -> Problem {
 }
 
 fn measure_and_compile(grammar: &Arc<str>, vocabulary: &Arc<Vocabulary>) -> Result<Result<Compiled, Problem>, Problem> {
-    let outline = match Outline::read(grammar) {
+    let outline = match GrammarOutline::read(grammar) {
         Ok(outline) => outline,
         Err(bound) => return Ok(Err(bound.into())),
     };
@@ -123,7 +123,7 @@ fn measure_and_compile(grammar: &Arc<str>, vocabulary: &Arc<Vocabulary>) -> Resu
 /// Also returns the number of symbols.
 fn parser(
     grammar: &str,
-    outline: &Outline<'_>,
+    outline: &GrammarOutline<'_>,
     Vocabulary { factory, .. }: &Vocabulary,
 ) -> anyhow::Result<(TokenParser, usize)> {
     let source = GrammarInit::Serialized(TopLevelGrammar::from_lark(grammar.to_owned()));

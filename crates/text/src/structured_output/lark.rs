@@ -11,7 +11,7 @@ use super::schema::SchemaMeter;
 
 /// What bounds the cost of compiling a grammar.
 #[derive(Default)]
-pub(super) struct Outline<'a> {
+pub(super) struct GrammarOutline<'a> {
     /// No recursion of the compiler has more levels.
     pub depth: usize,
     /// It uses `&` or `~`.
@@ -53,13 +53,13 @@ struct Definition<'a> {
 
 struct Reader<'a> {
     rest: &'a str,
-    outline: Outline<'a>,
+    outline: GrammarOutline<'a>,
     regexes: RegexMeter,
     schemas: SchemaMeter,
     scopes: usize,
 }
 
-impl<'a> Outline<'a> {
+impl<'a> GrammarOutline<'a> {
     pub fn read(grammar: &'a str) -> Result<Self, Bound> {
         let (outline, regexes, schemas) = Default::default();
         let mut reader = Reader { rest: grammar, outline, regexes, schemas, scopes: 0 };

@@ -80,9 +80,9 @@ impl TokenMask {
 }
 
 /// Makes a matcher's current and later calls fail, from another thread. Its earlier clones are not affected.
-pub struct Interrupt(CancellationHandle);
+pub struct MaskInterrupt(CancellationHandle);
 
-impl Interrupt {
+impl MaskInterrupt {
     pub fn raise(&self) {
         self.0.cancel();
     }
@@ -122,8 +122,8 @@ impl GrammarMatcher {
         self.matcher.is_stopped()
     }
 
-    pub fn interrupt(&self) -> Interrupt {
-        Interrupt(self.matcher.cancellation_handle().expect("a matcher is cancellable from its start"))
+    pub fn interrupt(&self) -> MaskInterrupt {
+        MaskInterrupt(self.matcher.cancellation_handle().expect("a matcher is cancellable from its start"))
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::plan::{BatchPlan, InputLine};
 use super::progress::Tokens;
-use super::provenance::{Hashes, Provenance};
+use super::provenance::{Hashes, RecordedProvenance};
 use super::record::{Origin, Response};
 use super::served::Served;
 
@@ -73,7 +73,7 @@ impl Settings {
 struct Task {
     origin: Origin,
     /// According to the server's list, until the response tells.
-    provenance: Provenance,
+    provenance: RecordedProvenance,
     route: &'static str,
     body: Bytes,
     retries: u32,

@@ -39,10 +39,10 @@ pub struct Line {
     pub unusable_id: Option<Value>,
     /// Changes with the request, but not with its whitespace or, if it is valid, its position in the file.
     pub digest: u64,
-    pub request: Result<Request, Invalid>,
+    pub request: Result<BatchRequest, Invalid>,
 }
 
-pub struct Request {
+pub struct BatchRequest {
     pub url: &'static str,
     pub body: Map<String, Value>,
     /// `body`, serialized.
@@ -129,7 +129,7 @@ impl Line {
                 Some(Value::String(id)) if !id.is_empty() => Some(id),
                 _ => return invalid("invalid_custom_id", "`custom_id` must be a non-empty string".into()),
             };
-            Request::from_fields(fields)
+            BatchRequest::from_fields(fields)
         });
         let digest = match &request {
             Ok(request) => {
@@ -158,7 +158,7 @@ fn object(span: Span, bytes: &[u8]) -> Result<Map<String, Value>, Invalid> {
     }
 }
 
-impl Request {
+impl BatchRequest {
     fn from_fields(mut fields: Map<String, Value>) -> Result<Self, Invalid> {
         let is_post = |method: &Value| method.as_str().is_some_and(|method| method.eq_ignore_ascii_case("POST"));
         if !fields.get("method").is_none_or(is_post) {

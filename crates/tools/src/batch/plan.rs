@@ -14,12 +14,12 @@ use anyhow::{Context, bail};
 use bytemuck::{Pod, Zeroable};
 use distkv_support::log::status_line;
 
-use super::input::{Input, Request};
+use super::input::{BatchRequest, Input};
 use super::lines::Span;
 use super::output::Output;
 use super::prefix;
 use super::progress::Progress;
-use super::provenance::Provenances;
+use super::provenance::RecordedProvenances;
 use super::record::{self, Key};
 use super::sort::{Entry, Sorted, Sorter};
 
@@ -43,7 +43,7 @@ pub struct BatchPlan {
     pub pending: Sorted<InputLine>,
     /// The model that more than half of the requests name.
     pub usual_model: Option<String>,
-    pub(super) provenances: Provenances,
+    pub(super) provenances: RecordedProvenances,
     pub progress: Progress,
 }
 
@@ -90,7 +90,7 @@ impl BatchPlan {
         let input = Input::new(&options.input, file, &scratch).with_context(context)?;
 
         let (mut records_by_id, mut records_by_number) = (Sorter::new(&scratch), Sorter::new(&scratch));
-        let mut provenances = Provenances::default();
+        let mut provenances = RecordedProvenances::default();
         output.scan(|span, stored| {
             let added = stored.provenance.iter().try_for_each(|provenance| provenances.add(provenance));
             added.with_context(|| format!("line {} of {}", span.number, options.output.display()))?;
@@ -158,7 +158,7 @@ struct ModelCounts {
 }
 
 impl ModelCounts {
-    fn add(&mut self, request: &Request) {
+    fn add(&mut self, request: &BatchRequest) {
         self.requests += 1;
         let Some(name) = request.model() else { return };
         if let Some(count) = self.by_name.get_mut(name) {

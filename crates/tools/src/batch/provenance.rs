@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The field `provenance` of a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Provenance {
+pub struct RecordedProvenance {
     /// The `model` of the input's line.
     pub model: Option<String>,
     /// The path of the model or adapter that has run the line, or its name if the server lists no path.
@@ -30,7 +30,7 @@ pub struct Hashes {
     vision: Option<String>,
 }
 
-impl Provenance {
+impl RecordedProvenance {
     /// The paths decide only if hashes are missing, so a model may move.
     fn agrees_with(&self, other: &Self) -> bool {
         let (a, b) = (&self.hashes, &other.hashes);
@@ -42,7 +42,7 @@ impl Provenance {
     }
 }
 
-impl fmt::Display for Provenance {
+impl fmt::Display for RecordedProvenance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Hashes { weights, adapter, vision } = &self.hashes;
         write!(f, "`{}`", self.root)?;
@@ -54,9 +54,9 @@ impl fmt::Display for Provenance {
 
 /// The provenance of the output's results, by their `model`.
 #[derive(Default)]
-pub struct Provenances(BTreeMap<Option<String>, Provenance>);
+pub struct RecordedProvenances(BTreeMap<Option<String>, RecordedProvenance>);
 
-impl Provenances {
+impl RecordedProvenances {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -66,7 +66,7 @@ impl Provenances {
     }
 
     /// Fails unless a result of this provenance may join the others.
-    pub fn check(&self, new: &Provenance) -> anyhow::Result<()> {
+    pub fn check(&self, new: &RecordedProvenance) -> anyhow::Result<()> {
         let Some(known) = self.0.get(&new.model) else { return Ok(()) };
         ensure!(
             known.agrees_with(new),
@@ -77,7 +77,7 @@ impl Provenances {
     }
 
     /// [Checks](Self::check) a result's provenance, and remembers the hashes that were not known yet.
-    pub fn add(&mut self, new: &Provenance) -> anyhow::Result<()> {
+    pub fn add(&mut self, new: &RecordedProvenance) -> anyhow::Result<()> {
         self.check(new)?;
         let known = &mut self.0.entry(new.model.clone()).or_insert_with(|| new.clone()).hashes;
         if known.weights.is_none() || known.vision.is_none() && new.hashes.vision.is_some() {

@@ -5,7 +5,7 @@ use anyhow::bail;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::provenance::Provenance;
+use super::provenance::RecordedProvenance;
 
 const ID_PREFIX: &str = "batch_req_";
 
@@ -51,7 +51,7 @@ pub struct Response {
 
 impl Origin {
     /// Formats a record. `outcome` is what has made the result, or an error's code and message.
-    pub fn record(&self, response: Option<&Response>, outcome: Result<&Provenance, (&str, &str)>) -> String {
+    pub fn record(&self, response: Option<&Response>, outcome: Result<&RecordedProvenance, (&str, &str)>) -> String {
         let key = self.custom_id.as_deref().map_or_else(|| key_of_line(self.number), key_of_custom_id);
         let response = response.map_or("null".into(), |Response { status, request_id, body }| {
             let request_id = request_id.as_ref().map_or_else(|| json!(format!("req_{key:032x}")), |id| json!(id));
@@ -81,7 +81,7 @@ pub struct Stored {
     /// `None` if another program wrote the record.
     pub digest: Option<u64>,
     pub failed: bool,
-    pub provenance: Option<Provenance>,
+    pub provenance: Option<RecordedProvenance>,
 }
 
 #[derive(Deserialize)]

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::provenance::{Hashes, Provenance};
+use super::provenance::{Hashes, RecordedProvenance};
 
 pub struct Served(Vec<Entry>);
 
@@ -47,11 +47,11 @@ impl Served {
     }
 
     /// Of a line that names `model`, if it is sent with the name `sent`.
-    pub(super) fn provenance(&self, model: Option<&str>, sent: Option<&str>) -> Provenance {
+    pub(super) fn provenance(&self, model: Option<&str>, sent: Option<&str>) -> RecordedProvenance {
         let entry = self.entry(sent);
         let root = entry.map(|entry| entry.root.as_deref().unwrap_or(&entry.name)).or(sent).unwrap_or_default();
         let hashes = entry.map(|entry| entry.hashes.clone()).unwrap_or_default();
-        Provenance { model: model.map(Into::into), root: root.into(), hashes }
+        RecordedProvenance { model: model.map(Into::into), root: root.into(), hashes }
     }
 
     /// Fails if the requests for the name `from` may be meant for an adapter, and `to` is a base model.

@@ -33,7 +33,7 @@ use serde_json::{Map, Value};
 use super::report::{Output, Report};
 use client::Client;
 use load::{Pace, Requester, drive};
-use metrics::{Limits, Metrics};
+use metrics::{Limits, ServerMetrics};
 use prompts::{PromptSource, Scale};
 use template::{RequestTemplate, Route};
 
@@ -255,7 +255,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
                 Pace::Timed => 1,
             };
             let (jobs, pace, begin) = (numbered(jobs.clone(), warm_up), Pace::Clients(clients), Instant::now());
-            let mut warm = Metrics::new(args.limits, begin);
+            let mut warm = ServerMetrics::new(args.limits, begin);
             let stopped = drive(&asker, jobs, pace, None, &mut warm, begin, &mut interrupt, |_| {}).await;
             if let Some(error) = warm.all_failed() {
                 bail!("warmup requests to {urls} failed: {error}");
@@ -269,8 +269,8 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
         let count = if endless { 1 << 40 } else { jobs.len() };
         let bar = bar(&name, (!endless).then_some(count as u64));
         let (jobs, begin) = (numbered(jobs, count), Instant::now());
-        let mut metrics = Metrics::new(args.limits, begin);
-        let watch = |metrics: &Metrics| {
+        let mut metrics = ServerMetrics::new(args.limits, begin);
+        let watch = |metrics: &ServerMetrics| {
             bar.set_position(metrics.ended());
             if metrics.failed() > 0 {
                 bar.set_message(format!(", {} failed", metrics.failed()));

@@ -6,7 +6,7 @@ use anyhow::Result;
 use distkv_compute::device::tensor::DType;
 use distkv_cuda::Features;
 use distkv_engine::qualify::subject::Format;
-use distkv_engine::qualify::{self, FeatureStatus, KERNEL_FEATURES, Mode, Request, Session, Subject, Verdict};
+use distkv_engine::qualify::{self, FeatureRequest, FeatureStatus, KERNEL_FEATURES, Mode, Session, Subject, Verdict};
 use distkv_model::load::ModelFiles;
 use distkv_model::share::{Division, Layout};
 use distkv_model::vision;
@@ -53,7 +53,7 @@ pub fn check(ordinal: usize, model: Option<&ModelFiles>, time_limit: std::time::
         status_line(format_args!("checking {model}"));
         // The other features hardly depend on the model.
         let wanted = if index == 0 { Features::ALL } else { KERNEL_FEATURES };
-        let request = Request { mode: Mode::On, time_limit, ..Request::checked(wanted) };
+        let request = FeatureRequest { mode: Mode::On, time_limit, ..FeatureRequest::checked(wanted) };
         let mut session = Session::new(ordinal, &subject, &request)?;
         let qualified = session.check_all()?;
         let benchmark = session.benchmark(qualified.on & KERNEL_FEATURES)?;

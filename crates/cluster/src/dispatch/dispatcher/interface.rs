@@ -4,7 +4,7 @@ use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 
 use crate::control::residency_row::ModelId;
-use crate::dispatch::message::{Frame, Message, Output, Refusal, Source, Status};
+use crate::dispatch::message::{IngressMessage, OfferRefusal, RunnerFrame, RunnerOutput, Status, WeightsSource};
 use crate::policy::routing::Prompt;
 use crate::updates::state::Hash;
 
@@ -17,7 +17,7 @@ pub trait Payload: Clone {
     type Detail;
 
     /// False if no engine would yield this token or detail for the request.
-    fn allows(&self, output: &Output<Self::Detail>) -> bool;
+    fn allows(&self, output: &RunnerOutput<Self::Detail>) -> bool;
     fn stops_at(&self, token: u32) -> bool;
 }
 
@@ -38,7 +38,7 @@ pub trait Cluster<R> {
 pub struct Holder {
     pub node: NodeId,
     pub model: ModelId,
-    /// See [`Source::weights`]. The hash from the node's latest load of the model; `None` until it has loaded it.
+    /// See [`WeightsSource::weights`]. The hash from the node's latest load of the model; `None` until it has loaded it.
     pub weights: Option<Hash>,
     /// Its instance names blocks as the request's [`Prompt`] does, so it can use the cached ones.
     pub shares_names: bool,
@@ -46,7 +46,7 @@ pub struct Holder {
 
 /// A request that has been found valid.
 #[derive(Clone, Debug)]
-pub struct Job<R> {
+pub struct DispatchJob<R> {
     pub request: R,
     /// See [`Flow::tenant`](distkv_schedule::fairness::Flow::tenant).
     pub tenant: u64,
@@ -55,20 +55,20 @@ pub struct Job<R> {
     /// About its size on a link.
     pub bytes: usize,
     /// Only this source may compute it.
-    pub pin: Option<Source>,
+    pub pin: Option<WeightsSource>,
     /// It is pinned as soon as an engine accepts it, so that further choices can be given the same source.
     pub pins_early: bool,
 }
 
 #[derive(Clone, Debug)]
-pub enum Event<R: Payload> {
-    Submit(RequestId, Job<R>),
+pub enum DispatchEvent<R: Payload> {
+    Submit(RequestId, DispatchJob<R>),
     /// The client has gone, or its response has ended. No further action concerns the request.
     Cancel(RequestId, FinishReason),
     /// The client's buffer is full. The request leaves its runner until `Drained`.
     Full(RequestId),
     Drained(RequestId),
-    Frame(NodeId, Frame<R::Detail>),
+    Frame(NodeId, RunnerFrame<R::Detail>),
     /// The link to a node could not be opened, or has ended.
     Closed(NodeId, Loss),
     /// See [`poll_timeout`](super::Dispatcher::poll_timeout).
@@ -76,17 +76,17 @@ pub enum Event<R: Payload> {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action<R: Payload> {
+pub enum DispatchAction<R: Payload> {
     /// Opens a link to the node if there is none.
-    Send(NodeId, Message<R>),
+    Send(NodeId, IngressMessage<R>),
     /// No event may follow from this link.
     Disconnect(NodeId),
     /// An engine has queued the request for the first time.
-    Accepted(RequestId, Source),
+    Accepted(RequestId, WeightsSource),
     /// For the client. `Started` comes once, and `Finished` ends the request. `Failed` does not occur.
-    Deliver(RequestId, Output<R::Detail>),
-    Fail(RequestId, Failure),
-    Note(Note),
+    Deliver(RequestId, RunnerOutput<R::Detail>),
+    Fail(RequestId, DispatchFailure),
+    Note(DispatchNote),
 }
 
 /// How a runner was lost.
@@ -108,10 +108,10 @@ pub enum Loss {
 
 /// Why a node has not run a request to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    Refused(Refusal),
+pub enum DispatchFailure {
+    Refused(OfferRefusal),
     /// The runner has handed the request back.
-    Leaving(Refusal),
+    Leaving(OfferRefusal),
     Failed(RequestError),
     /// The memory that the runner can reach cannot hold another token.
     Exhausted,
@@ -120,7 +120,7 @@ pub enum Failure {
     NoHolder,
 }
 
-impl Failure {
+impl DispatchFailure {
     /// The `reason` label in metrics.
     pub fn name(&self) -> &'static str {
         match self {
@@ -141,7 +141,7 @@ impl Failure {
             self,
             Self::Exhausted
                 | Self::Failed(RequestError::TooLong(_) | RequestError::MemoryLost(_))
-                | Self::Refused(Refusal::Engine(Rejected::TooLong { .. }))
+                | Self::Refused(OfferRefusal::Engine(Rejected::TooLong { .. }))
         )
     }
 
@@ -151,7 +151,7 @@ impl Failure {
             Self::Failed(RequestError::TooLong(_)) => false,
             Self::Failed(_) | Self::Leaving(_) | Self::Lost(_) => true,
             Self::Refused(refusal) => {
-                matches!(refusal, Refusal::Engine(Rejected::Unavailable(_) | Rejected::MemoryAway(_)))
+                matches!(refusal, OfferRefusal::Engine(Rejected::Unavailable(_) | Rejected::MemoryAway(_)))
             }
             Self::Exhausted | Self::NoHolder => false,
         }
@@ -160,14 +160,14 @@ impl Failure {
     pub fn is_memory_away(&self) -> bool {
         matches!(
             self,
-            Self::Failed(RequestError::MemoryAway(_)) | Self::Refused(Refusal::Engine(Rejected::MemoryAway(_)))
+            Self::Failed(RequestError::MemoryAway(_)) | Self::Refused(OfferRefusal::Engine(Rejected::MemoryAway(_)))
         )
     }
 
     /// If several nodes have failed a request, its client gets the failure with the lowest rank: one after which another
     /// try may succeed, or else one from a node that could have run the request.
     pub(super) fn rank(&self) -> u8 {
-        use Refusal::*;
+        use OfferRefusal::*;
         match self {
             Self::Refused(LoadQueueFull | Engine(Rejected::Overloaded { .. })) => 0,
             Self::Refused(Engine(Rejected::Unavailable(_))) | Self::Failed(RequestError::MemoryUnavailable(_)) => 1,
@@ -187,7 +187,7 @@ impl Failure {
 
 /// Why a request was withdrawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Move {
+pub enum MoveCause {
     /// It was queued in an engine, and will finish sooner elsewhere.
     Queue,
     /// The same for a request that was waiting for a load.
@@ -197,14 +197,14 @@ pub enum Move {
 
 /// For logs and metrics.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Note {
+pub enum DispatchNote {
     /// Another node's engine has accepted a request, for the first time or after a failover.
     Forwarded(NodeId),
     /// Another node has not accepted an offer.
-    Declined(NodeId, Failure),
-    Withdrawn(NodeId, Move),
+    Declined(NodeId, DispatchFailure),
+    Withdrawn(NodeId, MoveCause),
     /// A request has lost its runner after this many tokens, and looks for another.
-    Interrupted(NodeId, Failure, usize),
+    Interrupted(NodeId, DispatchFailure, usize),
     /// No runner has resumed an interrupted request.
     Abandoned,
 }

@@ -14,9 +14,12 @@ use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::planted::{Bug, planted};
 
-pub use self::interface::{Action, Cluster, Event, Failure, Holder, Job, Loss, Move, Note, Payload, RequestId};
-use self::peer::{Link, Peer};
-use super::message::{Frame, Message, OfferId, Output, Refusal, Reply, Source};
+pub use self::interface::{
+    Cluster, DispatchAction, DispatchEvent, DispatchFailure, DispatchJob, DispatchNote, Holder, Loss, MoveCause,
+    Payload, RequestId,
+};
+use self::peer::{RunnerLink, RunnerPeer};
+use super::message::{IngressMessage, OfferId, OfferRefusal, OfferReply, RunnerFrame, RunnerOutput, WeightsSource};
 use crate::control::cost::Delay;
 use crate::control::directory::Directory;
 use crate::control::residency_row::ModelId;
@@ -37,7 +40,7 @@ struct Binding {
     model: ModelId,
     ticket: Ticket,
     /// Set once an engine has accepted the request.
-    source: Option<Source>,
+    source: Option<WeightsSource>,
     /// What other requests gain from the load that this one has asked for. It is part of the price of staying.
     credit: Delay,
     since: Duration,
@@ -59,7 +62,7 @@ enum Stage {
     /// is slow.
     Withdrawing {
         binding: Binding,
-        cause: Move,
+        cause: MoveCause,
         has_started: bool,
     },
     Running(Binding),
@@ -86,13 +89,13 @@ impl Stage {
 }
 
 struct Request<R> {
-    job: Job<R>,
+    job: DispatchJob<R>,
     arrived: Duration,
     stage: Stage,
     attempt: u32,
     /// The output that the client has got.
     tokens: Vec<u32>,
-    /// See [`Offer::has_place`](super::message::Offer::has_place).
+    /// See [`Offer::has_place`](super::message::RequestOffer::has_place).
     has_place: bool,
     /// The client has been told that an engine has accepted the request, and that it has started.
     is_accepted: bool,
@@ -118,12 +121,12 @@ pub struct Dispatcher<R: Payload> {
     requests: BTreeMap<RequestId, Request<R>>,
     /// The requests in [`Wait::Retry`].
     retries: BTreeSet<RequestId>,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, RunnerPeer>,
     next_tick: Duration,
     /// When a review is due before the next tick, because something has changed.
     next_review: Option<Duration>,
     reviews: moves::Reviews,
-    actions: VecDeque<Action<R>>,
+    actions: VecDeque<DispatchAction<R>>,
 }
 
 impl<R: Payload> Dispatcher<R> {
@@ -143,13 +146,13 @@ impl<R: Payload> Dispatcher<R> {
         }
     }
 
-    pub fn handle(&mut self, now: Duration, event: Event<R>, cluster: &impl Cluster<R>) {
+    pub fn handle(&mut self, now: Duration, event: DispatchEvent<R>, cluster: &impl Cluster<R>) {
         if self.poll_timeout().is_none() {
             // Ingresses that a burst wakes together must not review together.
             self.next_tick = now + TICK.mul_f64(f64::from((self.own.0 >> 24) as u8) / 256.0);
         }
         match event {
-            Event::Submit(id, job) => {
+            DispatchEvent::Submit(id, job) => {
                 let request = Request {
                     job,
                     arrived: now,
@@ -168,29 +171,29 @@ impl<R: Payload> Dispatcher<R> {
                 self.requests.insert(id, request);
                 self.place(now, id, None, cluster);
             }
-            Event::Cancel(id, reason) => self.cancel(now, id, reason),
-            Event::Full(id) => {
+            DispatchEvent::Cancel(id, reason) => self.cancel(now, id, reason),
+            DispatchEvent::Full(id) => {
                 self.requests.entry(id).and_modify(|request| request.is_held = true);
-                self.withdraw(now, id, Move::SlowClient);
+                self.withdraw(now, id, MoveCause::SlowClient);
             }
-            Event::Drained(id) => {
+            DispatchEvent::Drained(id) => {
                 self.requests.entry(id).and_modify(|request| request.is_held = false);
                 if self.requests.get(&id).is_some_and(|request| matches!(request.stage, Stage::Unplaced(Wait::Client)))
                 {
                     self.place(now, id, None, cluster);
                 }
             }
-            Event::Frame(node, frame) => self.receive(now, node, frame, cluster),
-            Event::Closed(node, loss) => self.lose(now, node, &loss, cluster),
-            Event::Timeout => self.timeout(now, cluster),
+            DispatchEvent::Frame(node, frame) => self.receive(now, node, frame, cluster),
+            DispatchEvent::Closed(node, loss) => self.lose(now, node, &loss, cluster),
+            DispatchEvent::Timeout => self.timeout(now, cluster),
         }
     }
 
-    pub fn poll_action(&mut self) -> Option<Action<R>> {
+    pub fn poll_action(&mut self) -> Option<DispatchAction<R>> {
         self.actions.pop_front()
     }
 
-    /// When [`Event::Timeout`] is due.
+    /// When [`DispatchEvent::Timeout`] is due.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let has_work = !self.requests.is_empty() || self.peers.values().any(|peer| peer.link.is_some());
         has_work.then(|| self.next_review.map_or(self.next_tick, |review| review.min(self.next_tick)))
@@ -223,7 +226,7 @@ impl<R: Payload> Dispatcher<R> {
                 (stage, [(at, peer)]) => {
                     let is_watched = **at == self.own || peer.link.is_some();
                     let is_movable = peer.unstarted.contains_key(id) != stage.has_started();
-                    let is_leaving = matches!(stage, Stage::Withdrawing { cause: Move::SlowClient, .. });
+                    let is_leaving = matches!(stage, Stage::Withdrawing { cause: MoveCause::SlowClient, .. });
                     node == Some(**at) && is_watched && is_movable && (is_leaving || !request.is_held)
                 }
                 _ => false,
@@ -241,19 +244,19 @@ impl<R: Payload> Dispatcher<R> {
 
     // ---- links ------------------------------------------------------------------------
 
-    fn send(&mut self, now: Duration, node: NodeId, message: Message<R>, bytes: usize) {
+    fn send(&mut self, now: Duration, node: NodeId, message: IngressMessage<R>, bytes: usize) {
         if node != self.own {
             let peer = self.peers.entry(node).or_default();
-            peer.link.get_or_insert_with(|| Link::new(now)).sent(
+            peer.link.get_or_insert_with(|| RunnerLink::new(now)).sent(
                 now,
                 bytes,
                 peer.requests.is_empty() && !peer.is_probed,
             );
         }
-        self.actions.push_back(Action::Send(node, message));
+        self.actions.push_back(DispatchAction::Send(node, message));
     }
 
-    fn receive(&mut self, now: Duration, node: NodeId, frame: Frame<R::Detail>, cluster: &impl Cluster<R>) {
+    fn receive(&mut self, now: Duration, node: NodeId, frame: RunnerFrame<R::Detail>, cluster: &impl Cluster<R>) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         if let Some(link) = &mut peer.link {
             link.heard(now, frame.received);
@@ -265,7 +268,7 @@ impl<R: Payload> Dispatcher<R> {
         for (offer, reply) in frame.replies {
             let is_current = self.offer_of(offer.request) == Some((node, offer));
             if is_current && let Err(violation) = self.apply(now, offer.request, reply, cluster) {
-                self.actions.push_back(Action::Disconnect(node));
+                self.actions.push_back(DispatchAction::Disconnect(node));
                 return self.lose(now, node, &Loss::Garbage(violation), cluster);
             }
         }
@@ -279,7 +282,7 @@ impl<R: Payload> Dispatcher<R> {
             peer.shunned_until = now + BACKOFF;
         }
         let requests = Vec::from_iter(peer.requests.iter().copied());
-        requests.iter().for_each(|id| self.fail_at_runner(now, *id, Failure::Lost(loss.clone())));
+        requests.iter().for_each(|id| self.fail_at_runner(now, *id, DispatchFailure::Lost(loss.clone())));
         requests.into_iter().for_each(|id| self.place(now, id, None, cluster));
     }
 
@@ -311,7 +314,7 @@ impl<R: Payload> Dispatcher<R> {
             }
         }
         for (node, loss) in ended {
-            self.actions.push_back(Action::Disconnect(node));
+            self.actions.push_back(DispatchAction::Disconnect(node));
             self.lose(now, node, &loss, cluster);
         }
         self.peers.retain(|_, peer| !peer.is_blank(now));
@@ -324,41 +327,43 @@ impl<R: Payload> Dispatcher<R> {
         &mut self,
         now: Duration,
         id: RequestId,
-        reply: Reply<R::Detail>,
+        reply: OfferReply<R::Detail>,
         cluster: &impl Cluster<R>,
     ) -> Result<(), &'static str> {
         let request = self.requests.get_mut(&id).expect("the reply is to a current offer");
         let is_queued = request.stage.binding().is_some_and(|binding| binding.source.is_some());
         let failure = match reply {
-            Reply::Waiting if !is_queued => {
+            OfferReply::Waiting if !is_queued => {
                 request.has_place = true;
                 request.search.queued();
                 self.review_soon(now);
                 return Ok(());
             }
-            Reply::Accepted(source) => return self.accepted(now, id, *source),
-            Reply::Output { output: Output::Failed(error), .. } if is_queued => Failure::Failed(error),
-            Reply::Output { position, output } if is_queued && position as usize == request.tokens.len() => {
+            OfferReply::Accepted(source) => return self.accepted(now, id, *source),
+            OfferReply::Output { output: RunnerOutput::Failed(error), .. } if is_queued => {
+                DispatchFailure::Failed(error)
+            }
+            OfferReply::Output { position, output } if is_queued && position as usize == request.tokens.len() => {
                 return self.output(now, id, output);
             }
-            Reply::Withdrawn => {
+            OfferReply::Withdrawn => {
                 let Stage::Withdrawing { cause, .. } = request.stage else { return Err("a request was dropped") };
                 let Binding { node, next, .. } = self.unbind(id).expect("the request has an offer");
-                self.actions.push_back(Action::Note(Note::Withdrawn(node, cause)));
-                self.place(now, id, next.filter(|_| cause != Move::SlowClient), cluster);
+                self.actions.push_back(DispatchAction::Note(DispatchNote::Withdrawn(node, cause)));
+                self.place(now, id, next.filter(|_| cause != MoveCause::SlowClient), cluster);
                 return Ok(());
             }
-            Reply::Refused(refusal @ Refusal::LoadFailed(_)) if !is_queued => {
+            OfferReply::Refused(refusal @ OfferRefusal::LoadFailed(_)) if !is_queued => {
                 // Another node may have intact files. But if this node has unloaded its model in vain, no other should.
                 let node = request.stage.binding().map(|binding| binding.node).filter(|node| *node != self.own);
                 let of_peer = |node| Some(self.peers.get(&node)?.status.as_ref()?.1.instances.len());
                 request.search.is_hopeless |=
                     node.map_or_else(|| Some(cluster.status().instances.len()), of_peer).unwrap_or(0) == 0;
-                Failure::Refused(refusal)
+                DispatchFailure::Refused(refusal)
             }
-            Reply::Refused(refusal) if !is_queued => Failure::Refused(refusal),
-            Reply::Leaving(cause) => Failure::Leaving(cause),
-            Reply::Exhausted if is_queued => Failure::Exhausted,
+            OfferReply::Refused(refusal) if !is_queued => DispatchFailure::Refused(refusal),
+            OfferReply::Leaving(cause) => DispatchFailure::Leaving(cause),
+            OfferReply::Exhausted if is_queued => DispatchFailure::Exhausted,
             _ => return Err("a reply is out of sequence"),
         };
         self.fail_at_runner(now, id, failure);
@@ -366,7 +371,7 @@ impl<R: Payload> Dispatcher<R> {
         Ok(())
     }
 
-    fn accepted(&mut self, now: Duration, id: RequestId, source: Source) -> Result<(), &'static str> {
+    fn accepted(&mut self, now: Duration, id: RequestId, source: WeightsSource) -> Result<(), &'static str> {
         let request = self.requests.get_mut(&id).expect("the reply is to a current offer");
         let binding = request.stage.binding_mut().expect("the request has an offer");
         let earlier = request.job.pin.or(binding.source);
@@ -379,9 +384,9 @@ impl<R: Payload> Dispatcher<R> {
         }
         self.router.accepted(binding.ticket);
         if binding.node != self.own && !std::mem::replace(&mut request.is_forwarded, true) {
-            self.actions.push_back(Action::Note(Note::Forwarded(binding.node)));
+            self.actions.push_back(DispatchAction::Note(DispatchNote::Forwarded(binding.node)));
         }
-        self.actions.extend((!request.is_accepted).then_some(Action::Accepted(id, source)));
+        self.actions.extend((!request.is_accepted).then_some(DispatchAction::Accepted(id, source)));
         (request.has_place, request.is_accepted) = (true, true);
         request.search.accepted();
         if request.moves > 0 {
@@ -391,13 +396,13 @@ impl<R: Payload> Dispatcher<R> {
         Ok(())
     }
 
-    fn output(&mut self, now: Duration, id: RequestId, output: Output<R::Detail>) -> Result<(), &'static str> {
+    fn output(&mut self, now: Duration, id: RequestId, output: RunnerOutput<R::Detail>) -> Result<(), &'static str> {
         let request = self.requests.get_mut(&id).expect("the reply is to a current offer");
         let (has_started, is_complete) = (request.stage.has_started(), request.tokens.len() >= request.job.max_tokens);
         match &output {
-            Output::Started { .. } if !has_started => {
+            RunnerOutput::Started { .. } if !has_started => {
                 request.stage = match std::mem::replace(&mut request.stage, Stage::Unplaced(Wait::Retry)) {
-                    Stage::Withdrawing { binding, cause: cause @ Move::SlowClient, .. } => {
+                    Stage::Withdrawing { binding, cause: cause @ MoveCause::SlowClient, .. } => {
                         Stage::Withdrawing { binding, cause, has_started: true }
                     }
                     Stage::Offered(binding) | Stage::Withdrawing { binding, .. } => Stage::Running(binding),
@@ -412,36 +417,38 @@ impl<R: Payload> Dispatcher<R> {
                     return Ok(());
                 }
             }
-            Output::Token { id: token, .. } if has_started && !is_complete && request.job.request.allows(&output) => {
+            RunnerOutput::Token { id: token, .. }
+                if has_started && !is_complete && request.job.request.allows(&output) =>
+            {
                 request.tokens.push(*token);
                 if request.job.pin.is_none() && !planted(Bug::NoPin) {
                     request.job.pin = request.stage.binding().and_then(|binding| binding.source);
                 }
                 request.search.progressed(request.stage.binding().map(|binding| binding.node));
             }
-            Output::Detail(_) if request.job.request.allows(&output) => {}
-            Output::Finished(reason) if has_started && (is_complete || *reason != FinishReason::Length) => {
+            RunnerOutput::Detail(_) if request.job.request.allows(&output) => {}
+            RunnerOutput::Finished(reason) if has_started && (is_complete || *reason != FinishReason::Length) => {
                 self.unbind(id);
                 self.requests.remove(&id);
                 self.review_soon(now);
             }
             _ => return Err("an output is out of sequence or invalid"),
         }
-        self.actions.push_back(Action::Deliver(id, output));
+        self.actions.push_back(DispatchAction::Deliver(id, output));
         Ok(())
     }
 
     /// The request's current offer has ended without success. It is to be [placed](Self::place) next, if it still exists.
-    fn fail_at_runner(&mut self, now: Duration, id: RequestId, failure: Failure) {
+    fn fail_at_runner(&mut self, now: Duration, id: RequestId, failure: DispatchFailure) {
         let Binding { node, model, source, .. } = self.unbind(id).expect("the request has an offer");
         let (request, is_local) = (self.requests.get_mut(&id).expect("the request exists"), node == self.own);
         // An error of the node's own engine or link is final, so a request that breaks engines does not go round the cluster.
         let is_final = match &failure {
-            Failure::Failed(error) => {
+            DispatchFailure::Failed(error) => {
                 let lacks_memory = failure.is_memory_away() || matches!(error, RequestError::MemoryLost(_));
                 is_local && !lacks_memory || !error.may_retry()
             }
-            Failure::Lost(_) => is_local,
+            DispatchFailure::Lost(_) => is_local,
             _ => false,
         };
         if is_final {
@@ -452,21 +459,27 @@ impl<R: Payload> Dispatcher<R> {
             peer.forget_lateness();
         }
         match &failure {
-            Failure::Refused(full @ (Refusal::LoadQueueFull | Refusal::Engine(Rejected::Overloaded { .. }))) => {
+            DispatchFailure::Refused(
+                full @ (OfferRefusal::LoadQueueFull | OfferRefusal::Engine(Rejected::Overloaded { .. })),
+            ) => {
                 peer.full.extend((!is_local).then(|| ((model, request.job.tenant), (now + TICK, full.clone()))));
             }
-            Failure::Refused(Refusal::NotReady(_)) => peer.shunned_until = peer.shunned_until.max(now + BRIEF_BACKOFF),
-            Failure::Refused(Refusal::Engine(Rejected::Draining)) | Failure::Leaving(_) | Failure::Failed(_) => {
+            DispatchFailure::Refused(OfferRefusal::NotReady(_)) => {
+                peer.shunned_until = peer.shunned_until.max(now + BRIEF_BACKOFF)
+            }
+            DispatchFailure::Refused(OfferRefusal::Engine(Rejected::Draining))
+            | DispatchFailure::Leaving(_)
+            | DispatchFailure::Failed(_) => {
                 let is_blameless = failure.is_lack_of_memory() || failure.is_memory_away();
                 peer.shunned_until = if is_blameless { peer.shunned_until } else { now + BACKOFF };
             }
             _ => {}
         }
         let note = match source {
-            Some(_) => Note::Interrupted(node, failure.clone(), request.tokens.len()),
-            None => Note::Declined(node, failure.clone()),
+            Some(_) => DispatchNote::Interrupted(node, failure.clone(), request.tokens.len()),
+            None => DispatchNote::Declined(node, failure.clone()),
         };
-        self.actions.extend((!is_local).then_some(Action::Note(note)));
+        self.actions.extend((!is_local).then_some(DispatchAction::Note(note)));
         request.is_forwarded &= source.is_none();
         request.search.failed(node, failure, source.is_some());
     }
@@ -491,10 +504,10 @@ impl<R: Payload> Dispatcher<R> {
         Some(binding)
     }
 
-    fn withdraw(&mut self, now: Duration, id: RequestId, cause: Move) {
+    fn withdraw(&mut self, now: Duration, id: RequestId, cause: MoveCause) {
         let Some((node, offer)) = self.offer_of(id) else { return };
         let stage = &mut self.requests.get_mut(&id).expect("the request has an offer").stage;
-        if matches!(stage, Stage::Withdrawing { cause: Move::SlowClient, .. }) {
+        if matches!(stage, Stage::Withdrawing { cause: MoveCause::SlowClient, .. }) {
             return;
         }
         let has_started = stage.has_started();
@@ -504,7 +517,7 @@ impl<R: Payload> Dispatcher<R> {
             }
             unplaced => unplaced,
         };
-        self.send(now, node, Message::Withdraw { id: offer, is_forced: cause == Move::SlowClient }, 0);
+        self.send(now, node, IngressMessage::Withdraw { id: offer, is_forced: cause == MoveCause::SlowClient }, 0);
     }
 
     fn cancel(&mut self, now: Duration, id: RequestId, reason: FinishReason) {
@@ -515,23 +528,25 @@ impl<R: Payload> Dispatcher<R> {
                 peer.full.clear();
             });
             self.unbind(id);
-            self.send(now, node, Message::Cancel { id: offer, reason }, 0);
+            self.send(now, node, IngressMessage::Cancel { id: offer, reason }, 0);
         }
         self.requests.remove(&id);
         self.retries.remove(&id);
     }
 
     /// Ends a request that is at no node.
-    fn give_up(&mut self, id: RequestId, mut failure: Failure) {
+    fn give_up(&mut self, id: RequestId, mut failure: DispatchFailure) {
         let request = self.requests.remove(&id).expect("the request exists");
         if failure.is_lack_of_memory() && !request.tokens.is_empty() {
             if request.search.has_exhausted_all() {
-                return self.actions.push_back(Action::Deliver(id, Output::Finished(FinishReason::Length)));
+                return self
+                    .actions
+                    .push_back(DispatchAction::Deliver(id, RunnerOutput::Finished(FinishReason::Length)));
             }
-            failure = Failure::Failed(RequestError::memory_lost());
+            failure = DispatchFailure::Failed(RequestError::memory_lost());
         }
         let was_interrupted = request.search.was_interrupted() || !request.tokens.is_empty();
-        self.actions.extend(was_interrupted.then_some(Action::Note(Note::Abandoned)));
-        self.actions.push_back(Action::Fail(id, failure));
+        self.actions.extend(was_interrupted.then_some(DispatchAction::Note(DispatchNote::Abandoned)));
+        self.actions.push_back(DispatchAction::Fail(id, failure));
     }
 }

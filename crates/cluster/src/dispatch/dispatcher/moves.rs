@@ -14,8 +14,8 @@ use distkv_kv::rblock::NodeId;
 use distkv_schedule::tuning::moves::SETTLED;
 
 use super::placement::Class;
-use super::{Cluster, Dispatcher, Move, Payload, Request, RequestId, Stage};
-use crate::dispatch::message::Message;
+use super::{Cluster, Dispatcher, MoveCause, Payload, Request, RequestId, Stage};
+use crate::dispatch::message::IngressMessage;
 use crate::policy::routing::{Candidate, Stay, least_gain};
 
 /// The least time between a review and one that the end of a request starts.
@@ -56,10 +56,10 @@ impl<R: Payload> Dispatcher<R> {
         }
     }
 
-    fn move_or_probe(&mut self, now: Duration, id: RequestId, node: NodeId, next: NodeId, cause: Move) {
+    fn move_or_probe(&mut self, now: Duration, id: RequestId, node: NodeId, next: NodeId, cause: MoveCause) {
         let peer = self.peers.entry(next).or_default();
         if next != self.own && peer.status.as_ref().is_none_or(|(at, _)| now > *at + FRESH) {
-            self.send(now, next, Message::Probe, 0);
+            self.send(now, next, IngressMessage::Probe, 0);
             self.peers.entry(next).and_modify(|peer| peer.is_probed = true);
             return;
         }
@@ -84,7 +84,7 @@ impl<R: Payload> Dispatcher<R> {
         [oldest].into_iter().chain(next).collect()
     }
 
-    fn better_node(&self, now: Duration, id: RequestId, cluster: &impl Cluster<R>) -> Option<(NodeId, Move)> {
+    fn better_node(&self, now: Duration, id: RequestId, cluster: &impl Cluster<R>) -> Option<(NodeId, MoveCause)> {
         let request = &self.requests[&id];
         let binding = request.stage.binding()?;
         let (candidates, _) = self.candidates(now, request, cluster);
@@ -99,7 +99,7 @@ impl<R: Payload> Dispatcher<R> {
         let (_, mut stay) = own.into_iter().next()?;
         // An instance that is about to be unloaded still runs the requests that it has.
         stay.turn.take_if(|_| binding.source.is_some());
-        let cause = if stay.turn.is_some() { Move::Load } else { Move::Queue };
+        let cause = if stay.turn.is_some() { MoveCause::Load } else { MoveCause::Queue };
         candidates.push(stay);
         let demand = request.demand(cluster);
         let stay = Stay { ticket: binding.ticket, credit: binding.credit, moves: request.recent_moves(now) };

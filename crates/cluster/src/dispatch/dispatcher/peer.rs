@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::RequestId;
 use crate::control::residency_row::ModelId;
-use crate::dispatch::message::{HEARTBEAT_TIMEOUT, Refusal, Status};
+use crate::dispatch::message::{HEARTBEAT_TIMEOUT, OfferRefusal, Status};
 
 /// The least speed of a link in bytes per second, from which a large message gets its deadline.
 const MIN_BANDWIDTH: f64 = 4e6;
@@ -13,8 +13,8 @@ const MIN_BANDWIDTH: f64 = 4e6;
 const LATENESS_HALF_LIFE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Peer {
-    pub link: Option<Link>,
+pub(super) struct RunnerPeer {
+    pub link: Option<RunnerLink>,
     /// The requests that are offered to it or run there.
     pub requests: BTreeSet<RequestId>,
     /// Those that have not started, each with the time at which it was expected to.
@@ -23,19 +23,19 @@ pub(super) struct Peer {
     pub cursor: RequestId,
     /// The latest one, with its time.
     pub status: Option<(Duration, Status)>,
-    /// A [probe](crate::dispatch::message::Message::Probe) is on its way.
+    /// A [probe](crate::dispatch::message::IngressMessage::Probe) is on its way.
     pub is_probed: bool,
     /// Until then, it gets a request only if no other node would take it.
     pub shunned_until: Duration,
     /// The queues that were full for a model and a tenant, each with the time until which that is believed.
-    pub full: BTreeMap<(ModelId, u64), (Duration, Refusal)>,
+    pub full: BTreeMap<(ModelId, u64), (Duration, OfferRefusal)>,
     /// When it last started a request of this ingress.
     progressed: Duration,
     /// How overdue it was when a request left it, and when that was.
     lateness: (Duration, Duration),
 }
 
-pub(super) struct Link {
+pub(super) struct RunnerLink {
     sent: u64,
     /// The number and the deadline of each message that awaits its acknowledgement.
     unacknowledged: VecDeque<(u64, Duration)>,
@@ -45,7 +45,7 @@ pub(super) struct Link {
     pub heard: Duration,
 }
 
-impl Link {
+impl RunnerLink {
     pub fn new(now: Duration) -> Self {
         Self { sent: 0, unacknowledged: VecDeque::new(), first_offer: 0, heard: now }
     }
@@ -81,7 +81,7 @@ impl Link {
     }
 }
 
-impl Peer {
+impl RunnerPeer {
     pub fn started(&mut self, now: Duration) {
         (self.progressed, self.lateness) = (now, Default::default());
         self.full.clear();

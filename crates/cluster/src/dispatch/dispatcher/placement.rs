@@ -8,12 +8,16 @@ use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::planted::{Bug, planted};
 
-use super::{Action, Binding, Cluster, Dispatcher, Failure, Holder, Payload, Request, RequestId, Stage, Wait};
+use super::{
+    Binding, Cluster, DispatchAction, DispatchFailure, Dispatcher, Holder, Payload, Request, RequestId, Stage, Wait,
+};
 use crate::control::gossip::publish_interval;
 use crate::control::ledger::Ledger;
 use crate::control::message::Role;
 use crate::control::row::Row;
-use crate::dispatch::message::{HEARTBEAT_INTERVAL, Message, Offer, OfferId, Output, Refusal, Status};
+use crate::dispatch::message::{
+    HEARTBEAT_INTERVAL, IngressMessage, OfferId, OfferRefusal, RequestOffer, RunnerOutput, Status,
+};
 use crate::policy::routing::{Candidate, Load, Route, RouteRequest};
 use crate::residency::price::{Pressure, Site, SwapPrices};
 
@@ -45,11 +49,11 @@ pub(super) struct Search {
     /// How often a place in a queue has made it forget those.
     returns: u32,
     /// What its client gets if no node is left.
-    failure: Option<Failure>,
+    failure: Option<DispatchFailure>,
     /// The same from only the `unfit` nodes, which stands when the others' failures have been forgotten.
-    lasting: Option<Failure>,
+    lasting: Option<DispatchFailure>,
     /// The last loss of a runner, which is the reason if the search ends because there were too many.
-    last_loss: Option<Failure>,
+    last_loss: Option<DispatchFailure>,
     losses: u32,
     runners: u32,
     too_long: u32,
@@ -59,13 +63,13 @@ pub(super) struct Search {
     waits_since: Option<Duration>,
 }
 
-fn more_telling(earlier: Option<Failure>, later: Failure) -> Failure {
+fn more_telling(earlier: Option<DispatchFailure>, later: DispatchFailure) -> DispatchFailure {
     earlier.filter(|earlier| earlier.rank() < later.rank()).unwrap_or(later)
 }
 
 impl Search {
-    pub fn failed(&mut self, node: NodeId, failure: Failure, was_accepted: bool) {
-        use Refusal::*;
+    pub fn failed(&mut self, node: NodeId, failure: DispatchFailure, was_accepted: bool) {
+        use OfferRefusal::*;
         if failure.is_fault() {
             self.unexhausted.insert(node);
         } else if failure.is_lack_of_memory() {
@@ -77,17 +81,18 @@ impl Search {
         }
         self.runners += u32::from(was_accepted);
         self.too_long += u32::from(failure.is_lack_of_memory());
-        self.losses +=
-            u32::from(matches!(failure, Failure::Lost(_) | Failure::Failed(_)) && !failure.is_lack_of_memory());
+        self.losses += u32::from(
+            matches!(failure, DispatchFailure::Lost(_) | DispatchFailure::Failed(_)) && !failure.is_lack_of_memory(),
+        );
         self.is_hopeless |=
-            failure.is_lack_of_memory() || matches!(failure, Failure::Refused(NoAdapter)) && self.runners == 0;
+            failure.is_lack_of_memory() || matches!(failure, DispatchFailure::Refused(NoAdapter)) && self.runners == 0;
         match &failure {
             // It may have been only the link.
-            Failure::Lost(_) => self.last_loss = Some(failure.clone()),
-            Failure::Refused(
+            DispatchFailure::Lost(_) => self.last_loss = Some(failure.clone()),
+            DispatchFailure::Refused(
                 LoadQueueFull | Engine(Rejected::Overloaded { .. }) | Pinned(_) | NotReady(_) | Asleep,
             )
-            | Failure::Leaving(_) => self.refusing.push(node),
+            | DispatchFailure::Leaving(_) => self.refusing.push(node),
             _ => {
                 self.unfit.push(node);
                 self.lasting = Some(more_telling(self.lasting.take(), failure.clone()));
@@ -96,7 +101,7 @@ impl Search {
         self.note(failure);
     }
 
-    fn note(&mut self, failure: Failure) {
+    fn note(&mut self, failure: DispatchFailure) {
         self.failure = Some(more_telling(self.failure.take(), failure));
     }
 
@@ -132,12 +137,10 @@ impl Search {
     /// True if the request should try again: its failure is one that passes, and it has not waited for that too long.
     fn waits(&mut self, now: Duration, is_accepted: bool) -> bool {
         let patience = match &self.failure {
-            Some(Failure::Refused(Refusal::Pinned(_))) => PIN_PATIENCE,
-            Some(Failure::Refused(Refusal::Engine(Rejected::Overloaded { .. }) | Refusal::NotReady(_)))
-                if is_accepted =>
-            {
-                PATIENCE
-            }
+            Some(DispatchFailure::Refused(OfferRefusal::Pinned(_))) => PIN_PATIENCE,
+            Some(DispatchFailure::Refused(
+                OfferRefusal::Engine(Rejected::Overloaded { .. }) | OfferRefusal::NotReady(_),
+            )) if is_accepted => PATIENCE,
             Some(failure) if failure.is_memory_away() && is_accepted => AWAY_PATIENCE,
             Some(failure) if failure.is_lack_of_memory() && planted(Bug::RetryExhausted) => return true,
             _ => return false,
@@ -151,9 +154,9 @@ impl Search {
     }
 
     /// Why no node is left.
-    fn take_failure(&mut self) -> Failure {
+    fn take_failure(&mut self) -> DispatchFailure {
         let loss = self.last_loss.take().filter(|_| self.losses >= MAX_LOSSES);
-        self.failure.take().or(self.lasting.take()).or(loss).unwrap_or(Failure::NoHolder)
+        self.failure.take().or(self.lasting.take()).or(loss).unwrap_or(DispatchFailure::NoHolder)
     }
 
     /// True if the request lacks nothing but a node with its model, and has not waited for one too long.
@@ -161,10 +164,10 @@ impl Search {
         let lacks_holder = matches!(
             self.failure.as_ref().or(self.lasting.as_ref()),
             None | Some(
-                Failure::Lost(_)
-                    | Failure::Leaving(_)
-                    | Failure::Failed(RequestError::NodeEnds(_))
-                    | Failure::Refused(Refusal::Engine(Rejected::Draining))
+                DispatchFailure::Lost(_)
+                    | DispatchFailure::Leaving(_)
+                    | DispatchFailure::Failed(RequestError::NodeEnds(_))
+                    | DispatchFailure::Refused(OfferRefusal::Engine(Rejected::Draining))
             )
         );
         lacks_holder && now < *self.waits_since.get_or_insert(now) + PATIENCE
@@ -193,7 +196,7 @@ impl<R: Payload> Dispatcher<R> {
         {
             self.requests.remove(&id);
             let reason = if has_stopped { FinishReason::Stop } else { FinishReason::Length };
-            return self.actions.push_back(Action::Deliver(id, Output::Finished(reason)));
+            return self.actions.push_back(DispatchAction::Deliver(id, RunnerOutput::Finished(reason)));
         }
         if request.is_held {
             request.stage = Stage::Unplaced(Wait::Client);
@@ -211,7 +214,7 @@ impl<R: Payload> Dispatcher<R> {
         let chosen = candidates.iter().position(|candidate| Some(candidate.node) == next);
         let request = self.requests.get_mut(&id).expect("the request exists");
         if let Some(refusal) = full {
-            request.search.note(Failure::Refused(refusal));
+            request.search.note(DispatchFailure::Refused(refusal));
         }
         if candidates.is_empty() {
             let search = &mut request.search;
@@ -234,7 +237,7 @@ impl<R: Payload> Dispatcher<R> {
         resume.pop_if(|_| planted(Bug::ShortResume));
         request.attempt += 1;
         request.stage = Stage::Offered(Binding { node, model, ticket, source: None, credit, since: now, next: None });
-        let offer = Offer {
+        let offer = RequestOffer {
             id: OfferId { request: id, attempt: request.attempt },
             model,
             pin: request.job.pin,
@@ -246,7 +249,7 @@ impl<R: Payload> Dispatcher<R> {
             request: request.job.request.clone(),
         };
         let bytes = request.job.bytes + 4 * request.tokens.len();
-        self.send(now, node, Message::Offer(offer.into()), bytes);
+        self.send(now, node, IngressMessage::Offer(offer.into()), bytes);
         let peer = self.peers.entry(node).or_default();
         peer.requests.insert(id);
         peer.unstarted.insert(id, now + wait);
@@ -258,7 +261,7 @@ impl<R: Payload> Dispatcher<R> {
         now: Duration,
         request: &Request<R>,
         cluster: &impl Cluster<R>,
-    ) -> (Vec<(Class, Candidate)>, Option<Refusal>) {
+    ) -> (Vec<(Class, Candidate)>, Option<OfferRefusal>) {
         let (Request { job, search, .. }, mut holders, mut full) =
             (request, cluster.holders(&request.job.request), None);
         // The own node may turn out to be of no use, for example once it has loaded other weights.

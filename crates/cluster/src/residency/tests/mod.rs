@@ -57,7 +57,7 @@ impl Node {
 }
 
 fn request(ticket: Ticket, model: usize) -> Input {
-    Input::Request(ticket, Request { model, tenant: 0, has_place: false })
+    Input::Request(ticket, ModelRequest { model, tenant: 0, has_place: false })
 }
 
 fn opened(model: usize) -> Input {
@@ -112,7 +112,7 @@ fn each_key_has_a_share_of_the_queue_and_a_request_that_has_moved_keeps_its_plac
     let mut node = Node::serving(0);
     (1..=3).for_each(|ticket| drop(node.feed(request(ticket, 1))));
     let mut ask =
-        |ticket, tenant, has_place| node.feed(Input::Request(ticket, Request { model: 1, tenant, has_place }));
+        |ticket, tenant, has_place| node.feed(Input::Request(ticket, ModelRequest { model: 1, tenant, has_place }));
     assert_eq!([ask(4, 7, false), ask(5, 0, true), ask(6, 0, false)], [vec![], vec![], vec![Refuse(6, Refusal::Full)]]);
 }
 

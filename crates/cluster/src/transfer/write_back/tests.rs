@@ -41,7 +41,7 @@ fn range(range: std::ops::Range<usize>) -> Vec<usize> {
 fn demote_all(policy: &mut WriteBack, now: Duration) -> usize {
     let mut copied = 0;
     while let Some(job) = policy.next(now, &Directory::new(InstanceId(0))) {
-        let Job::Demote(blocks) = &job else { panic!("an offer without peers") };
+        let WriteBackJob::Demote(blocks) = &job else { panic!("an offer without peers") };
         copied += blocks.len();
         policy.finished(now, job, Outcome::Copied);
     }
@@ -130,7 +130,9 @@ impl Cluster {
         }
         let directory = Directory::new(InstanceId(node as u64));
         directory.set_ledger(ledger);
-        let Job::Offer(offer) = self.nodes[node].policy.next(self.now, &directory)? else { panic!("no host tier") };
+        let WriteBackJob::Offer(offer) = self.nodes[node].policy.next(self.now, &directory)? else {
+            panic!("no host tier")
+        };
         Some(offer)
     }
 
@@ -140,7 +142,7 @@ impl Cluster {
             Some(accepted) => Outcome::Stored(intake.finish(accepted, &vec![true; offer.names.len()])),
             None => Outcome::Failed,
         };
-        self.nodes[from].policy.finished(self.now, Job::Offer(offer), outcome);
+        self.nodes[from].policy.finished(self.now, WriteBackJob::Offer(offer), outcome);
     }
 
     /// Lets every node make offers for 100 s. Returns the number of offers.
@@ -289,7 +291,7 @@ fn offers_stay_with_one_peer_until_it_fails() {
     for peer in [1, 2] {
         let offer = cluster.next(0).unwrap();
         assert_eq!(offer.peer, InstanceId(peer));
-        cluster.nodes[0].policy.finished(cluster.now, Job::Offer(offer), Outcome::Failed);
+        cluster.nodes[0].policy.finished(cluster.now, WriteBackJob::Offer(offer), Outcome::Failed);
     }
     assert_eq!(cluster.next(0), None);
     cluster.now = cluster.nodes[0].policy.retry_at().unwrap();

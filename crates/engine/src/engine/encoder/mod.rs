@@ -1,5 +1,5 @@
 //! The engine of an encoder. It has the interface of a decoder's engine, but no KV: an [`EncoderQueue`] fills each step
-//! with whole inputs, and a request gets the vectors of all its inputs in one [`Output::Embedding`].
+//! with whole inputs, and a request gets the vectors of all its inputs in one [`EngineOutput::Embedding`].
 
 mod front;
 
@@ -18,7 +18,7 @@ use distkv_schedule::sequence::SeqId;
 use tokio::sync::mpsc;
 
 use super::thread::INBOX;
-use super::{Command, EngineHandle, FinishReason, Output, Request, RequestError, Running, Submission};
+use super::{Command, EngineHandle, EngineOutput, EngineRequest, FinishReason, RequestError, Running, Submission};
 use front::Front;
 
 /// An idle engine wakes this often, to show the watchdog that it works.
@@ -46,7 +46,7 @@ pub struct EncoderConfig {
 }
 
 struct Client {
-    outputs: mpsc::UnboundedSender<Output>,
+    outputs: mpsc::UnboundedSender<EngineOutput>,
     cancelled: Arc<AtomicBool>,
     /// Those that no step has taken.
     inputs: std::vec::IntoIter<Input>,
@@ -54,7 +54,7 @@ struct Client {
 }
 
 impl Client {
-    fn send(&self, output: Output) {
+    fn send(&self, output: EngineOutput) {
         // A client that has gone is removed before the next step.
         _ = self.outputs.send(output);
     }
@@ -103,7 +103,7 @@ impl EncoderEngine {
             self.front.draining.store(true, Ordering::Release);
             self.front.lost.set(reason);
         }
-        let failure = Output::Failed(RequestError::node_ends(lost.as_deref().unwrap_or("the node was stopped")));
+        let failure = EngineOutput::Failed(RequestError::node_ends(lost.as_deref().unwrap_or("the node was stopped")));
         self.clients.into_values().for_each(|client| client.send(failure.clone()));
         drop(self.encode);
         // Requests may have been accepted just before the device was lost.
@@ -151,12 +151,12 @@ impl EncoderEngine {
                 let client = Client { outputs, cancelled, inputs: inputs.into_iter(), vectors: Vec::new() };
                 self.clients.insert(self.last_id, client);
             }
-            Err(problem) => _ = outputs.send(Output::Failed(RequestError::Internal(problem))),
+            Err(problem) => _ = outputs.send(EngineOutput::Failed(RequestError::Internal(problem))),
         }
     }
 
     /// Validates a request, so that it cannot fail the step of others.
-    fn inputs(&self, request: &Request) -> Result<Vec<Input>, String> {
+    fn inputs(&self, request: &EngineRequest) -> Result<Vec<Input>, String> {
         if request.max_tokens > 0 || request.adapter.is_some() || !request.images.is_empty() {
             return Err(
                 "this model is an encoder, which generates no text and takes neither adapters nor images".into()
@@ -183,7 +183,7 @@ impl EncoderEngine {
         for item in &step.items {
             let client = self.clients.get_mut(&item.job).expect("a job has a client");
             if item.inputs.start == 0 {
-                client.send(Output::Started { cached_tokens: 0 });
+                client.send(EngineOutput::Started { cached_tokens: 0 });
             }
             inputs.extend(client.inputs.by_ref().take(item.inputs.len()));
         }
@@ -195,7 +195,7 @@ impl EncoderEngine {
                 tracing::error!(%error, requests = step.items.len(), "a step has failed");
                 for item in &step.items {
                     self.queue.remove(item.job);
-                    let failure = Output::Failed(RequestError::Internal(format!("a step has failed: {error}")));
+                    let failure = EngineOutput::Failed(RequestError::Internal(format!("a step has failed: {error}")));
                     if let Some(client) = self.clients.remove(&item.job) {
                         client.send(failure.clone());
                     }
@@ -211,8 +211,8 @@ impl EncoderEngine {
             vectors.by_ref().take(item.inputs.len()).for_each(|vector| client.vectors.extend(vector));
             if item.is_last {
                 let vectors = std::mem::take(&mut client.vectors);
-                client.send(Output::Embedding(vectors));
-                client.send(Output::Finished { reason: FinishReason::Stop });
+                client.send(EngineOutput::Embedding(vectors));
+                client.send(EngineOutput::Finished { reason: FinishReason::Stop });
                 self.clients.remove(&item.job);
             }
         }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use distkv_error::Problem;
-use distkv_text::structured_output::{Bound, Constraint, GrammarMatcher, Interrupt, MAX_MASK_TIME};
+use distkv_text::structured_output::{Bound, Constraint, GrammarMatcher, MAX_MASK_TIME, MaskInterrupt};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::GrammarState;
@@ -43,7 +43,7 @@ pub(super) struct Outcome {
 }
 
 /// A task that is queued or running. Dropping it stops the work.
-pub(super) struct Job {
+pub(super) struct MaskJob {
     outcome: Receiver<Outcome>,
     progress: Arc<Progress>,
 }
@@ -54,7 +54,7 @@ struct Progress(Mutex<Status>);
 #[derive(Default)]
 struct Status {
     /// While the task runs: when the work on its current token began.
-    running: Option<(Instant, Interrupt)>,
+    running: Option<(Instant, MaskInterrupt)>,
     is_abandoned: bool,
     wakes_engine: bool,
 }
@@ -72,7 +72,7 @@ impl Progress {
     }
 }
 
-impl Job {
+impl MaskJob {
     /// `None` if the task is unfinished at `deadline`, and within its own time limit.
     pub fn wait(&self, deadline: Instant) -> Option<Outcome> {
         let problem = match self.outcome.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
@@ -92,7 +92,7 @@ impl Job {
     }
 }
 
-impl Drop for Job {
+impl Drop for MaskJob {
     fn drop(&mut self) {
         let mut status = self.progress.lock();
         status.is_abandoned = true;
@@ -105,9 +105,9 @@ impl Masks {
         Self { queues: [None, None], engine }
     }
 
-    pub(super) fn start(&mut self, task: Task, is_slow: bool) -> Job {
+    pub(super) fn start(&mut self, task: Task, is_slow: bool) -> MaskJob {
         let ((sender, outcome), progress) = (sync_channel(1), Arc::<Progress>::default());
-        let (job, engine) = (Job { outcome, progress: progress.clone() }, self.engine.clone());
+        let (job, engine) = (MaskJob { outcome, progress: progress.clone() }, self.engine.clone());
         let work = move || {
             if progress.lock().is_abandoned {
                 return;

@@ -25,7 +25,7 @@ use crate::engine::backend::Backend;
 use crate::engine::requests::Clients;
 use crate::engine::scores;
 use crate::engine::slots::Grant;
-use crate::engine::{FinishReason, Request, RequestError, Submission, Update};
+use crate::engine::{EngineRequest, FinishReason, RequestError, Submission, Update};
 use crate::parallel::reload::{Outcome, Reloader, Task};
 use crate::updates::{self, AdapterStore, PauseMode};
 
@@ -56,7 +56,10 @@ impl Intake {
     }
 
     /// The held requests, and what each waits for.
-    pub(super) fn waiters<'a>(&'a self, clients: &'a Clients) -> impl Iterator<Item = (&'a Request, Waiter)> + Clone {
+    pub(super) fn waiters<'a>(
+        &'a self,
+        clients: &'a Clients,
+    ) -> impl Iterator<Item = (&'a EngineRequest, Waiter)> + Clone {
         self.held.iter().filter_map(|&(seq, since)| {
             let request = clients.retained(seq)?;
             let wait = if seq < self.barrier() { Wait::AdapterSlot } else { Wait::Pause };
@@ -98,7 +101,7 @@ impl<B: Backend> Engine<B> {
         self.next_seq - 1
     }
 
-    fn schedule(&mut self, seq: SeqId, request: Request, weights: Option<[u8; 32]>) {
+    fn schedule(&mut self, seq: SeqId, request: EngineRequest, weights: Option<[u8; 32]>) {
         match self.sequence(seq, request.variant(weights), request) {
             Ok(sequence) => self.steps.iteration.scheduler.add(sequence),
             Err(error) => self.worker.clients.fail(seq, error),
@@ -106,13 +109,13 @@ impl<B: Backend> Engine<B> {
     }
 
     /// Validates a request.
-    fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, RequestError> {
+    fn sequence(&mut self, id: SeqId, variant: Variant, request: EngineRequest) -> Result<NewSequence, RequestError> {
         let prompt_logprobs = request.prompt_logprobs.then(|| request.sampling.logprobs.unwrap_or(0));
         let recorded_from = self.worker.clients.begin_routing(id, &request, variant.weights)?;
         if !request.inputs.is_empty() {
             return Err(RequestError::Internal("only an encoder takes several inputs in one request".into()));
         }
-        let Request { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
+        let EngineRequest { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
         let vocab = self.worker.backend.own().model.config().input_vocab();
         if let Some(bad) = generated.iter().chain([&prompt.largest()]).find(|&&token| token as usize >= vocab) {
             return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));

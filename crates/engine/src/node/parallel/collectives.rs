@@ -7,7 +7,7 @@ use distkv_cuda::CudaDevice;
 use distkv_fabric::nccl::instance::exit_now;
 use distkv_model::share::{Collectives, Nccl, NcclHandle, Share};
 
-use crate::node::NodeError;
+use crate::node::StartError;
 use crate::node::device::EngineDevice;
 use crate::parallel::{Ending, Group, Watch};
 
@@ -20,17 +20,17 @@ type Own<D> = Option<Box<dyn Collectives<D> + Send>>;
 pub(super) trait RankDevice: EngineDevice {
     /// The device's own collectives, for the steps of `share`. All ranks call this together.
     /// Connecting for longer than `limit` ends the instance.
-    fn collectives(&mut self, group: &Group, share: &Share, limit: Option<Duration>) -> Result<Own<Self>, NodeError>;
+    fn collectives(&mut self, group: &Group, share: &Share, limit: Option<Duration>) -> Result<Own<Self>, StartError>;
 }
 
 impl RankDevice for CpuDevice {
-    fn collectives(&mut self, _: &Group, _: &Share, _: Option<Duration>) -> Result<Own<Self>, NodeError> {
+    fn collectives(&mut self, _: &Group, _: &Share, _: Option<Duration>) -> Result<Own<Self>, StartError> {
         Ok(None)
     }
 }
 
 impl RankDevice for CudaDevice {
-    fn collectives(&mut self, group: &Group, share: &Share, limit: Option<Duration>) -> Result<Own<Self>, NodeError> {
+    fn collectives(&mut self, group: &Group, share: &Share, limit: Option<Duration>) -> Result<Own<Self>, StartError> {
         let (layout, handle) = ((group.layout, share.token_part().count as usize), NcclHandle::default());
         if group.members.iter().any(|member| member.host_id != group.members[0].host_id) {
             group.watch().allow_for_unseen_interruptions();

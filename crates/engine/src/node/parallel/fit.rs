@@ -9,7 +9,7 @@ use distkv_model::transformer::LoadError;
 use distkv_support::log::status_line;
 
 use crate::node::device::DeviceName;
-use crate::node::{ModelParts, NodeError, host};
+use crate::node::{ModelParts, StartError, host};
 
 /// The most tensor-parallel ranks that an error suggests: the GPUs of a typical host.
 const MAX_SUGGESTED_TENSOR_SIZE: usize = 8;
@@ -28,7 +28,7 @@ pub(super) fn memory_of(device: DeviceName, ranks: u32) -> Result<u64, DeviceErr
 }
 
 /// If the weights did not fit, adds the layouts in which they would.
-pub fn with_advice(error: LoadError, model: &ModelParts) -> NodeError {
+pub fn with_advice(error: LoadError, model: &ModelParts) -> StartError {
     let is_full = matches!(error, LoadError::Device { source: DeviceError::OutOfMemory(_), .. });
     match is_full.then(|| memory_of(model.device, 1)) {
         Some(Ok(memory)) => too_large(format!("cannot load the model: {error}"), model, memory),
@@ -36,7 +36,7 @@ pub fn with_advice(error: LoadError, model: &ModelParts) -> NodeError {
     }
 }
 
-pub(super) fn too_large(cause: String, model: &ModelParts, memory: u64) -> NodeError {
+pub(super) fn too_large(cause: String, model: &ModelParts, memory: u64) -> StartError {
     let limit = (memory as f64 * SUGGESTED_WEIGHT_FRACTION) as u64;
     let is_gpu = model.device != DeviceName::Cpu;
     let layouts = layouts_that_fit(&model.config, &*model.weights, (limit, is_gpu), MAX_SUGGESTED_TENSOR_SIZE);
@@ -48,7 +48,7 @@ pub(super) fn too_large(cause: String, model: &ModelParts, memory: u64) -> NodeE
         Some(_) => format!("on ranks of {} each, it fits with {}", gib(memory), sizes.join(" or ")),
         None => format!("on ranks of {} each, it fits with no tensor- or pipeline-parallel size", gib(memory)),
     };
-    NodeError::TooLarge { cause, advice }
+    StartError::TooLarge { cause, advice }
 }
 
 /// Says how many tokens the memory of the leader's `pool` would hold if no rank stored a token that another one has.

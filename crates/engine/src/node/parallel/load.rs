@@ -19,7 +19,7 @@ use crate::engine::speculation::Drafter;
 use crate::node::device::{DeviceName, MIN_BLOCKS};
 use crate::node::identity::fingerprint;
 use crate::node::tower;
-use crate::node::{ModelParts, NodeConfig, NodeError, draft};
+use crate::node::{ModelParts, NodeConfig, StartError, draft};
 use crate::parallel::formation::Member;
 use crate::parallel::{Ending, Group};
 
@@ -51,7 +51,7 @@ pub(super) fn agree_on_settings(
     config: &mut NodeConfig,
     model: &mut ModelParts,
     group: &Group,
-) -> Result<(), NodeError> {
+) -> Result<(), StartError> {
     model.make_room_for_images();
     (model.schedule.max_rows, model.schedule.max_logits) = compare_settings(model, group)?;
     model.qualify_ranks(config, group)
@@ -63,7 +63,7 @@ pub(super) fn load<D: RankDevice>(
     group: &mut Group,
     kv_tokens: Option<usize>,
     step_timeout: Option<Duration>,
-) -> Result<LoadedShare<D>, NodeError> {
+) -> Result<LoadedShare<D>, StartError> {
     let partition = Partition::new(&model.config, &*model.weights, group.layout, &stage_memory(group))?;
     let partition = partition.divide(&*model.weights, model.division())?;
     let (share, local_groups) =

@@ -15,7 +15,7 @@ use distkv_fabric::select::Kind;
 use self::wire::Codec;
 use super::identity::{fingerprint, host_id};
 use super::weights::{self, Loaders};
-use super::{ModelParts, NodeConfig, NodeError, transports};
+use super::{ModelParts, NodeConfig, StartError, transports};
 use crate::engine::Intake;
 use crate::parallel::formation::{self, Member};
 use crate::parallel::reload::{Reloader, ShareReads};
@@ -36,7 +36,7 @@ pub(super) fn prepare(
     parts: &mut ModelParts,
     node: &NodeConfig,
     hash: Hash,
-) -> Result<Option<(Start, Intake)>, NodeError> {
+) -> Result<Option<(Start, Intake)>, StartError> {
     let (slots, reloader) = (parts.adapter_limits().map_or(0, |it| it.slots), reloader(parts, node, hash));
     let Some(config) = parts.updates.take() else { return Ok(None) };
     let fit = reloader.as_ref().map(|it| it.fit.clone());

@@ -17,7 +17,7 @@ pub const MAX_CALL_BYTES: usize = 32 << 20;
 pub type CallId = [u8; 16];
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum UpdateQuery {
     /// The reply is a [`Report`](distkv_cluster::updates::message::Report).
     Report(Call),
     /// The reply has the encoded adapter, and is empty if the instance does not have it.
@@ -29,7 +29,7 @@ pub struct Envelope {
     pub id: CallId,
     pub from: InstanceId,
     pub to: InstanceId,
-    pub request: Request,
+    pub request: UpdateQuery,
 }
 
 #[derive(Clone, Copy)]
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn calls_need_the_key_and_a_reply_belongs_to_its_call() {
-        let (codec, other, request) = (Codec([1; 32]), Codec([2; 32]), Request::Adapter(AdapterId([0; 32])));
+        let (codec, other, request) = (Codec([1; 32]), Codec([2; 32]), UpdateQuery::Adapter(AdapterId([0; 32])));
         let call = codec.seal_call(&Envelope { id: [3; 16], from: InstanceId(1), to: InstanceId(2), request });
         assert!(codec.open_call(&call).is_ok() && other.open_call(&call).is_err());
         let reply = codec.seal_reply([3; 16], &[7; 300]);

@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::handle::{Snapshot, Updates};
 use super::tasks::Tasks;
-use super::wire::{CallId, Codec, Envelope, MAX_CALL_BYTES, Request};
+use super::wire::{CallId, Codec, Envelope, MAX_CALL_BYTES, UpdateQuery};
 use crate::engine::{self, Update};
 use crate::node::{ClusterView, Instance, NodeConfig};
 use crate::parallel::reload::{Outcome, Task};
@@ -232,7 +232,9 @@ impl Worker {
                 adapters.into_iter().for_each(|adapter| self.hold(adapter));
                 self.execute();
             }
-            Command::Ask(to, id, adapter, reply) => self.call(to, id, Request::Adapter(adapter), Caller::Thread(reply)),
+            Command::Ask(to, id, adapter, reply) => {
+                self.call(to, id, UpdateQuery::Adapter(adapter), Caller::Thread(reply))
+            }
             Command::Fetched(id, result) => {
                 let result = result.map(|adapter| self.hold(adapter));
                 self.feed(Input::Fetched(id, result));
@@ -245,7 +247,7 @@ impl Worker {
         self.adapters.insert(adapter.id(), self.store.insert(adapter));
     }
 
-    fn call(&mut self, to: InstanceId, id: CallId, request: Request, caller: Caller) {
+    fn call(&mut self, to: InstanceId, id: CallId, request: UpdateQuery, caller: Caller) {
         let limit = MAX_CALL_BYTES + self.tasks.targets.as_ref().map_or(0, |targets| targets.max_bytes());
         let call = self.tasks.codec.seal_call(&Envelope { id, from: self.own, to, request });
         let address = self.addresses.get(&to).ok_or(Error::PeerGone);
@@ -290,11 +292,11 @@ impl Worker {
         let envelope = codec.open_call(sealed).inspect_err(|problem| tracing::warn!(%problem, "refused an update"));
         match envelope.ok().filter(|envelope| envelope.to == self.own) {
             // It leaves with the next poll, after the outputs have been executed.
-            Some(Envelope { id, from, request: Request::Report(call), .. }) => {
+            Some(Envelope { id, from, request: UpdateQuery::Report(call), .. }) => {
                 let report = self.replica.answer(self.start.elapsed(), from, call);
                 self.messenger.send(peer, codec.seal_reply(id, &distkv_codec::to_vec(&report)));
             }
-            Some(Envelope { id, request: Request::Adapter(adapter), .. }) => {
+            Some(Envelope { id, request: UpdateQuery::Adapter(adapter), .. }) => {
                 let adapter = self.store.get(adapter);
                 let reply =
                     move |_: &Tasks| Ok(codec.seal_reply(id, &adapter.map(|it| it.encode()).unwrap_or_default()));
@@ -313,7 +315,7 @@ impl Worker {
                 UpdateAction::Call(to, call) => {
                     let id = rand::random();
                     let caller = Caller::Replica(to, id, call.serial);
-                    self.call(to, id, Request::Report(call), caller);
+                    self.call(to, id, UpdateQuery::Report(call), caller);
                 }
                 UpdateAction::Done(id, result) => {
                     results.extend(self.proposals.remove(&id).map(|caller| (caller, result)))

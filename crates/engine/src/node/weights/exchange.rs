@@ -14,7 +14,7 @@ use distkv_model::stream::{CHUNK_BYTES, READ_THREADS};
 
 use super::Loaders;
 use super::routes::next_hop;
-use super::wire::{self, ChunkId, Request, TRAILER_BYTES};
+use super::wire::{self, ChunkId, TRAILER_BYTES, WeightsQuery};
 use crate::parallel::formation::Loader;
 
 /// Recent chunks are kept for ranks that are behind. For older ones, the page cache of the reading host stands in.
@@ -165,7 +165,7 @@ impl Exchange {
                     self.close(peer);
                 }
                 (Incoming::Message(chunk), Some(index)) => self.receive(index, chunk),
-                (Incoming::Message(request), None) => self.serve(peer, Request::decode(&request)),
+                (Incoming::Message(request), None) => self.serve(peer, WeightsQuery::decode(&request)),
                 (Incoming::Closed(reason), Some(index)) => self.lose(index, &reason.to_string()),
                 (Incoming::Closed(_), None) => self.close(peer),
             }
@@ -173,7 +173,7 @@ impl Exchange {
         Ok(())
     }
 
-    fn serve(&mut self, client: PeerId, request: Option<Request>) {
+    fn serve(&mut self, client: PeerId, request: Option<WeightsQuery>) {
         let Some(waiting) = self.clients.get_mut(&client) else { return };
         *waiting += 1;
         let is_within_limit = *waiting + self.messenger.queued(client) <= MAX_OPEN_REQUESTS;
@@ -237,7 +237,7 @@ impl Exchange {
             None => *peer.connection.insert(self.messenger.connect(&Address(loader.address.clone()), &self.identity)?),
         };
         let may_forward = loader.host_id == self.all[self.own].host_id;
-        self.messenger.send(connection, Request { id, may_forward }.encode());
+        self.messenger.send(connection, WeightsQuery { id, may_forward }.encode());
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use distkv_fabric::select::Kind;
 use proptest::prelude::*;
 
 use super::routes::next_hop;
-use super::wire::{Request, seal};
+use super::wire::{WeightsQuery, seal};
 use super::*;
 use crate::node::transports::bind;
 
@@ -157,7 +157,7 @@ fn a_chunk_with_a_wrong_checksum_or_size_is_not_used() {
             while !reading.is_finished() {
                 for (peer, event) in faulty.poll(Duration::from_millis(5)).unwrap() {
                     let Incoming::Message(request) = event else { continue };
-                    let mut chunk = seal(Request::decode(&request).unwrap().id, vec![1; len]);
+                    let mut chunk = seal(WeightsQuery::decode(&request).unwrap().id, vec![1; len]);
                     *chunk.last_mut().unwrap() ^= crc_error;
                     faulty.send(peer, chunk);
                     replies += 1;
@@ -172,7 +172,7 @@ fn a_chunk_with_a_wrong_checksum_or_size_is_not_used() {
 fn a_request_outside_the_files_closes_only_its_connection() {
     let mut job = Job::new(&[1, 2]);
     let ranks = [0, 1].map(|rank| job.start(rank));
-    let request = |file, offset| Request { id: ChunkId { file, offset, len: 8 }, may_forward: false }.encode();
+    let request = |file, offset| WeightsQuery { id: ChunkId { file, offset, len: 8 }, may_forward: false }.encode();
     for message in [request(1, 0), request(0, 1 << 40), request(0, u64::MAX), vec![1, 2, 3]] {
         let mut client = Messenger::new(tcp(), CHUNK);
         let peer = client.connect(&Address(job.all[0].address.clone()), &identity(&ranks[0].files).unwrap()).unwrap();

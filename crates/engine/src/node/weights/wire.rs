@@ -29,13 +29,13 @@ impl ChunkId {
     }
 }
 
-pub struct Request {
+pub struct WeightsQuery {
     pub id: ChunkId,
     /// The request comes from the same host, and may be passed on to another.
     pub may_forward: bool,
 }
 
-impl Request {
+impl WeightsQuery {
     pub fn encode(&self) -> Vec<u8> {
         [self.id.encode(), vec![self.may_forward.into()]].concat()
     }

@@ -3,13 +3,13 @@
 use distkv_compute::device::QueryScaling;
 
 use crate::families::{MAX_DIM, Reader};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::gguf_file::Gguf;
 use crate::rope::{self, RopeScaling};
 use distkv_error::model::{ModelError, Result};
 
 /// The number of rotated elements of a head. Also checks that values have the size of keys.
-pub fn rotary_dims(fields: &Fields<'_>, head_dim: usize, may_be_partial: bool) -> Result<usize> {
+pub fn rotary_dims(fields: &ConfigFields<'_>, head_dim: usize, may_be_partial: bool) -> Result<usize> {
     let size = |name: &str, may_be_less: bool| match fields.count(name, MAX_DIM)?.unwrap_or(head_dim) {
         size if size == head_dim || may_be_less && size < head_dim && size % 2 == 0 => Ok(size),
         size => Err(fields.error(name, format!("{size} differs from head size {head_dim}: not supported"))),

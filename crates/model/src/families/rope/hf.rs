@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::config::Family;
 use crate::families::{MAX_DIM, Reader};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::rope::{self, RopeScaling};
 use distkv_error::model::Result;
 use distkv_support::json::show;
@@ -34,7 +34,7 @@ pub fn scaling_fields(kind: &str) -> Option<&'static [&'static str]> {
     })
 }
 
-pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
+pub fn scaling(reader: &Reader<'_>, inner: &ConfigFields<'_>) -> Result<RopeScaling> {
     let (Reader { fields, family, .. }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);
     let kind = match inner.string("rope_type")? {
         Some(kind) => kind,
@@ -107,7 +107,7 @@ pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
 }
 
 /// Reads a list of RoPE frequency divisors.
-fn factors(fields: &Fields<'_>, name: &str) -> Result<Vec<f32>> {
+fn factors(fields: &ConfigFields<'_>, name: &str) -> Result<Vec<f32>> {
     let list = fields.required(name, fields.raw(name))?;
     let factor = |value: &Value| value.as_f64().map(|x| x as f32).filter(|x| x.is_finite() && *x > 0.0);
     let factors = list.as_array().and_then(|list| list.iter().map(factor).collect::<Option<Vec<f32>>>());

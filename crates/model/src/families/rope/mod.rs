@@ -6,7 +6,7 @@ pub(super) mod hf;
 use distkv_compute::device::{QueryScaling, Rope};
 
 use super::{MAX_DIM, Reader};
-use crate::fields::Fields;
+use crate::fields::ConfigFields;
 use crate::rope::{self, RopeScaling};
 use distkv_error::model::Result;
 use distkv_support::json::show;
@@ -21,7 +21,7 @@ pub struct Rotary {
 
 impl<'a> Reader<'a> {
     /// The RoPE parameters of the full-attention layers.
-    pub fn rope_fields(&self) -> Result<Option<Fields<'a>>> {
+    pub fn rope_fields(&self) -> Result<Option<ConfigFields<'a>>> {
         match self.fields.object("rope_scaling")? {
             _ if self.is_gguf() => Ok(Some(self.fields.clone())),
             Some(inner) => Ok(Some(inner)),
@@ -30,7 +30,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn rope_fields_of(&self, layer_type: &str) -> Result<Option<Fields<'a>>> {
+    fn rope_fields_of(&self, layer_type: &str) -> Result<Option<ConfigFields<'a>>> {
         self.fields.object("rope_parameters")?.map_or(Ok(None), |all| all.object(layer_type))
     }
 

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use super::client::Client;
-use super::metrics::{Metrics, Outcome};
+use super::metrics::{Outcome, ServerMetrics};
 use super::prompts::PromptSource;
 use super::template::RequestTemplate;
 
@@ -33,7 +33,7 @@ pub struct Requester {
 }
 
 /// A request that is ready to be sent.
-struct PreparedRequest {
+struct DueRequest {
     number: u64,
     due: Option<Instant>,
     body: Bytes,
@@ -52,10 +52,10 @@ pub async fn drive(
     jobs: impl Iterator<Item = (u64, Job)> + Send + 'static,
     pace: Pace,
     time: Option<Duration>,
-    metrics: &mut Metrics,
+    metrics: &mut ServerMetrics,
     begin: Instant,
     stop: impl Future<Output = ()>,
-    watch: impl Fn(&Metrics),
+    watch: impl Fn(&ServerMetrics),
 ) -> bool {
     let (requests, ready) = mpsc::channel(AHEAD);
     let builder = requester.clone();
@@ -101,7 +101,7 @@ fn build_requests(
     jobs: impl Iterator<Item = (u64, Job)>,
     pace: Pace,
     begin: Instant,
-    requests: &mpsc::Sender<PreparedRequest>,
+    requests: &mpsc::Sender<DueRequest>,
 ) {
     for (number, job) in jobs {
         let body = requester.template.body(requester.source.input(&job, number), job.output);
@@ -110,7 +110,7 @@ fn build_requests(
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
         }
         // Sending fails once the measurement has ended.
-        if requests.blocking_send(PreparedRequest { number, due, body, job }).is_err() {
+        if requests.blocking_send(DueRequest { number, due, body, job }).is_err() {
             return;
         }
     }
@@ -121,7 +121,7 @@ type Outcomes = mpsc::UnboundedSender<Outcome>;
 /// One closed-loop client.
 async fn closed_loop(
     requester: Arc<Requester>,
-    requests: Arc<Mutex<mpsc::Receiver<PreparedRequest>>>,
+    requests: Arc<Mutex<mpsc::Receiver<DueRequest>>>,
     end: Option<Instant>,
     outcomes: Outcomes,
 ) {
@@ -135,7 +135,7 @@ async fn closed_loop(
 /// The open loop: sends each request concurrently as soon as it is queued, unless it waits for its session.
 async fn open_loop(
     requester: Arc<Requester>,
-    mut requests: mpsc::Receiver<PreparedRequest>,
+    mut requests: mpsc::Receiver<DueRequest>,
     deadline: Option<Instant>,
     outcomes: Outcomes,
 ) {
@@ -165,7 +165,7 @@ async fn open_loop(
     in_flight.join_all().await;
 }
 
-async fn send(requester: &Requester, request: PreparedRequest, outcomes: &Outcomes) {
+async fn send(requester: &Requester, request: DueRequest, outcomes: &Outcomes) {
     let due = request.due.unwrap_or_else(Instant::now);
     let client = &requester.clients[request.number as usize % requester.clients.len()];
     let completion = client.stream(requester.template.route.path(), request.body).await;
@@ -212,7 +212,7 @@ mod tests {
         })
         .await;
         let begin = Instant::now();
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         assert!(!drive(&requester, jobs(50), Pace::Clients(3), None, &mut metrics, begin, pending(), |_| {}).await);
         assert_eq!((metrics.ended(), metrics.failed()), (50, 0));
         let connections = seen.lock().unwrap().iter().map(|(connection, _)| *connection).max();
@@ -224,7 +224,7 @@ mod tests {
         let (requester, _) = requester(|_| stream(&["a"])).await;
         let late = Duration::from_secs(100);
         let begin = Instant::now() - late;
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         drive(&requester, jobs(5), Pace::Timed, None, &mut metrics, begin, pending(), |_| {}).await;
         let mut report = Report::new("");
         metrics.add_to_report("", &mut report);
@@ -250,7 +250,7 @@ mod tests {
             (number, Job { prompt: 1, output: number as u32, session: Some(number % 2), pause, ..Job::default() })
         };
         let begin = Instant::now();
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         drive(&requester, (0..6).map(turn), Pace::Timed, None, &mut metrics, begin, pending(), |_| {}).await;
         let arrivals = arrivals.lock().unwrap();
         assert!((2..6).all(|number| arrivals[&number] >= arrivals[&(number - 2)] + service + pause), "{arrivals:?}");
@@ -266,7 +266,7 @@ mod tests {
         let (requester, _) = requester(|_| stream(&["a"])).await;
         let (begin, time) = (Instant::now(), Some(Duration::from_secs(1)));
         let turns = jobs(3).map(move |(n, job)| (n, Job { session: Some(0), pause: time.filter(|_| n > 0), ..job }));
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         drive(&requester, turns, Pace::Timed, time, &mut metrics, begin, pending(), |_| {}).await;
         assert_eq!(metrics.ended(), 1);
     }
@@ -277,7 +277,7 @@ mod tests {
         let (client, second) = server(|_| stream(&["a"])).await;
         Arc::get_mut(&mut requester).unwrap().clients.push(client);
         let begin = Instant::now();
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         drive(&requester, jobs(7), Pace::Clients(2), None, &mut metrics, begin, pending(), |_| {}).await;
         assert_eq!([first, second].map(|seen| seen.lock().unwrap().len()), [4, 3]);
     }
@@ -291,7 +291,7 @@ mod tests {
         })
         .await;
         let begin = Instant::now();
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         drive(&requester, jobs(10), Pace::Clients(1), None, &mut metrics, begin, pending(), |_| {}).await;
         assert_eq!((metrics.ended(), metrics.failed()), (10, 5));
         assert!(metrics.all_failed().is_none());
@@ -301,7 +301,7 @@ mod tests {
     async fn a_run_ends_on_stop_or_timeout() {
         let (requester, _) = requester(|_| stream(&["a"])).await;
         let begin = Instant::now();
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         assert!(
             drive(&requester, jobs(u64::MAX), Pace::Clients(1), None, &mut metrics, begin, ready(()), |_| {}).await
         );

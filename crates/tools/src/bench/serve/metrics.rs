@@ -36,7 +36,7 @@ pub struct Outcome {
 }
 
 /// Metrics of one measurement.
-pub struct Metrics {
+pub struct ServerMetrics {
     limits: Limits,
     ttft: Histogram<u64>,
     itl: Histogram<u64>,
@@ -60,7 +60,7 @@ pub struct Metrics {
 /// Event loop lag of the load generator (p99) from which the report includes a warning.
 const LAG_WARNING: Duration = Duration::from_millis(5);
 
-impl Metrics {
+impl ServerMetrics {
     pub fn new(limits: Limits, begin: Instant) -> Self {
         Self {
             limits,
@@ -224,7 +224,7 @@ mod tests {
         Outcome { due: begin, max_tokens: 4, completion: Ok(completion) }
     }
 
-    fn report_json(metrics: Metrics) -> serde_json::Value {
+    fn report_json(metrics: ServerMetrics) -> serde_json::Value {
         let mut report = Report::new("");
         metrics.add_to_report("", &mut report);
         report.to_json()
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn latencies_count_from_when_a_request_was_due() {
         let begin = Instant::now();
-        let mut metrics = Metrics::new(Limits::default(), begin);
+        let mut metrics = ServerMetrics::new(Limits::default(), begin);
         metrics.add(outcome(begin, &[100, 110, 130, 160], Some(4)));
         let report_json = report_json(metrics);
         let ms = |name: &str, field: &str| (value(&report_json, "latencies", name, field) / 1e6).round();
@@ -255,7 +255,7 @@ mod tests {
     fn goodput_counts_requests_within_all_limits() {
         let begin = Instant::now();
         let good = |limits: Limits| {
-            let mut metrics = Metrics::new(limits, begin);
+            let mut metrics = ServerMetrics::new(limits, begin);
             metrics.add(outcome(begin, &[100, 110, 130, 160], Some(4)));
             metrics.add(outcome(begin, &[300, 301, 302, 500], Some(4)));
             value(&report_json(metrics), "figures", "goodput", "value")
@@ -273,7 +273,7 @@ mod tests {
     fn caveats_are_reported_as_notes() {
         let begin = Instant::now();
         let notes = |outcomes: Vec<Outcome>, lag: u64| {
-            let mut metrics = Metrics::new(Limits::default(), begin);
+            let mut metrics = ServerMetrics::new(Limits::default(), begin);
             outcomes.into_iter().for_each(|outcome| metrics.add(outcome));
             metrics.record_lag(Duration::from_millis(lag));
             report_json(metrics)["notes"].to_string()

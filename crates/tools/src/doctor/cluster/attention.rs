@@ -9,7 +9,7 @@ use distkv_compute::device::tensor::DType;
 use distkv_cuda::{Feature, Features};
 use distkv_engine::attention::fallback::Cause;
 use distkv_engine::attention::paths::LaneEntry;
-use distkv_engine::engine::{LogitTap, Output, Request};
+use distkv_engine::engine::{EngineOutput, EngineRequest, LogitTap};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig};
@@ -96,9 +96,9 @@ impl TestModel {
                 ..Default::default()
             },
             // Exchanges are what this check tests.
-            gpu: GpuSettings::new(qualify::Request {
+            gpu: GpuSettings::new(qualify::FeatureRequest {
                 forced: Features::BASIC.without(Feature::Kernels),
-                ..qualify::Request::checked(Features::NONE.with(Feature::Kernels))
+                ..qualify::FeatureRequest::checked(Features::NONE.with(Feature::Kernels))
             }),
             tap,
             ..ModelParts::small(model.clone(), weights.clone(), self.device, self.kv_dtype(), CHUNK_TOKENS)
@@ -141,7 +141,7 @@ impl TestModel {
                     Err(RecvTimeoutError::Disconnected) => bail!("the engine stopped"),
                     Err(RecvTimeoutError::Timeout) => ensure!(Instant::now() < deadline, "the request timed out"),
                 }
-                if let Some(Some(Output::Failed(error))) = stream.next().now_or_never() {
+                if let Some(Some(EngineOutput::Failed(error))) = stream.next().now_or_never() {
                     bail!("the request failed: {error}");
                 }
             }
@@ -216,8 +216,8 @@ fn why_through_host(node: &Instance, lane: LaneEntry) -> Option<String> {
 }
 
 /// A fixed prompt. The bias fixes the output too, so that a near-tie cannot make two runs diverge.
-fn request() -> Request {
-    Request {
+fn request() -> EngineRequest {
+    EngineRequest {
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),
