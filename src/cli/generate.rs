@@ -1,11 +1,9 @@
 //! `distkv generate`: prints one completion, computed by a single node or a small in-process cluster.
 
 use std::io::{IsTerminal, Read};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::ArgGroup;
@@ -14,12 +12,10 @@ use distkv_command::args::options::{EngineOptions, FabricOptions};
 use distkv_command::args::tower::TowerOptions;
 use distkv_command::serve::ServeOptions;
 use distkv_engine::attention::stats::Stage;
-use distkv_engine::node::device::DeviceName;
-use distkv_engine::node::{Instance, NodeConfig};
 use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
 use distkv_model::vision::ImageFile;
-use distkv_node::Node;
+use distkv_node::lifecycle::PrivateCluster;
 use distkv_server::{LocalApi, LocalReply};
 use distkv_support::text_file;
 use distkv_tools::bench::report::Report;
@@ -27,9 +23,6 @@ use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
 use super::output::outln;
-
-/// How long the nodes of an in-process cluster wait for each other. Only a hang reaches it.
-const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Arguments of `distkv generate`.
 #[derive(clap::Args)]
@@ -100,12 +93,15 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     files.check_generates()?;
     distkv_command::args::speculation::warn_of_missing_head(&files);
     let body = request(&args, &files)?;
-    let cluster = Cluster::start(&args, &files)?;
-    let (load_time, mut text) = (cluster.load_time, String::new());
-    let mut options = ServeOptions::of_command(args.model.clone(), args.engine.clone());
+    let mut options = ServeOptions {
+        fabric: args.fabric.clone(),
+        ..ServeOptions::of_command(args.model.clone(), args.engine.clone())
+    };
     // The model's own sampling defaults do not apply.
     options.vllm.generation_config = "vllm".into();
-    let node = Node::alone(&options, &files, &cluster.node)?;
+    let kv_bytes = args.engine.kv_bytes(&files.config, args.kv_tokens_per_node.unwrap_or(files.config.max_positions));
+    let (cluster, node) = PrivateCluster::start(&options, &files, args.nodes as usize, Some(kv_bytes))?;
+    let (load_time, mut text) = (cluster.load_time, String::new());
     let print = |piece: String| {
         text += &piece;
         Ok(if args.json { Ok(()) } else { distkv_support::write_stdout(&piece) }?)
@@ -114,7 +110,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let LocalReply { prompt_tokens: prompt_len, tokens, finish_reason, ttft, total } =
         runtime.block_on(async { LocalApi::start(node).complete(body, print).await })?;
     drop(runtime);
-    let (engine, exchange) = (cluster.node.handle().cloned(), cluster.node.exchange().histograms());
+    let (engine, exchange) = (cluster.instance.handle().cloned(), cluster.instance.exchange().histograms());
     cluster.stop();
     // The engine publishes the last step's counters after its tokens.
     let stats = engine.map(|engine| engine.stats()).unwrap_or_default();
@@ -191,61 +187,6 @@ fn request(args: &Args, files: &ModelFiles) -> anyhow::Result<Value> {
     Ok(body)
 }
 
-/// An in-process cluster.
-struct Cluster {
-    /// The node that runs the model.
-    node: Instance,
-    load_time: Duration,
-    lenders: Vec<Instance>,
-}
-
-impl Cluster {
-    /// Starts the nodes and waits until they have joined.
-    fn start(args: &Args, files: &ModelFiles) -> anyhow::Result<Self> {
-        let tokens = args.kv_tokens_per_node.unwrap_or(files.config.max_positions);
-        let kv_bytes = args.engine.kv_bytes(&files.config, tokens);
-        let threads = args.engine.threads();
-        let mut config = private_cluster(&args.fabric)?;
-        let engine = |config: &NodeConfig| {
-            let mut parts = args.engine.model_parts(files, Some(kv_bytes), threads)?;
-            if args.nodes == 1 {
-                parts.gpu.request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
-            }
-            anyhow::Ok(Instance::engine(config, parts)?)
-        };
-        let mut lenders = Vec::new();
-        for _ in 1..args.nodes {
-            lenders.push(match args.engine.device {
-                DeviceName::Cpu => Instance::lender(&config, kv_bytes)?,
-                // Only a node that runs the model can lend GPU memory, because it must compute attention on that GPU.
-                DeviceName::Cuda(_) => engine(&config)?,
-            });
-        }
-        config.join = lenders.iter().map(|n| n.control_address().to_string()).collect();
-        config.lend = 0.0;
-        let loading = Instant::now();
-        let node = engine(&config)?;
-        let load_time = loading.elapsed();
-        await_members(&node, lenders.len())?;
-        Ok(Self { node, load_time, lenders })
-    }
-
-    fn stop(self) {
-        self.node.stop();
-        self.lenders.into_iter().for_each(Instance::stop);
-    }
-}
-
-/// Configuration for an in-process cluster, which no other node can join.
-pub fn private_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
-    let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-    let mut config = FabricOptions { is_private: true, ..fabric.clone() }.node(anywhere, 1.0, 1, false)?;
-    // The nodes of one process cannot die separately, so a silent one is only waiting for a core.
-    config.tuning.suspicion = config.tuning.suspicion.max(NODE_TIMEOUT);
-    config.tuning.lost_after = config.tuning.lost_after.max(NODE_TIMEOUT);
-    Ok(config)
-}
-
 fn stages_json(stages: &[(Stage, Histogram<u64>)]) -> serde_json::Value {
     let us = |ns: u64| ns as f64 / 1e3;
     stages
@@ -277,16 +218,4 @@ fn prompt_text(args: &Args) -> anyhow::Result<String> {
     let mut text = Vec::new();
     std::io::stdin().read_to_end(&mut text).context("cannot read the prompt from stdin")?;
     text_file::decode(&text).context("cannot read the prompt from stdin")
-}
-
-/// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.
-fn await_members(node: &Instance, count: usize) -> anyhow::Result<()> {
-    let (view, deadline) = (node.view(), Instant::now() + NODE_TIMEOUT);
-    while view.members() < count || !view.covers_lendable_memory(&node.stats()) {
-        if Instant::now() > deadline {
-            bail!("the memory of the cluster's {count} other node(s) was not available within {NODE_TIMEOUT:?}");
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    Ok(())
 }

@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Context;
 use clap::ArgGroup;
 use distkv_command::args::model::ModelArg;
-use distkv_command::args::options::{EngineOptions, FabricOptions};
+use distkv_command::args::options::EngineOptions;
 use distkv_command::serve::ServeOptions;
 use distkv_engine::node::device::DeviceName;
-use distkv_engine::node::{Instance, host};
+use distkv_engine::node::host;
 use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
 use distkv_node::Node;
+use distkv_node::lifecycle::PrivateCluster;
 use distkv_server::LocalApi;
 use distkv_support::log::status_line;
 use distkv_support::text_file;
@@ -23,7 +24,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
 use super::chat_backend::{ChatBackend, LocalModel, Piece, Server};
-use super::generate::private_cluster;
 
 /// Arguments of `distkv run`.
 #[derive(clap::Args)]
@@ -86,7 +86,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         return chat(&runtime, &server, args.system.as_deref());
     }
     let files = args.model.open()?;
-    let (instance, node) = load(&args, &files)?;
+    let (cluster, node) = load(&args, &files)?;
     // Default to greedy: at the API's default temperature of 1, small models become incoherent.
     if args.temperature.or(files.generation.temperature).is_none() {
         request["temperature"] = 0.into();
@@ -95,11 +95,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let api = runtime.block_on(async { LocalApi::start(node) });
     let result = chat(&runtime, &LocalModel { api, request }, args.system.as_deref());
     drop(runtime);
-    instance.stop();
+    cluster.stop();
     result
 }
 
-fn load(args: &Args, files: &ModelFiles) -> anyhow::Result<(Instance, Node)> {
+fn load(args: &Args, files: &ModelFiles) -> anyhow::Result<(PrivateCluster, Node)> {
     files.check_generates()?;
     files.chat()?;
     let (temperature, top_p) = (args.temperature.unwrap_or(0.0), args.top_p.unwrap_or(1.0));
@@ -110,12 +110,7 @@ fn load(args: &Args, files: &ModelFiles) -> anyhow::Result<(Instance, Node)> {
         let context = args.engine.kv_bytes(&files.config, max_len);
         context.min(host::free_memory().map_or(usize::MAX, |free| free / 4))
     });
-    let config = private_cluster(&FabricOptions::default())?;
-    let mut parts = args.engine.model_parts(files, kv_bytes, args.engine.threads())?;
-    parts.gpu.request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
-    let instance = Instance::engine(&config, parts)?;
-    let node = Node::alone(&ServeOptions::of_command(args.model.clone(), args.engine.clone()), files, &instance)?;
-    Ok((instance, node))
+    PrivateCluster::start(&ServeOptions::of_command(args.model.clone(), args.engine.clone()), files, 1, kv_bytes)
 }
 
 /// The chat loop. If stdin is not a terminal, the first error ends it.

@@ -91,7 +91,7 @@ impl Reservation {
     }
 
     /// Returns false if there is no room.
-    pub fn try_grow(&self, bytes: usize) -> bool {
+    pub(crate) fn try_grow(&self, bytes: usize) -> bool {
         bytes <= self.bytes() || self.resize(bytes, false)
     }
 

@@ -74,7 +74,7 @@ impl ModelHost {
     }
 
     /// Replaces the list. Each model is marked if it is new or has changed. A new one gets the next index.
-    pub fn relist(&self, models: impl Iterator<Item = (OwnModel, PackedDescription, bool)>) {
+    pub(crate) fn relist(&self, models: impl Iterator<Item = (OwnModel, PackedDescription, bool)>) {
         let mut inner = self.lock();
         (inner.list, inner.listing) = (Vec::new(), None);
         for (own, packed, has_changed) in models {
@@ -118,7 +118,7 @@ impl ModelHost {
     }
 
     /// Returns true only the first time.
-    pub fn begin_following(&self, model: usize) -> bool {
+    pub(crate) fn begin_following(&self, model: usize) -> bool {
         !std::mem::replace(&mut self.lock().latest[model].is_followed, true)
     }
 
@@ -145,7 +145,7 @@ impl ModelHost {
     }
 
     /// Lets go of a model's instance, and keeps its desired state for the next one.
-    pub fn vacate(&self, model: usize) {
+    pub(crate) fn vacate(&self, model: usize) {
         self.observe_adapters(model);
         let mut inner = self.lock();
         inner.observe();
@@ -153,7 +153,7 @@ impl ModelHost {
     }
 
     /// Keeps the adapters of a model's instance, which may have got them after its state.
-    pub fn observe_adapters(&self, model: usize) {
+    pub(crate) fn observe_adapters(&self, model: usize) {
         let Some(instance) = self.resident(model) else { return };
         if let Some(api) = &instance.updates {
             self.take_from(instance.model, &api.updates);
@@ -161,7 +161,7 @@ impl ModelHost {
     }
 
     /// Keeps the state and the adapters of an instance of `model`.
-    pub fn take_from(&self, model: usize, updates: &Updates) {
+    pub(crate) fn take_from(&self, model: usize, updates: &Updates) {
         let (state, adapters) = {
             let snapshot = updates.snapshot();
             (snapshot.state.clone(), snapshot.adapters.clone())

@@ -59,7 +59,7 @@ pub struct LoadedModel {
 }
 
 impl LoadedModel {
-    pub fn read_updates<T>(&self, read: impl FnOnce(&Snapshot) -> Option<T>) -> Option<T> {
+    pub(crate) fn read_updates<T>(&self, read: impl FnOnce(&Snapshot) -> Option<T>) -> Option<T> {
         read(&self.updates.as_ref()?.updates.snapshot())
     }
 
@@ -89,14 +89,14 @@ impl LoadedModel {
         WeightsSource { weights: self.identity.source, adapter, updates: self.mark() }
     }
 
-    pub fn facts(&self) -> Facts {
+    pub(crate) fn facts(&self) -> Facts {
         let group = self.updates.as_ref().map(|api| api.updates.group());
         let (variant, tower) = (group.and_then(|_| self.engine.stats().weights), self.vision.as_ref());
         Facts { identity: self.identity, variant, tower: tower.map(|tower| tower.fingerprint()), group }
     }
 }
 
-pub const NOT_JOINED: &str = "the node has not joined its cluster yet";
+pub(crate) const NOT_JOINED: &str = "the node has not joined its cluster yet";
 
 /// Counts the requests in flight at a server or an instance.
 #[derive(Default)]
@@ -136,7 +136,7 @@ impl Activity {
     }
 
     /// Runs a part of a request, or cancels it when requests are [stopped](Self::stop).
-    pub async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut is_stopped = self.is_stopped.subscribe();
         tokio::select! {
             biased;

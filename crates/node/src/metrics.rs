@@ -34,7 +34,7 @@ impl Latency {
         Self { buckets: Histogram::new(bounds.iter().copied()), exact: Mutex::new(exact) }
     }
 
-    pub fn observe(&self, latency: Duration) {
+    pub(crate) fn observe(&self, latency: Duration) {
         self.buckets.observe(latency.as_secs_f64());
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1);
         lock(&self.exact).saturating_record(micros);
@@ -109,7 +109,7 @@ impl Metrics {
     }
 
     /// Like [`new`](Self::new), with `model` as the `model_name` label of the vLLM metrics.
-    pub fn with_model_name(stats: StatsSource, model: &str) -> Self {
+    pub(crate) fn with_model_name(stats: StatsSource, model: &str) -> Self {
         let mut metrics = Self {
             registry: Mutex::default(),
             time_to_first_token: Latency::new(&REQUEST_BOUNDS),
@@ -148,7 +148,7 @@ impl Metrics {
     }
 
     /// Registers additional metrics, such as the stage timings of remote attention.
-    pub fn register(&self, add: impl FnOnce(&mut Registry)) {
+    pub(crate) fn register(&self, add: impl FnOnce(&mut Registry)) {
         add(&mut lock(&self.registry));
     }
 
@@ -180,13 +180,17 @@ impl Metrics {
 }
 
 /// Fraction of the local KV cache in use.
-pub fn kv_usage(stats: &EngineStats) -> f64 {
+pub(crate) fn kv_usage(stats: &EngineStats) -> f64 {
     let used = stats.blocks.total.saturating_sub(stats.blocks.free + stats.blocks.cached);
     if stats.blocks.total == 0 { 0.0 } else { used as f64 / stats.blocks.total as f64 }
 }
 
 /// The counters of speculative decoding, with `prefix` before their names.
-pub fn encode_speculation(encoder: &mut DescriptorEncoder, prefix: &str, stats: SpeculationStats) -> fmt::Result {
+pub(crate) fn encode_speculation(
+    encoder: &mut DescriptorEncoder,
+    prefix: &str,
+    stats: SpeculationStats,
+) -> fmt::Result {
     let SpeculationStats { proposals, proposed_tokens, accepted } = stats;
     let (kind, full) = (ConstCounter::new(0u64).metric_type(), |name| format!("{prefix}spec_decode_num_{name}"));
     for (name, help, value) in [
@@ -205,7 +209,11 @@ pub fn encode_speculation(encoder: &mut DescriptorEncoder, prefix: &str, stats: 
 }
 
 /// The counters that have the same names in vLLM, with `prefix` before them.
-pub fn encode_common_counters(encoder: &mut DescriptorEncoder, prefix: &str, stats: &EngineStats) -> fmt::Result {
+pub(crate) fn encode_common_counters(
+    encoder: &mut DescriptorEncoder,
+    prefix: &str,
+    stats: &EngineStats,
+) -> fmt::Result {
     let prompt = stats.prompt_tokens + stats.counters.cached_tokens;
     for (name, help, value) in [
         ("prompt_tokens", "Prompt tokens computed or found in the prefix cache", prompt),

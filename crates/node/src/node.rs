@@ -39,9 +39,9 @@ pub struct Node {
     pub host: ModelHost,
     pub residence: Arc<Residence>,
     pub catalog: ModelCatalog,
-    pub library: Library,
-    pub ingress: DispatchDriver,
-    pub held_adapters: HeldAdapters,
+    pub(crate) library: Library,
+    pub(crate) ingress: DispatchDriver,
+    pub(crate) held_adapters: HeldAdapters,
     pub requests: RequestStats,
     /// For the time in which no model is loaded.
     monitor: Monitor,
@@ -113,7 +113,7 @@ impl Node {
     }
 
     /// Replaces the list of models. Each model is marked if it is new or has changed.
-    pub fn relist(self: &Arc<Self>, models: Vec<(OwnModel, PackedDescription, ResidenceModel, bool)>) {
+    pub(crate) fn relist(self: &Arc<Self>, models: Vec<(OwnModel, PackedDescription, ResidenceModel, bool)>) {
         let (own, known): (Vec<_>, Vec<_>) =
             models.into_iter().map(|(own, packed, known, is_new)| ((own, packed, is_new), (known, is_new))).unzip();
         // The residence comes first, because a request finds its model's index through the host.
@@ -140,12 +140,12 @@ impl Node {
     }
 
     /// Lets go of a model's instance, which must be [idle](Activity::idle).
-    pub fn vacate(&self, model: usize) {
+    pub(crate) fn vacate(&self, model: usize) {
         self.host.vacate(model);
     }
 
     /// Makes requests without a seed repeatable, if they arrive in the same order at a node that serves alone.
-    pub fn with_seed(mut self, seed: Option<u64>) -> Self {
+    pub(crate) fn with_seed(mut self, seed: Option<u64>) -> Self {
         self.seeds = seed.map(|seed| Mutex::new(ChaCha8Rng::seed_from_u64(seed)));
         self
     }
@@ -173,7 +173,7 @@ impl Node {
     }
 
     /// The node's own account needs a key too.
-    pub fn without_owner(mut self) -> Self {
+    pub(crate) fn without_owner(mut self) -> Self {
         self.api_keys.binds_owner = true;
         self
     }
@@ -196,18 +196,18 @@ impl Node {
     }
 
     /// The adapters that the node keeps for `model`.
-    pub fn kept_adapters(self: &Arc<Self>, model: usize) -> KeptAdapters {
+    pub(crate) fn kept_adapters(self: &Arc<Self>, model: usize) -> KeptAdapters {
         let state = Arc::downgrade(self);
         KeptAdapters::new(move |group, id| Keeping { state: &state.upgrade()?, model }.adapter(group, id))
     }
 
     /// Resolves once a new instance of `model` has applied all that the cluster knows of its `updates`.
-    pub async fn catch_up(self: &Arc<Self>, model: usize, updates: &Updates) {
+    pub(crate) async fn catch_up(self: &Arc<Self>, model: usize, updates: &Updates) {
         Keeping { state: self, model }.catch_up(updates).await;
     }
 
     /// Gets the updates of all the node's models from its peers. A rolling restart may stop those once this node is ready.
-    pub async fn gather_updates(self: &Arc<Self>) {
+    pub(crate) async fn gather_updates(self: &Arc<Self>) {
         if self.updated_models().next().is_some() {
             catalog::refresh(self, catalog::Ask::Announced).await;
             join_all(self.updated_models().map(|model| Keeping { state: self, model }.round())).await;
@@ -234,13 +234,13 @@ impl Node {
     }
 
     /// Raises the memory for requests above its default of 512 MiB.
-    pub fn with_request_memory(mut self, bytes: usize) -> Self {
+    pub(crate) fn with_request_memory(mut self, bytes: usize) -> Self {
         self.budget = RequestBudget::new(bytes.max(budget::MIN_BYTES));
         self
     }
 
     /// Raises the memory for the descriptions of models that are not loaded here above its default of 1 GiB.
-    pub fn with_description_memory(mut self, bytes: usize) -> Self {
+    pub(crate) fn with_description_memory(mut self, bytes: usize) -> Self {
         self.library = Library::new(bytes);
         self
     }
@@ -336,7 +336,7 @@ impl Node {
         }
     }
 
-    pub fn check_joined(&self) -> Result<(), NodeError> {
+    pub(crate) fn check_joined(&self) -> Result<(), NodeError> {
         self.ready.load(Ordering::Acquire).then_some(()).ok_or_else(|| NodeError::NotReady(NOT_JOINED.into()))
     }
 }

@@ -5,7 +5,7 @@ use distkv_model::sampler::DEFAULT_MAX_LOGPROBS;
 use serde::{Deserialize, Serialize};
 
 /// A request may have this many choices even if the queue is shorter.
-pub const MIN_CHOICES: usize = 256;
+pub(crate) const MIN_CHOICES: usize = 256;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct RequestPolicy {

@@ -11,11 +11,11 @@ pub struct LoadProgress {
 }
 
 impl LoadProgress {
-    pub fn set_total(&self, bytes: u64) {
+    pub(crate) fn set_total(&self, bytes: u64) {
         self.total.store(bytes, Ordering::Relaxed);
     }
 
-    pub fn set_loaded(&self, bytes: u64) {
+    pub(crate) fn set_loaded(&self, bytes: u64) {
         self.loaded.store(bytes, Ordering::Relaxed);
     }
 

@@ -40,7 +40,7 @@ impl Timings {
     }
 
     /// For a runner, at which the choice may have waited elsewhere, and may have got this many `tokens`.
-    pub fn resuming(mut self, tokens: usize) -> Self {
+    pub(crate) fn resuming(mut self, tokens: usize) -> Self {
         (self.submitted, self.tokens, self.resumed) = (self.arrived, tokens, tokens);
         self
     }

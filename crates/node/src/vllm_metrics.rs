@@ -11,7 +11,7 @@ use crate::instance::StatsSource;
 use crate::metrics::{EngineCollector, Metrics, encode_common_counters, encode_speculation, kv_usage};
 
 /// Registers the `vllm:` metrics, labeled with `model`.
-pub fn register(registry: &mut Registry, metrics: &Metrics, stats: StatsSource, model: &str) {
+pub(crate) fn register(registry: &mut Registry, metrics: &Metrics, stats: StatsSource, model: &str) {
     let registry = registry.sub_registry_with_label(("model_name".into(), model.to_owned().into()));
     for (name, help, latency) in [
         ("time_to_first_token", "Time from request arrival to first token", &metrics.time_to_first_token),

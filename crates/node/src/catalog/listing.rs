@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::description::Outline;
 use crate::keys::CacheSeparation;
 
-pub const MAX_LISTING_BYTES: usize = 64 << 20;
+pub(crate) const MAX_LISTING_BYTES: usize = 64 << 20;
 /// For the names of a model, and for its adapters.
 const MAX_NAMES: usize = 1 << 16;
 
@@ -84,7 +84,7 @@ impl ListedAdapter {
     }
 
     /// The adapters of `state`, and the `initial` ones whose names it lacks.
-    pub fn all_of(state: &State, initial: &[(String, String)]) -> Vec<Self> {
+    pub(crate) fn all_of(state: &State, initial: &[(String, String)]) -> Vec<Self> {
         let listed = state.0.iter().filter_map(|(key, register)| {
             let (Key::Adapter(name), entry) = (key, register.target()) else { return None };
             let (path, loaded) = match &entry.value {

@@ -98,7 +98,7 @@ impl ModelCatalog {
     }
 
     /// True if `name`, or any name, has stood for a model or an adapter whose last node has gone a short time ago.
-    pub fn has_lost(&self, name: Option<&str>) -> bool {
+    pub(crate) fn has_lost(&self, name: Option<&str>) -> bool {
         let group = |(at, listing): &(Instant, Arc<ModelListing>)| {
             (at.elapsed() < ABSENCE).then(|| ListingGroup {
                 listing: listing.clone(),
@@ -238,7 +238,7 @@ fn complete_at(state: &Node) -> Option<Instant> {
 }
 
 /// True if this node may still lack rows, or if a node has yet to answer the first call for its listing.
-pub fn is_incomplete(state: &Node) -> bool {
+pub(crate) fn is_incomplete(state: &Node) -> bool {
     if complete_at(state).is_some_and(|at| Instant::now() < at) {
         return true;
     }

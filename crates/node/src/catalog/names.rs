@@ -207,7 +207,7 @@ impl NameTable {
 
     /// The paths of a name's checkpoints, if they are known to differ and nobody has chosen that name for them. No request
     /// may then use it, except at a node that has one of the checkpoints and so means its own.
-    pub fn ambiguity(&self, target: &NameTarget) -> Option<BTreeSet<&str>> {
+    pub(crate) fn ambiguity(&self, target: &NameTarget) -> Option<BTreeSet<&str>> {
         let is_settled = target.is_chosen || target.site.group.is_own || target.adapter.is_some();
         let sites = self.names.get(&target.key).filter(|_| !is_settled)?;
         let differs = |site: &ModelSite| site.has_checkpoint_of(&target.site) == Some(false);
@@ -215,13 +215,18 @@ impl NameTable {
     }
 
     /// The paths that stand in for a site's served name, if that is [ambiguous](Self::ambiguity).
-    pub fn stand_ins(&self, site: &ModelSite) -> Option<BTreeSet<&str>> {
+    pub(crate) fn stand_ins(&self, site: &ModelSite) -> Option<BTreeSet<&str>> {
         self.ambiguity(&self.resolve(Some(site.name()))?)
     }
 
     /// Nodes may serve one name with different tokenizers or templates. The random `draw` then picks a node that has the
     /// model loaded, and the request uses a description that fits that node, so every such node gets requests.
-    pub fn draw(&self, target: NameTarget, draw: u32, is_loaded: impl Fn(&ModelSite, NodeId) -> bool) -> NameTarget {
+    pub(crate) fn draw(
+        &self,
+        target: NameTarget,
+        draw: u32,
+        is_loaded: impl Fn(&ModelSite, NodeId) -> bool,
+    ) -> NameTarget {
         let sites = || self.names.get(&target.key).into_iter().flatten().filter(|site| site.id == target.site.id);
         let is_settled = target.adapter.is_some() || target.site.group.is_own || !target.is_chosen;
         if is_settled || sites().all(|site| target.is_at(site)) {
@@ -240,7 +245,7 @@ impl NameTable {
         self.adapters.get(name).into_iter().flatten().map(|(site, index)| (site, &site.adapters[*index]))
     }
 
-    pub fn adapter_names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn adapter_names(&self) -> impl Iterator<Item = &str> {
         self.adapters.keys().map(String::as_str)
     }
 

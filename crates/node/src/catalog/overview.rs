@@ -104,7 +104,7 @@ fn conflict_json(state: &Node, conflict: &Conflict) -> Value {
 }
 
 /// Logs the conflicts that differ from those `logged` before, and returns the weights of all.
-pub fn log_conflicts(
+pub(crate) fn log_conflicts(
     state: &Node,
     table: &NameTable,
     logged: &BTreeMap<String, Vec<Hash>>,

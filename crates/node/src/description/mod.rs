@@ -13,7 +13,8 @@ use distkv_model::load::{EmbeddingConfig, Pooler};
 use distkv_model::sampler::SamplingParams;
 use distkv_text::tokenizer::Purpose;
 pub use library::Library;
-pub use packed::{DescriptionError, DescriptionParts, MAX_PACKED_BYTES, Outline, PackedDescription};
+pub(crate) use packed::MAX_PACKED_BYTES;
+pub use packed::{DescriptionError, DescriptionParts, Outline, PackedDescription};
 use serde::{Deserialize, Serialize};
 
 use crate::policy::RequestPolicy;

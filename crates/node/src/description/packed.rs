@@ -22,7 +22,7 @@ use super::{ModelDescription, ModelSettings};
 use crate::text::ModelText;
 
 /// The limit with or without compression. The largest tokenizers have a quarter of it.
-pub const MAX_PACKED_BYTES: usize = 128 << 20;
+pub(crate) const MAX_PACKED_BYTES: usize = 128 << 20;
 const MAX_VOCAB: usize = 1 << 24;
 /// A model's cache of grammars gets this part of the free memory.
 const GRAMMAR_MEMORY_DIVISOR: usize = 64;
@@ -109,7 +109,7 @@ impl DescriptionParts {
     }
 
     /// Also returns the size of the encoding. Fails unless that has this `hash`.
-    pub fn unpack(bytes: &[u8], hash: Hash) -> Result<(Self, usize), DescriptionError> {
+    pub(crate) fn unpack(bytes: &[u8], hash: Hash) -> Result<(Self, usize), DescriptionError> {
         let mut encoded = Vec::new();
         DeflateDecoder::new(bytes).take(MAX_PACKED_BYTES as u64).read_to_end(&mut encoded)?;
         ensure(blake3::hash(&encoded) == hash, "the description does not have its hash")?;

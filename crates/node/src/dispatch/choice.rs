@@ -114,7 +114,7 @@ pub struct ChoiceClient {
 
 impl ChoiceClient {
     /// Delivers, and returns true if that has filled the buffer.
-    pub fn fills_with(&self, delivery: Delivery) -> bool {
+    pub(crate) fn fills_with(&self, delivery: Delivery) -> bool {
         let (buffer @ Buffer { bytes, is_full, .. }, more) = (&*self.buffer, delivery.bytes());
         // The flag is set before the delivery, so the reader sees it when it has read everything.
         let fills = !buffer.has_room_for(bytes.fetch_add(more, Ordering::SeqCst) + more)

@@ -100,7 +100,7 @@ impl RequestStats {
 }
 
 /// Registers the metrics of the request path.
-pub fn register(state: &Arc<Node>, registry: &mut Registry) {
+pub(crate) fn register(state: &Arc<Node>, registry: &mut Registry) {
     let RequestStats { placed, taken_in, declined, lost, refused, continued, moved } = &state.requests;
     for (name, help, counter) in [
         ("requests_placed_elsewhere", "Requests forwarded to another instance", placed),

@@ -4,7 +4,6 @@
 //! describes the models of its `list`, and lets the `driver` carry out what the node's
 //! [state machine](distkv_cluster::residency) decides. The other ranks of an instance are `follower`s.
 
-mod alone;
 mod driver;
 mod entrance;
 mod exit;
@@ -14,6 +13,7 @@ mod formation;
 mod list;
 mod load;
 mod loaders;
+mod private;
 mod regroup;
 mod report;
 mod role;
@@ -23,6 +23,7 @@ mod threads;
 
 pub use entrance::{Duty, Entrance};
 pub(crate) use list::ModelEntry;
+pub use private::PrivateCluster;
 pub use role::ProcessRole;
 pub use running::{Interrupt, RunningNode};
 pub use threads::runtime;

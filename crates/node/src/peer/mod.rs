@@ -52,7 +52,7 @@ impl Membership {
     }
 
     /// See [`ListingRow::authority`].
-    pub fn authority(&self) -> [u8; 4] {
+    pub(crate) fn authority(&self) -> [u8; 4] {
         let hash = blake3::derive_key("distkv authority v1", &self.key);
         std::array::from_fn(|at| hash[at])
     }

@@ -195,13 +195,13 @@ impl Residence {
     }
 
     /// Seats are numbered in the order of these calls, after the node itself.
-    pub fn add_seat(&self, seat: Seat) {
+    pub(crate) fn add_seat(&self, seat: Seat) {
         self.lock().seats.push((seat, None));
         self.tick();
     }
 
     /// Follows the time and the ledger from now on, on the current runtime.
-    pub fn start_ticking(self: &Arc<Self>) {
+    pub(crate) fn start_ticking(self: &Arc<Self>) {
         let ticking = Arc::downgrade(self);
         tokio::spawn(async move {
             while ticking.upgrade().inspect(|residence| residence.tick()).is_some() {
@@ -225,7 +225,7 @@ impl Residence {
     }
 
     /// See [`Input::Relist`].
-    pub fn relist(&self, models: Vec<(ResidenceModel, bool)>) {
+    pub(crate) fn relist(&self, models: Vec<(ResidenceModel, bool)>) {
         for (model, _) in &models {
             let mut known = self.known();
             match known.iter_mut().find(|known| known.name == model.name) {
@@ -292,7 +292,7 @@ impl Residence {
     }
 
     /// A client's request has arrived at this node, and completes a partial wake.
-    pub fn complete_wake(&self) {
+    pub(crate) fn complete_wake(&self) {
         let mut inner = self.lock();
         if inner.residency.is_half_awake() {
             self.wake(&mut inner);

@@ -43,21 +43,21 @@ impl Default for ResidenceCounters {
 }
 
 impl ResidenceCounters {
-    pub fn count_failure(&self, model: &str, result: &Result<(), Problem>) {
+    pub(crate) fn count_failure(&self, model: &str, result: &Result<(), Problem>) {
         self.failures.get_or_create(&label(model)).inc_by(result.is_err().into());
     }
 
-    pub fn count_load(&self, model: &str, took: Duration, result: &Result<(), Problem>) {
+    pub(crate) fn count_load(&self, model: &str, took: Duration, result: &Result<(), Problem>) {
         self.loads.get_or_create(&label(model)).inc_by(result.is_ok().into());
         self.count_failure(model, result);
         self.swapping.inc_by(took.as_secs_f64());
     }
 
-    pub fn count_unload(&self, took: Duration) {
+    pub(crate) fn count_unload(&self, took: Duration) {
         self.swapping.inc_by(took.as_secs_f64());
     }
 
-    pub fn count_wait(&self, wait: Duration) {
+    pub(crate) fn count_wait(&self, wait: Duration) {
         self.waits.observe(wait.as_secs_f64());
     }
 }
@@ -97,7 +97,7 @@ impl Residence {
     }
 
     /// Registers the metrics that outlive the resident model.
-    pub fn register(&self, state: &Arc<Node>, registry: &mut Registry) {
+    pub(crate) fn register(&self, state: &Arc<Node>, registry: &mut Registry) {
         let ResidenceCounters { loads, failures, swapping, waits } = &self.counters;
         registry.register("model_loads", "Loads that have succeeded", loads.clone());
         registry.register("model_load_failures", "Loads that have failed", failures.clone());

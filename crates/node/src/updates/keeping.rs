@@ -110,7 +110,7 @@ impl Keeping<'_> {
     }
 
     /// Gets what the peers advertise. Returns the time until the next round.
-    pub async fn round(self) -> Duration {
+    pub(crate) async fn round(self) -> Duration {
         let host = &self.state.host;
         host.observe_adapters(self.model);
         let running = host.resident(self.model).and_then(|it| it.facts().group);
@@ -134,7 +134,7 @@ impl Keeping<'_> {
     }
 
     /// Resolves once a new instance has applied all that its group and the nodes which keep its state know.
-    pub async fn catch_up(self, updates: &Updates) {
+    pub(crate) async fn catch_up(self, updates: &Updates) {
         let (group, nodes) = (updates.group(), self.ask_all(updates.group(), false).await);
         self.pull(Round::for_adapters(group, nodes)).await;
         // An instance adds its `--lora-modules` when it joins, unless it knows their names by then.
@@ -160,7 +160,7 @@ impl Keeping<'_> {
     }
 
     /// Resolves once another node has the copy of the node's latest instance, or none can be made to take it.
-    pub async fn hand_over(self) {
+    pub(crate) async fn hand_over(self) {
         let (state, host) = (self.state, &self.state.host);
         host.observe_adapters(self.model);
         let Some(group) = host.group(self.model).filter(|_| !host.desired(self.model).0.is_empty()) else { return };
@@ -214,7 +214,7 @@ impl Keeping<'_> {
 }
 
 /// The reply to [`PeerCall::State`].
-pub fn kept_state(state: &Node, model: ModelId, group: u64) -> Vec<u8> {
+pub(crate) fn kept_state(state: &Node, model: ModelId, group: u64) -> Vec<u8> {
     let model = state.host.index_of(model);
     let kept = model.and_then(|model| state.host.with_keeper(model, |keeper| Some(keeper.get(group)?.state.clone())));
     distkv_codec::to_vec(&*kept.unwrap_or_default())
@@ -232,7 +232,7 @@ pub async fn collect(state: &Arc<Node>, model: ModelId, group: u64, from: NodeId
 }
 
 /// The reply to [`PeerCall::Adapter`].
-pub fn kept_adapter(state: &Arc<Node>, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
+pub(crate) fn kept_adapter(state: &Arc<Node>, model: ModelId, group: u64, id: AdapterId) -> Vec<u8> {
     let Some(model) = state.host.index_of(model) else { return Vec::new() };
     state.host.observe_adapters(model);
     Keeping { state, model }.adapter(group, id).unwrap_or_default()

@@ -25,7 +25,7 @@ pub struct UpdateRoutes {
 }
 
 impl UpdateRoutes {
-    pub fn takes_updates(&self) -> bool {
+    pub(crate) fn takes_updates(&self) -> bool {
         self.takes_adapters || self.is_for_training
     }
 }
