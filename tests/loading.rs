@@ -44,7 +44,7 @@ impl Loading {
         mknodat(CWD, folder.join("config.json"), FileType::Fifo, Mode::RWXU, 0).unwrap();
         fs::write(folder.join("keys"), "secret\n").unwrap();
         command.args(["serve", ".", "--kv-tokens", "256", "--threads", "1"]);
-        command.args(["--log", "distkv_lifecycle=info", "--log-format", "json"]).args(options);
+        command.args(["--log", "distkv_server::serving=info", "--log-format", "json"]).args(options);
         let mut child = command.current_dir(folder).env_remove("DISTKV_LISTEN").stderr(Stdio::piped()).spawn().unwrap();
         let log = BufReader::new(child.stderr.take().unwrap()).lines();
         let mut node = Self { child, log, address: None };

@@ -46,7 +46,10 @@ impl ChatBackend for LocalModel {
             _ = pieces.send(match reply {
                 Ok(reply) if reply.finish_reason == "length" => Ok(Piece::Truncated),
                 Ok(_) => return,
-                Err(error) => Err(anyhow!("{error:#}; use /clear to start a new chat")),
+                Err(error) if error.to_string().starts_with("prompt is too long") => {
+                    Err(anyhow!("{error}; use /clear to start a new chat"))
+                }
+                Err(error) => Err(error),
             });
         });
         Ok(stream)

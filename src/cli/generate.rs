@@ -157,10 +157,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The body of the completion or the chat. It finds the mistakes that need no loaded model.
+/// The body of the completion or the chat. The most usual mistakes are found here, before the model loads.
 fn request(args: &Args, files: &ModelFiles) -> anyhow::Result<Value> {
     let Args { temperature, top_p, seed, ref logit_bias, max_tokens, ignore_eos, .. } = *args;
-    files.tokenizer.as_ref().context("the model has no tokenizer")?;
+    let tokenizer = files.tokenizer.as_ref().context("the model has no tokenizer")?;
     SamplingParams { temperature, top_p, logit_bias: logit_bias.clone(), ..Default::default() }.validate()?;
     let (text, bias) =
         (prompt_text(args)?, Value::from_iter(logit_bias.iter().map(|(id, bias)| (id.to_string(), *bias))));
@@ -169,6 +169,8 @@ fn request(args: &Args, files: &ModelFiles) -> anyhow::Result<Value> {
         "ignore_eos": ignore_eos,
     });
     if !args.chat && args.image.is_empty() {
+        let is_empty = text.is_empty() && tokenizer.encode("", true)?.is_empty();
+        ensure!(!is_empty, "the prompt is empty: pass --prompt, --prompt-file or text on stdin");
         body["prompt"] = text.into();
         return Ok(body);
     }

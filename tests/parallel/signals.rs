@@ -8,6 +8,7 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use super::hosts::free_port;
 use super::llama;
 use crate::ingress::cluster::{name, until};
 
@@ -50,6 +51,26 @@ fn a_signal_to_any_rank_ends_the_start_at_once_and_without_an_error() {
         kill_process(pids[rank], Signal::TERM).unwrap();
         assert_eq!(ending(leader), (Some(143), String::new()), "rank {rank}, {waits_for_load}");
     }
+}
+
+#[test]
+fn the_ranks_of_a_job_report_no_fault_if_all_get_a_signal() {
+    let ((model, _open), cluster, port) = (endless(), name(), free_port());
+    let rank = |rank: &str| {
+        let mut command = serve(&model, &cluster);
+        command.args(["--fabric-listen", &format!("127.0.0.1:{port}")]);
+        command.envs([
+            ("DISTKV_RANK", rank),
+            ("DISTKV_LOCAL_RANK", rank),
+            ("DISTKV_SIZE", "2"),
+            ("DISTKV_LOCAL_SIZE", "2"),
+        ]);
+        command.spawn().unwrap()
+    };
+    let ranks = ["0", "1"].map(rank);
+    until("the load", || ranks.iter().map(Pid::from_child).all(is_loading));
+    ranks.iter().for_each(|rank| kill_process(Pid::from_child(rank), Signal::TERM).unwrap());
+    assert_eq!(ranks.map(ending), [(Some(143), String::new()), (Some(0), String::new())]);
 }
 
 #[test]

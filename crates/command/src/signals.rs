@@ -20,8 +20,7 @@ pub struct Signals {
 impl Signals {
     /// Installs the handlers in the current runtime. From then on, one signal does not kill the process by itself.
     pub fn watch(launcher: Option<Launcher>) -> anyhow::Result<Self> {
-        let install = |kind| signal(kind).context("cannot install signal handlers");
-        let mut handlers = [install(SignalKind::terminate())?, install(SignalKind::interrupt())?];
+        let mut handlers = install()?;
         let (sender, first) = watch::channel(None);
         tokio::spawn(async move {
             sender.send_replace(Some(next(&mut handlers).await));
@@ -52,7 +51,13 @@ pub fn exit_code(signal: SignalKind) -> u8 {
     128 + signal.as_raw_value() as u8
 }
 
-async fn next([terminate, interrupt]: &mut [Signal; 2]) -> SignalKind {
+/// The handlers of SIGTERM and SIGINT, in the current runtime.
+pub fn install() -> anyhow::Result<[Signal; 2]> {
+    let install = |kind| signal(kind).context("cannot install signal handlers");
+    Ok([install(SignalKind::terminate())?, install(SignalKind::interrupt())?])
+}
+
+pub async fn next([terminate, interrupt]: &mut [Signal; 2]) -> SignalKind {
     tokio::select! {
         _ = terminate.recv() => SignalKind::terminate(),
         _ = interrupt.recv() => SignalKind::interrupt(),

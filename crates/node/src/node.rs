@@ -215,7 +215,7 @@ impl Node {
     }
 
     /// Other nodes fetch updates a moment after their calls have returned, and this node may be gone by then.
-    pub async fn hand_over_updates(self: &Arc<Self>) {
+    pub(crate) async fn hand_over_updates(self: &Arc<Self>) {
         join_all(self.updated_models().map(|model| Keeping { state: self, model }.hand_over())).await;
     }
 

@@ -2,22 +2,16 @@
 
 use std::future::Future;
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use distkv_node::LoadProgress;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 
 use super::accept::{HttpListener, HttpRoutes};
 use super::state::ServerState;
 use super::{loading, peer_router, router};
-
-/// How long a client has to read the error of a request that was cut off.
-const CUT_OFF_GRACE: Duration = Duration::from_secs(2);
 
 /// An HTTP server that accepts connections in a task of the current runtime, until it is drained or dropped.
 pub struct HttpServer {
@@ -62,19 +56,11 @@ impl HttpServer {
     pub async fn drain(self, state: &Arc<ServerState>) -> io::Result<()> {
         let Self { stop, task, .. } = self;
         let listener = task.abort_handle();
-        state.drain();
-        let mut closed = pin!(async {
-            state.activity.idle().await;
-            state.hand_over_updates().await;
+        let close = async {
             drop(stop);
             task.await.map_err(io::Error::other)
-        });
-        if let Ok(result) = timeout(state.drain_limit, &mut closed).await {
-            return result;
-        }
-        tracing::warn!(running = state.running(), "drain timed out; cutting off the running requests");
-        state.activity.stop();
-        timeout(CUT_OFF_GRACE, closed).await.unwrap_or_else(|_| {
+        };
+        state.finish_requests(state.drain_limit, close).await.unwrap_or_else(|| {
             listener.abort();
             Ok(())
         })

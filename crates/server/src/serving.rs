@@ -21,8 +21,6 @@ use crate::{HttpServer, ImageReader, ServerState, listen, media, tls};
 const BLOCKING_THREADS: usize = 128;
 /// The most threads that carry tokens. They share one dispatcher, so more would only wait for it.
 const MAX_WORKERS: usize = 16;
-/// Fraction of `--drain-seconds` for in-flight requests to finish; the rest is for migrating lent rBlocks.
-const REQUEST_DRAIN_FRACTION: f64 = 0.8;
 /// Decoding one image may take the free memory divided by this.
 const DECODING_MEMORY_DIVISOR: usize = 4;
 
@@ -107,5 +105,5 @@ fn configure(options: &ServeOptions, node: Arc<Node>) -> ServerState {
         .with_origins(options.access.allow_origin.clone())
         .with_response_store(options.clients.response_store.0)
         .with_image_reader(ImageReader::new(fetch, memory.map_or(usize::MAX, |it| it / DECODING_MEMORY_DIVISOR)))
-        .with_drain_limit(options.drain_limit().mul_f64(REQUEST_DRAIN_FRACTION))
+        .with_drain_limit(lifecycle::request_drain_limit(options))
 }

@@ -9,7 +9,7 @@ use distkv_node::Node;
 use crate::conversation::images::{ImageReader, MAX_BODY_BYTES_WITH_IMAGES};
 use crate::responses::ResponseStore;
 
-/// Built once, then passed to a [`Server`](crate::HttpServer) in an `Arc`.
+/// Built once, then passed to a [`HttpServer`](crate::HttpServer) in an `Arc`.
 pub struct ServerState {
     node: Arc<Node>,
     /// CORS origins allowed in addition to localhost.

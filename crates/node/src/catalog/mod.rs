@@ -97,7 +97,7 @@ impl ModelCatalog {
         self.known().peers.iter().filter_map(|(node, peer)| Some((*node, peer.listing.as_ref()?.1.clone()))).collect()
     }
 
-    /// True if `name`, or any name, has stood for a model or an adapter whose last node has gone a short time ago.
+    /// True if `name`, or any name, has stood for a model, or an adapter of a model, whose last node has gone a short time ago.
     pub(crate) fn has_lost(&self, name: Option<&str>) -> bool {
         let group = |(at, listing): &(Instant, Arc<ModelListing>)| {
             (at.elapsed() < ABSENCE).then(|| ListingGroup {
@@ -161,7 +161,10 @@ fn survey(state: &Node, ask: Ask) -> Vec<NodeId> {
     let before = known.peers.len();
     let Known { peers, lost, .. } = &mut *known;
     let gone = peers.extract_if(.., |node, _| !rows.contains_key(node)).filter_map(|(_, peer)| peer.listing);
-    gone.filter(|(_, listing)| !listing.is_local).for_each(|(_, listing)| lost.push_front((Instant::now(), listing)));
+    for (digest, listing) in gone.filter(|(_, listing)| !listing.is_local) {
+        lost.retain(|(_, other)| other.digest(&state.member.key) != digest);
+        lost.push_front((Instant::now(), listing));
+    }
     let mut has_changed = known.peers.len() < before;
     let listings = HashMap::<_, _>::from_iter(known.peers.values().filter_map(|peer| peer.listing.clone()));
     let (own_listing, mut due) = (known.own.clone(), Vec::new());

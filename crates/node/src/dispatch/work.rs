@@ -36,7 +36,7 @@ pub struct TokenizedRequest {
     pub is_timed_by_runner: bool,
     #[serde(deserialize_with = "bounded_prompt")]
     pub prompt: PromptTokens,
-    /// See [`Request::inputs`](engine::EngineRequest::inputs).
+    /// See [`EngineRequest::inputs`](engine::EngineRequest::inputs).
     #[serde(deserialize_with = "at_most::<MAX_ELEMENTS, _, _>")]
     pub inputs: Vec<InputSpan>,
     /// The runner locates them in the prompt again.

@@ -61,7 +61,7 @@ pub struct Surroundings {
 /// A model on the device.
 struct Resident {
     instance: Instance,
-    /// See [`Sizes::later`](crate::setup::memory::ModelSizes::later).
+    /// See [`ModelSizes::later`](crate::setup::memory::ModelSizes::later).
     later: u64,
     load: AgreedLoad,
     served: Arc<crate::LoadedModel>,

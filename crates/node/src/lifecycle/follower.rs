@@ -6,13 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use distkv_command::serve::{ServeOptions, rank_parts};
-use distkv_command::signals::{Signals, exit_code};
+use distkv_command::signals::Signals;
 use distkv_engine::node::host::Launcher;
 use distkv_engine::node::parallel;
 use distkv_engine::parallel::Ending;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::SignalKind;
-use tokio::time::timeout;
 
 use super::formation::Formation;
 use super::regroup::{self, AgreedLoad, NodeRanks};
@@ -21,9 +19,6 @@ use crate::setup::{self, parts};
 
 /// How long the process waits for a computation that is in progress when the instance ends.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A launcher sends its signal to the ranks one after the other, so the leader may have ended before this rank gets it.
-const SIGNAL_SPREAD: Duration = Duration::from_millis(200);
 
 /// A follower's handlers of signals.
 pub struct Listening {
@@ -90,9 +85,6 @@ pub fn run(
         Ending::Stopped => Ok(ExitCode::SUCCESS),
         // The leader prints the reason.
         Ending::Failed(_) if is_self_launched => Ok(ExitCode::FAILURE),
-        Ending::Failed(reason) => match runtime.block_on(async { timeout(SIGNAL_SPREAD, signals.first()).await }) {
-            Ok(signal) if signal != SignalKind::hangup() => Ok(exit_code(signal).into()),
-            _ => anyhow::bail!("exiting because {reason}"),
-        },
+        Ending::Failed(reason) => anyhow::bail!("exiting because {reason}"),
     }
 }

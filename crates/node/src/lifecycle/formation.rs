@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use distkv_command::join::{Bootstrap, JoinOptions};
 use distkv_command::serve::ServeOptions;
+use distkv_command::signals::exit_code;
 use distkv_command::{cluster_key, rendezvous};
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::weights::{self, Loaders};
@@ -17,7 +18,7 @@ use distkv_engine::parallel::formation::{Assignment, Coordinator, Member, diviso
 use distkv_engine::parallel::{Group, Patience};
 use distkv_fabric::Address;
 use distkv_support::log::status_line;
-use rustix::process::Signal;
+use tokio::signal::unix::SignalKind;
 
 /// Holds the coordinator's address in the ranks that `serve` starts itself.
 const COORDINATOR_VARIABLE: &str = "DISTKV_COORDINATOR";
@@ -169,8 +170,10 @@ impl Children {
         while !all_joined() && Instant::now() < deadline {
             for (child, rank) in self.0.iter_mut().zip(1..) {
                 if let Some(status) = child.try_wait()? {
-                    if [Signal::TERM, Signal::INT].iter().any(|signal| status.signal() == Some(signal.as_raw())) {
-                        super::exit::end_start();
+                    // A signal to any rank ends the start.
+                    let mut stopping = [SignalKind::terminate(), SignalKind::interrupt()].into_iter();
+                    if let Some(signal) = stopping.find(|signal| status.signal() == Some(signal.as_raw_value())) {
+                        std::process::exit(exit_code(signal).into());
                     }
                     bail!("rank {rank} has ended ({status})");
                 }

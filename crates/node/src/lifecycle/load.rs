@@ -33,7 +33,7 @@ pub struct Loading {
     pub config: NodeConfig,
     pub rank: Option<Rank>,
     pub loaders: Option<Loaders>,
-    /// See [`Load::host_tiers`](super::regroup::AgreedLoad::host_tiers).
+    /// See [`AgreedLoad::host_tiers`](super::regroup::AgreedLoad::host_tiers).
     pub host_tiers: usize,
     pub progress: Arc<LoadProgress>,
     /// It is the node's first load.

@@ -1,9 +1,10 @@
 //! Runs a node from its start to its exit, whether it has no model, one or many.
 //!
-//! A process first learns its [`ProcessRole`] in its job. One that is a node then opens its [`Entrance`] and becomes a [`RunningNode`]: it
-//! describes the models of its `list`, and lets the `driver` carry out what the node's
+//! A process first learns its [`ProcessRole`] in its job. One that is a node opens its [`Entrance`], and becomes a
+//! [`RunningNode`]: it describes the models of its `list`, and lets the `driver` carry out what the node's
 //! [state machine](distkv_cluster::residency) decides. The other ranks of an instance are `follower`s.
 
+mod drain;
 mod driver;
 mod entrance;
 mod exit;
@@ -21,6 +22,7 @@ mod running;
 mod seats;
 mod threads;
 
+pub use drain::request_drain_limit;
 pub use entrance::{Duty, Entrance};
 pub(crate) use list::ModelEntry;
 pub use private::PrivateCluster;

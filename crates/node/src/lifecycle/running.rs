@@ -87,7 +87,7 @@ impl RunningNode {
         if let Some(watch) = watch.clone() {
             tokio::spawn(exit::exit_if_failed(watch, exit::EXIT_DELAY));
         }
-        let while_loading = watch.clone().map(|watch| tokio::spawn(exit::guard_start(watch)));
+        let while_loading = watch.clone().map(exit::StartGuard::new).transpose()?;
         let (entries, files) = list::describe(models)?;
         let control = NodeControl::bind(&config)?;
         let config = NodeConfig { node: Some(control.clone()), ..config };
@@ -145,10 +145,10 @@ impl RunningNode {
         } else {
             control.vacate()?;
         }
-        while_loading.inspect(|guard| guard.abort());
 
         // Scripts may send a signal or a request as soon as they have read the node's description.
         let signals = Signals::watch(role.rank.as_ref().and_then(|_| Launcher::find()))?;
+        drop(while_loading);
         Ok(Self {
             control,
             node,

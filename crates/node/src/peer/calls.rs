@@ -160,7 +160,10 @@ async fn answer(state: &Arc<Node>, call: PeerCall) -> Vec<u8> {
     match call {
         PeerCall::Listing => to_vec(&*catalog::current(state).groups[0].listing),
         PeerCall::Description(hash) => state.host.packed(hash).map(|bytes| bytes.to_vec()).unwrap_or_default(),
-        PeerCall::Key(key) => to_vec(&state.authorize(key).await.map(drop).or(Err(CallError::Unauthorized))),
+        PeerCall::Key(key) => to_vec(&state.authorize(key).await.map(drop).map_err(|error| match error {
+            NodeError::Internal(cause) => CallError::Internal(cause),
+            _ => CallError::Unauthorized,
+        })),
         PeerCall::State(model, group) => keeping::kept_state(state, model, group),
         PeerCall::Collect(model, group, from) => keeping::collect(state, model, group, from).await,
         PeerCall::Adapter(model, group, id) => {

@@ -1,9 +1,9 @@
 //! An encrypted connection to another node's HTTP port, which carries messages in both directions.
 //!
 //! It begins as an HTTP upgrade, whose request and response carry the two messages of the fabric's
-//! [handshake](distkv_fabric::secure) in a header. The pre-shared key is the node's authority, whatever protects the fabric.
-//! The opener then sends a [`ChannelHello`], and the reply is empty or says why it is refused. A message travels in records whose
-//! last byte is 1 at its end.
+//! [handshake](distkv_fabric::secure) in a header. The pre-shared key is the node's authority, whatever protects the
+//! fabric. The opener then sends a [`ChannelHello`], and the reply is empty or says why it is refused. A message travels
+//! in records, whose last byte is 1 at its end.
 
 use std::time::Duration;
 
@@ -71,7 +71,11 @@ impl ChannelKeys {
         let (mut sender, mut receiver) = self.attach(BufReader::new(Box::new(reader)), Box::new(writer));
         let hello = PROTOCOL.decode(&receiver.receive(MAX_HEAD_BYTES, HEARTBEAT_TIMEOUT).await?);
         let verdict = hello.map_err(|error| error.to_string()).and_then(|hello| Ok(check(&hello).map(|()| hello)?));
+        if let Err(error) = hello {
+            tracing::warn!(%error, "refused a connection from another node");
+        }
         sender.send(verdict.as_ref().err().map_or(&[], |cause| cause.as_bytes()), HEARTBEAT_TIMEOUT).await?;
+        hello.or(Err(Loss::Garbage("its hello is malformed")))?;
         Ok((verdict.map_err(Loss::Unreachable)?, sender, receiver))
     }
 

@@ -1,6 +1,6 @@
 //! The protocol between the HTTP servers of nodes.
 //!
-//! A node opens a [`channel`] to another's HTTP port for one of two purposes. A *link* carries the requests of its
+//! A node opens a [`channel`] to another's HTTP port for a link or for a call. A *link* carries the requests of its
 //! [dispatcher](crate::dispatch). A [`PeerCall`] asks for one thing that only the other node has, such as a description.
 
 mod calls;
@@ -16,7 +16,7 @@ use distkv_kv::rblock::{InstanceId, NodeId};
 /// The most bytes of a message. A request's body is limited to half of that.
 pub const MAX_MESSAGE_BYTES: usize = 256 << 20;
 
-/// A server's place in its cluster.
+/// A node's place in its cluster.
 pub struct Membership {
     pub directory: Directory,
     /// Only nodes with the same key list each other's models and run each other's requests.
@@ -32,7 +32,7 @@ pub struct Membership {
 }
 
 impl Default for Membership {
-    /// A server without a cluster.
+    /// A node without a cluster.
     fn default() -> Self {
         let (directory, key) = (Directory::new(InstanceId::from_bits(rand::random())), rand::random());
         Self {

@@ -95,7 +95,7 @@ struct Request<R> {
     attempt: u32,
     /// The output that the client has got.
     tokens: Vec<u32>,
-    /// See [`Offer::has_place`](super::message::RequestOffer::has_place).
+    /// See [`RequestOffer::has_place`](super::message::RequestOffer::has_place).
     has_place: bool,
     /// The client has been told that an engine has accepted the request, and that it has started.
     is_accepted: bool,
