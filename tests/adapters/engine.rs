@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::{EngineOutput, EngineRequest, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, EngineStream};
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::updates::UpdateConfig;
 use distkv_kv::rblock::KvDtype;
@@ -42,7 +42,7 @@ fn start(setup: Setup, slots: usize, model: &str, files: &ModelFiles) -> Cluster
     cluster
 }
 
-fn submit(cluster: &Cluster, adapter: &str, prompt: &[u32], tokens: usize) -> Stream {
+fn submit(cluster: &Cluster, adapter: &str, prompt: &[u32], tokens: usize) -> EngineStream {
     let adapter = (adapter != BASE)
         .then(|| cluster.node.updates().unwrap().adapter(adapter).now_or_never().flatten().unwrap().unwrap());
     let mut request = EngineRequest { adapter, ..greedy(prompt.to_vec(), tokens) };
@@ -50,7 +50,7 @@ fn submit(cluster: &Cluster, adapter: &str, prompt: &[u32], tokens: usize) -> St
     cluster.node.handle().unwrap().submit(request).unwrap()
 }
 
-fn collect(mut stream: Stream) -> Completion {
+fn collect(mut stream: EngineStream) -> Completion {
     let mut completion = Completion::default();
     loop {
         match stream.blocking_next() {

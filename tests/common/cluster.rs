@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::tensor::DType;
 use distkv_cuda::{Feature, Features, LendingOptions};
-use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason, LogitTap, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, EngineStream, FinishReason, LogitTap};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::node::{GpuSettings, Instance, MemorySettings, ModelParts, NodeConfig, StartError, Trust, Tuning};
@@ -274,11 +274,11 @@ impl Setup {
 }
 
 impl Cluster {
-    pub fn submit(&self, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> Stream {
+    pub fn submit(&self, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> EngineStream {
         Self::submit_to(&self.node, prompt, max_tokens, prompt_logprobs)
     }
 
-    pub fn submit_to(node: &Instance, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> Stream {
+    pub fn submit_to(node: &Instance, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> EngineStream {
         node.handle().unwrap().submit(EngineRequest { prompt_logprobs, ..greedy(prompt, max_tokens) }).unwrap()
     }
 
@@ -312,12 +312,12 @@ impl Cluster {
 }
 
 /// Collects the tokens of a stream that must finish successfully.
-pub fn tokens(stream: Stream) -> Vec<u32> {
+pub fn tokens(stream: EngineStream) -> Vec<u32> {
     outcome(stream).unwrap()
 }
 
 /// Collects the tokens of a stream, or returns its error message.
-pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
+pub fn outcome(mut stream: EngineStream) -> Result<Vec<u32>, String> {
     let mut tokens = Vec::new();
     loop {
         match stream.blocking_next() {

@@ -1,6 +1,6 @@
 //! Batch invariance: compares completions generated alone with the same requests in a large batch.
 
-use distkv_engine::engine::{EngineOutput, EngineRequest, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, EngineStream};
 use distkv_model::load::ModelFiles;
 use distkv_model::sampler::SamplingParams;
 
@@ -24,7 +24,7 @@ const COMPARED: usize = 6;
 impl Crowd {
     /// Submits request `number`; even numbers are greedy. `generated` holds earlier output tokens, which are appended
     /// to the prompt.
-    fn submit(&self, cluster: &Cluster, number: usize, generated: &[u32]) -> Stream {
+    fn submit(&self, cluster: &Cluster, number: usize, generated: &[u32]) -> EngineStream {
         let (temperature, seed) = ((number % 2) as f32, Some(number as u64));
         let sampling = SamplingParams { temperature, seed, logprobs: Some(5), ..SamplingParams::default() };
         let prompt = [&prompt(number as u64, self.longest.div_ceil(number + 1)), generated].concat();
@@ -70,7 +70,7 @@ impl Crowd {
     }
 }
 
-fn collect_completion(mut stream: Stream) -> Completion {
+fn collect_completion(mut stream: EngineStream) -> Completion {
     let token = |output| match output {
         EngineOutput::Token { id, logprobs } => Some((
             id,

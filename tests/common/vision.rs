@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::{EngineRequest, Stream};
+use distkv_engine::engine::{EngineRequest, EngineStream};
 use distkv_engine::node::Instance;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth::{synth_to, write_tokenizer};
@@ -181,7 +181,7 @@ impl VisionModel {
     }
 }
 
-pub fn submit(node: &Instance, request: EngineRequest) -> Stream {
+pub fn submit(node: &Instance, request: EngineRequest) -> EngineStream {
     node.handle().unwrap().submit(request).unwrap()
 }
 

@@ -1,6 +1,6 @@
 //! Planned moves of the KV of running requests are invisible to clients.
 
-use distkv_engine::engine::Stream;
+use distkv_engine::engine::EngineStream;
 use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
@@ -38,7 +38,7 @@ fn assert_moved_without_recompute(cluster: &Cluster, reasons: &[&str]) {
 }
 
 /// Reads 300 tokens, stops the cluster, and compares the tokens with those of a single node.
-fn finish_and_compare(cluster: Cluster, mut stream: Stream, requests: &[(u64, usize)]) {
+fn finish_and_compare(cluster: Cluster, mut stream: EngineStream, requests: &[(u64, usize)]) {
     let found: Vec<_> = (0..300).map_while(|_| next(&mut stream)).collect();
     assert_eq!(found.len(), 300);
     drop(stream);

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use distkv_engine::engine::{EngineOutput, EngineStats, FinishReason, Rejected, Stream};
+use distkv_engine::engine::{EngineOutput, EngineStats, EngineStream, FinishReason, Rejected};
 use distkv_engine::node::Instance;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::entry::State;
@@ -20,7 +20,7 @@ const FOUR_NODES: [usize; 4] = [1024; 4];
 const PROMPT: usize = 2_700;
 
 /// Returns the next token, or `None` when the stream finishes successfully.
-pub fn next(stream: &mut Stream) -> Option<u32> {
+pub fn next(stream: &mut EngineStream) -> Option<u32> {
     loop {
         match stream.blocking_next().expect("a stream ends with `Finished` or `Failed`") {
             EngineOutput::Token { id, .. } => return Some(id),
@@ -62,7 +62,7 @@ pub fn alone(files: &ModelFiles, kv_tokens: usize, requests: &[(u64, usize)], co
 }
 
 /// Runs one long request on four nodes and kills a creditor once `wait` returns the tokens it has read.
-fn kill_during_request(fabric: FabricChoice, wait: impl Fn(&Cluster, &mut Stream) -> Vec<u32>) {
+fn kill_during_request(fabric: FabricChoice, wait: impl Fn(&Cluster, &mut EngineStream) -> Vec<u32>) {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let expected = alone(&files, 4096, &[(1, PROMPT)], 64).remove(0);
@@ -86,11 +86,11 @@ fn kill_during_request(fabric: FabricChoice, wait: impl Fn(&Cluster, &mut Stream
     cluster.stop();
 }
 
-fn while_decoding(_: &Cluster, stream: &mut Stream) -> Vec<u32> {
+fn while_decoding(_: &Cluster, stream: &mut EngineStream) -> Vec<u32> {
     (0..20).map(|_| next(stream).unwrap()).collect()
 }
 
-fn while_prefilling(cluster: &Cluster, _: &mut Stream) -> Vec<u32> {
+fn while_prefilling(cluster: &Cluster, _: &mut EngineStream) -> Vec<u32> {
     until("half of the prompt to be prefilled", || cluster.node.stats().prompt_tokens as usize > PROMPT / 2);
     Vec::new()
 }

@@ -10,7 +10,7 @@ use std::fmt;
 use std::ops::Range;
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, EngineStream, FinishReason};
 use distkv_engine::node::Instance;
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::pool::KvPool;
@@ -71,7 +71,7 @@ pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> EngineRequest {
 /// A request that an engine is working on.
 pub struct Pending {
     request: EngineRequest,
-    stream: Stream,
+    stream: EngineStream,
 }
 
 pub struct Completion {

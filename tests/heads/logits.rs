@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::tensor::{DType, RawTensor};
 use distkv_engine::engine::speculation::SpeculationConfig;
-use distkv_engine::engine::{DraftTap, EngineRequest, Stream};
+use distkv_engine::engine::{DraftTap, EngineRequest, EngineStream};
 use distkv_engine::node::transports::FabricChoice;
 use distkv_engine::node::{Instance, ModelParts};
 use distkv_kv::name::Salt;
@@ -103,7 +103,7 @@ impl Drafting {
     }
 
     /// Submits a request that samples among the [`LIKELY`] tokens.
-    fn sample(&self, prompt: &[u32], max_tokens: usize) -> Stream {
+    fn sample(&self, prompt: &[u32], max_tokens: usize) -> EngineStream {
         let logit_bias = LIKELY.map(|token| (token, 30.0)).collect();
         let sampling = SamplingParams { seed: Some(prompt.len() as u64), logit_bias, ..SamplingParams::default() };
         submit(&self.cluster.node, EngineRequest { sampling, ..greedy(prompt.to_vec(), max_tokens) })

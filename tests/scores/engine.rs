@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use distkv_compute::device::DeviceError;
 use distkv_engine::engine::encoder::{Encoded, EncoderConfig, EncoderEngine};
 use distkv_engine::engine::{
-    Command, EngineOutput, EngineRequest, FinishReason, InputSpan, Rejected, RequestError, Running, Stream,
+    Command, EngineOutput, EngineRequest, EngineStream, FinishReason, InputSpan, Rejected, RequestError, Running,
 };
 use distkv_model::encoder::Input;
 use distkv_schedule::encoding::EncoderLimits;
@@ -40,7 +40,7 @@ impl Rig {
     }
 
     /// Each token is an input.
-    fn submit(&self, tokens: &[u32]) -> Result<Stream, Rejected> {
+    fn submit(&self, tokens: &[u32]) -> Result<EngineStream, Rejected> {
         let inputs = vec![InputSpan { tokens: 1, ..InputSpan::default() }; tokens.len()];
         self.engine.handle.submit(EngineRequest { inputs, ..greedy(tokens.into(), 0) })
     }
@@ -59,7 +59,7 @@ impl Rig {
     }
 }
 
-fn outputs(mut stream: Stream) -> Vec<EngineOutput> {
+fn outputs(mut stream: EngineStream) -> Vec<EngineOutput> {
     std::iter::from_fn(|| stream.blocking_next()).collect()
 }
 

@@ -195,7 +195,7 @@ fn inspect_plans_the_memory_of_a_gpu_that_is_not_there() {
     let parts = ["context", "weights", "working", "lanes", "page_tables", "reserve", "pool"];
     assert_eq!(parts.map(bytes).iter().sum::<u64>(), bytes("gpu"));
     // Each rank has a quarter of the 141 GB of weights, and of the 320 KiB of KV per token.
-    assert_eq!((bytes("weights") / 1_000_000_000, bytes("host_tier")), (35, 64 << 30));
+    assert_eq!((bytes("weights") / 1_000_000_000, bytes("host_tier")), (35, 4 * (64 << 30)));
     assert_eq!(bytes("pool_tokens"), bytes("pool") / (80 << 10) / 16 * 16);
 }
 

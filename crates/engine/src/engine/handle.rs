@@ -128,12 +128,12 @@ pub enum EngineOutput {
 }
 
 /// One accepted request's outputs. Dropping it cancels the request.
-pub struct Stream {
+pub struct EngineStream {
     outputs: mpsc::UnboundedReceiver<EngineOutput>,
     cancelled: Arc<AtomicBool>,
 }
 
-impl Stream {
+impl EngineStream {
     /// The next output; `None` after the last.
     pub async fn next(&mut self) -> Option<EngineOutput> {
         self.outputs.recv().await
@@ -145,13 +145,13 @@ impl Stream {
     }
 }
 
-impl Drop for Stream {
+impl Drop for EngineStream {
     fn drop(&mut self) {
         self.cancelled.store(true, Ordering::Release);
     }
 }
 
-/// A request with the engine's end of its [`Stream`].
+/// A request with the engine's end of its [`EngineStream`].
 #[derive(Clone)]
 pub struct Submission {
     pub request: EngineRequest,
@@ -161,10 +161,10 @@ pub struct Submission {
 }
 
 impl Submission {
-    pub fn new(request: EngineRequest) -> (Self, Stream) {
+    pub fn new(request: EngineRequest) -> (Self, EngineStream) {
         let (sender, outputs) = mpsc::unbounded_channel();
         let cancelled = Arc::new(AtomicBool::new(false));
-        (Self { request, outputs: sender, cancelled: cancelled.clone() }, Stream { outputs, cancelled })
+        (Self { request, outputs: sender, cancelled: cancelled.clone() }, EngineStream { outputs, cancelled })
     }
 }
 
@@ -285,14 +285,14 @@ impl EngineHandle {
     }
 
     /// Queues a request.
-    pub fn submit(&self, request: EngineRequest) -> Result<Stream, Rejected> {
+    pub fn submit(&self, request: EngineRequest) -> Result<EngineStream, Rejected> {
         let (submission, stream) = Submission::new(request);
         self.inner.submit(submission)?;
         Ok(stream)
     }
 
     /// See [`Submit::resume`].
-    pub fn resume(&self, request: EngineRequest) -> Result<Stream, Rejected> {
+    pub fn resume(&self, request: EngineRequest) -> Result<EngineStream, Rejected> {
         let (submission, stream) = Submission::new(request);
         self.inner.resume(submission)?;
         Ok(stream)

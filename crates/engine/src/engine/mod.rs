@@ -30,7 +30,7 @@ pub use distkv_schedule::fairness::Flow;
 pub use distkv_schedule::interface::Counters;
 pub use distkv_schedule::tokens::PromptTokens;
 pub use handle::{
-    BlockStats, EngineHandle, EngineOutput, EngineRequest, EngineStats, InputSpan, Stream, Submission, Submit,
+    BlockStats, EngineHandle, EngineOutput, EngineRequest, EngineStats, EngineStream, InputSpan, Submission, Submit,
 };
 pub use head_steps::DraftTap;
 pub use images::ImageParts;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use distkv_cluster::dispatch::RunProgress;
 use distkv_cluster::dispatch::message::{self, OfferId, OfferRefusal, RequestOffer};
 use distkv_cluster::residency;
-use distkv_engine::engine::{EngineOutput, EngineRequest, FinishReason, Rejected, RequestError, Stream};
+use distkv_engine::engine::{EngineOutput, EngineRequest, EngineStream, FinishReason, Rejected, RequestError};
 use distkv_model::adapter::Adapter;
 use distkv_text::structured_output::Bound;
 use tokio::sync::mpsc;
@@ -37,7 +37,7 @@ pub struct Run<'a> {
 
 /// A request in an engine.
 struct Accepted {
-    stream: Stream,
+    stream: EngineStream,
     instance: Arc<LoadedModel>,
     adapter: Option<Arc<Adapter>>,
     /// It is dropped after `instance`.
@@ -202,7 +202,7 @@ impl Run<'_> {
         LoadedModel { engine, discovers_until, .. }: &LoadedModel,
         request: EngineRequest,
         has_place: bool,
-    ) -> Result<Stream, Rejected> {
+    ) -> Result<EngineStream, Rejected> {
         let submit = |request| if has_place { engine.resume(request) } else { engine.submit(request) };
         while Instant::now() < *discovers_until {
             match submit(request.clone()) {
