@@ -232,7 +232,9 @@ fn inspect_counts_quantization_and_recommends_layouts() {
     let report: Value = serde_json::from_str(&report).unwrap();
     // Its 1.55 trillion weights of experts take 5 bits each on a GPU, which is 113 GiB per rank.
     assert!((113.0..120.0).contains(&(report["memory_plan"]["weights"].as_f64().unwrap() / GIB)), "{report}");
-    assert!(report["longest_context"].as_u64().unwrap() >= 1 << 20, "{report}");
+    // A node's pool holds 1.35 million tokens, which is too few for the model's whole context and its index keys.
+    assert!((1_280_000..1_400_000).contains(&report["memory_plan"]["pool_tokens"].as_u64().unwrap()), "{report}");
+    assert!(report["layouts"][0]["gpus"] == 8 && report["layouts"][0]["pipeline_parallel_size"] == 2, "{report}");
     let report = inspect("qwen3.8-flash-next", Value::Null, "--tensor-parallel-size 2 --host-memory 64GiB");
     assert!(report.contains("the n-gram table takes 95.") && report.contains("more than one host has"), "{report}");
 }
@@ -339,6 +341,14 @@ mod long {
     fn a_config_gives_the_plan_of_the_activations_of_deepseek_v4() {
         let fewer = json!({"num_hidden_layers": 4, "n_routed_experts": 16});
         assert_planned_from_the_config("deepseek-v4-flash", Some(Quantization::Fp8(Scaling::Block)), 4, fewer);
+    }
+
+    /// What each of its layers takes besides its weights adds up to a tenth of the whole model's pool.
+    #[test]
+    fn a_config_gives_the_plan_of_many_layers_of_deepseek_v4_pro() {
+        let ratios = Vec::from_iter([128, 128].into_iter().chain([4, 128].repeat(11)));
+        let fewer = json!({"num_hidden_layers": 24, "n_routed_experts": 8, "compress_ratios": ratios});
+        assert_planned_from_the_config("deepseek-v4-pro", Some(Quantization::Fp8(Scaling::Block)), 8, fewer);
     }
 
     #[test]

@@ -42,7 +42,7 @@ const CONTEXT_BYTES: usize = 512 << 20;
 /// The driver maps pinned memory with 8 bytes per page of 4 KiB, and keeps those page tables on the GPU.
 const PAGE_TABLE_DIVISOR: usize = 512;
 /// Scratch space that does not depend on the model: cuBLASLt's, attention's, and the pages of a step.
-const SCRATCH_BYTES: usize = 256 << 20;
+const SCRATCH_BYTES: usize = 192 << 20;
 /// The same for a draft model or a vision tower, each of which has its own.
 const FURTHER_SCRATCH_BYTES: usize = 64 << 20;
 /// What a launch adds to a CUDA graph.
@@ -295,7 +295,7 @@ pub fn launches_per_layer(share: &Share) -> usize {
         (share.config.mixture.is_some(), 3),
         (share.config.attention.latent.is_some(), 7),
         (share.config.index_shape().is_some(), 8),
-        (true, share.config.mixers[0].compressed().map_or(0, |layer| 3 * layer.output_groups)),
+        (true, share.config.mixers[0].compressed().map_or(0, |layer| 8 + 3 * layer.output_groups)),
         (share.config.extras.streams.is_some(), 16),
         (share.vocab.len() < share.config.vocab, 4),
         (share.token_part().count > 1, 4),
@@ -331,7 +331,7 @@ pub fn weight_bytes(share: &Share, weights: &dyn WeightSource, host_experts: usi
             // Latent attention keeps a second copy, in 16 bits and divided by heads.
             Some((_, LayerParam::KvUp)) => matrix_bytes(tensor, false) + 2 * tensor.rows * tensor.cols,
             Some((_, LayerParam::KeyUp | LayerParam::ValueUp)) => 4 * tensor.rows * tensor.cols,
-            _ => matrix_bytes(tensor, false),
+            _ => allocation_bytes(matrix_bytes(tensor, false)),
         })
     };
     possible_params(share.model()).filter_map(bytes).sum()
