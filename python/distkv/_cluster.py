@@ -79,6 +79,8 @@ class Cluster:
         words = [f"--max-waiting={queue or max(2 * sequences, MAX_WAITING)}", "--trust-request-chat-template"]
         if "DISTKV_DEVICE" not in os.environ:
             words.append("--device=auto")
+        # Nobody waits for single tokens, so steps take large chunks. An option takes precedence.
+        environment["DISTKV_MAX_INTER_TOKEN_MS"] = os.environ.get("DISTKV_MAX_INTER_TOKEN_MS", "0")
         self._seed, self.most_choices = options.pop("seed", os.environ.get("DISTKV_SEED", "0")), queue
         if isinstance(options.get("hf_token"), str):
             # Other users can read a command line.

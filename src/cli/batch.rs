@@ -82,6 +82,8 @@ impl Args {
 pub fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     host::raise_file_limit();
     ensure!(!args.node.can_unload(), "--enable-sleep-mode and --always-resident are only for `distkv serve`");
+    // Nobody waits for a batch's single tokens, so its steps take large chunks.
+    args.node.engine.max_inter_token_ms.get_or_insert(0);
     if let Some(url) = &args.url {
         let has_sizes = args.node.parallel.has_several_ranks();
         ensure!(!has_sizes, "--url takes no tensor- or pipeline-parallel size; give them to the server");

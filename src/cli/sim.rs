@@ -1,5 +1,8 @@
 //! `distkv sim`: the control plane and the schedulers on a simulated cluster.
 
+mod capacity;
+mod sessions;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,9 +10,9 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 use distkv_cluster::control::row::Tier;
 use distkv_command::args::requests::{Tokens, TraceFormat, read_trace, token_count};
+use distkv_command::args::sessions::SessionArgs;
 use distkv_schedule::interface::{DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_sim::baseline;
-use distkv_sim::capacity::{self, Capacity, Objectives};
 use distkv_sim::ceiling::Ceiling;
 use distkv_sim::config::{self, Ingress, MemoryNode, Paths, Setup};
 use distkv_sim::cost::CostModel;
@@ -19,6 +22,7 @@ use distkv_sim::report::Report;
 use distkv_sim::router::Policy;
 use distkv_sim::world::{Config, World};
 use distkv_support::{OwnFile, progress_style, text_file};
+use distkv_tools::bench::report::PLOT;
 use distkv_workload::{self as workload, Job, Synthetic};
 use indicatif::ProgressBar;
 use rand::SeedableRng;
@@ -95,6 +99,7 @@ fn routers(text: &str) -> Result<Vec<Policy>, String> {
                         distkv sim --instances 8 --trace conversation.jsonl --cost a100 --baseline isolated\n  \
                         distkv sim --trace agents.jsonl --cost h200 --host-kv-tokens 1600K --capacity \\\n      \
                         --baseline router-host,shared-store --router all\n  \
+                        distkv sim --sessions kv-cache-tester --users 16,32,48 --cost h200 --plot agents.svg\n  \
                         distkv sim --instances 32 --requests 500 --prompt 1K-60K --long 60K-2M --long-share 0.02 \\\n      \
                         --baseline static --json\n  \
                         distkv sim --model Qwen/Qwen3-32B --gpu h100 --tensor-parallel-size 2 --instances 4\n  \
@@ -117,7 +122,7 @@ pub struct Args {
     small: bool,
     /// Check that lending never makes a cluster slower: each seed draws a cluster and a load, which must reach 0.97 of the
     /// throughput that they have with lending off.
-    #[arg(long, conflicts_with_all = ["small", "baseline", "capacity", "longest", "ceiling", "trace"])]
+    #[arg(long, conflicts_with_all = ["small", "baseline", "capacity", "longest", "ceiling", "trace", "sessions"])]
     never_worse: bool,
     /// Faults to inject: `default` (random), `none`, or a JSON file such as [{"at_ms": 5000, "fault": {"crash":
     /// {"node": 1, "back_ms": 3000}}}].
@@ -129,6 +134,14 @@ pub struct Args {
     /// Trace format [default: detected from the first line].
     #[arg(long)]
     format: Option<TraceFormat>,
+    #[command(flatten)]
+    agents: SessionArgs,
+    /// Simulated time of each measurement of --sessions, of which the first fifth does not count [default: 1200].
+    #[arg(long, requires = "sessions", value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    seconds: Option<u32>,
+    /// Plot the throughput per GPU of --sessions against the tokens/s per user.
+    #[arg(long, value_name = "FILE.svg", requires = "sessions", conflicts_with = "capacity", value_parser = PLOT.parser())]
+    plot: Option<PathBuf>,
     /// Maximum number of requests [default: 200, or the whole trace].
     #[arg(long)]
     requests: Option<usize>,
@@ -191,9 +204,12 @@ pub struct Args {
     /// Fraction of its KV cache memory that each instance may lend.
     #[arg(long, default_value_t = DEFAULT_LEND)]
     lend: f64,
-    /// Maximum prompt tokens per step (chunked prefill) [default: as in `distkv serve`, for a GPU or for CPUs].
+    /// Maximum prompt tokens per step, as --chunk-tokens of `distkv serve`.
     #[arg(long)]
     chunk: Option<usize>,
+    /// Target inter-token latency in milliseconds, as in `distkv serve`.
+    #[arg(long, value_name = "MS")]
+    max_inter_token_ms: Option<u32>,
     /// Let idle instances compute prompts of at least this many tokens together; `auto`: wherever that is predicted to be
     /// faster; 0: never.
     #[arg(long, value_name = "TOKENS|auto", default_value = "auto")]
@@ -218,9 +234,11 @@ pub struct Args {
     /// Run only the baselines.
     #[arg(long, requires = "baseline")]
     no_pooled: bool,
-    /// Find the highest --speed with a p90 TTFT of at most 10 s and a p90 inter-token latency of at most 100 ms.
+    /// Find the highest --speed, or the most --users, that meet the three limits below.
     #[arg(long, conflicts_with_all = ["longest", "small", "seeds", "world_log"])]
     capacity: bool,
+    #[command(flatten)]
+    limits: capacity::LatencyLimits,
     /// Instead of running a workload, find the longest context that one instance and the whole cluster can serve.
     #[arg(long)]
     longest: bool,
@@ -257,7 +275,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     if args.never_worse {
         return never_worse(&args);
     }
-    let mut cost = args.model.derive()?.map_or_else(|| cost(&args.cost), Ok)?;
+    let mut cost = args.model.of_instance(|| cost(&args.cost))?;
     if let Some(stages) = args.stages {
         cost = cost.with_stages(stages).map_err(|error| anyhow!("--stages {stages}: {error}"))?;
     }
@@ -266,6 +284,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let limit = args.requests.unwrap_or(usize::MAX);
     let read = |path| read_trace(path, args.format, limit, args.speed);
     let trace = args.trace.as_deref().filter(|_| !args.longest).map(read).transpose()?;
+    if let Some(recordings) = args.agents.recordings(args.max_model_len)? {
+        return sessions::run(&args, &cost, recordings);
+    }
     let block_tokens =
         args.block_tokens.unwrap_or_else(|| config::block_tokens_for(&cost, trace.as_deref().unwrap_or_default()));
     let cost = cost.with_block_tokens(block_tokens);
@@ -285,7 +306,14 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         return Ok(());
     }
     if args.capacity {
-        return capacities(&args, config(&args, &cost, args.seed, trace.as_deref())?);
+        // Generated requests ignore --speed, so their speed 1 is --rate.
+        let first = if trace.is_some() { args.speed } else { 1.0 };
+        let probe = |speed: f64, config: Config| {
+            let label = format!("{} at speed {speed:.3}", label(&config.mode, config.router().as_ref()));
+            run_with_progress(label, config).report
+        };
+        let pooled = config(&args, &cost, args.seed, trace.as_deref())?;
+        return capacity::find(&args, pooled, first, |speed| format!("speed {speed:.3}"), probe);
     }
     let mut reports = Vec::new();
     let mut log = args.world_log.clone();
@@ -328,37 +356,6 @@ fn systems(args: &Args, pooled: Config) -> Vec<Vec<Config>> {
 
 fn label(mode: &str, router: Option<&String>) -> String {
     router.map_or(mode.into(), |router| format!("{mode} ({router})"))
-}
-
-/// Finds the capacity of the pooled cluster and of each baseline.
-fn capacities(args: &Args, pooled: Config) -> anyhow::Result<()> {
-    let cost = pooled.setup.cost.clone();
-    // Generated requests ignore --speed, so their speed 1 is --rate.
-    let first = if args.trace.is_some() { args.speed } else { 1.0 };
-    let probe = |speed: f64, config: Config| {
-        let label = format!("{} at speed {speed:.3}", label(&config.mode, config.router().as_ref()));
-        run_with_progress(label, config).report
-    };
-    let search = |configs: Vec<Config>| capacity::best(&configs, first, Objectives::INTERACTIVE, probe);
-    let found: Vec<Capacity> = systems(args, pooled).into_iter().map(search).collect();
-    let reports: Vec<_> = found.iter().map(|capacity| capacity.report.clone()).collect();
-    if args.json {
-        outln!("{:#}", json!({ "cost": cost, "runs": reports, "capacity": found }));
-        return check_invariants(&reports);
-    }
-    reports.iter().for_each(print);
-    for Capacity { mode, router, speed, failed_at, .. } in &found {
-        let mode = label(mode, router.as_ref());
-        match failed_at {
-            _ if *speed == 0.0 => outln!("capacity, {mode}: no speed meets the objectives"),
-            None => outln!("capacity, {mode}: speed {speed:.3} or more"),
-            Some(_) if args.no_pooled => outln!("capacity, {mode}: speed {speed:.3}"),
-            Some(_) => {
-                outln!("capacity, {mode}: speed {speed:.3}; pooled has {:.2} times that", found[0].speed / speed)
-            }
-        }
-    }
-    check_invariants(&reports)
 }
 
 /// Compares each seed's cluster with the same cluster without lending.
@@ -465,10 +462,12 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         }
     };
     let defaults = if cost.tier == Tier::Host { SchedulerConfig::CPU } else { SchedulerConfig::GPU };
+    let limit = args.max_inter_token_ms.map(|ms| Duration::from_millis(ms.into()));
     let schedule = SchedulerConfig {
         move_blocks: DEFAULT_MOVE_TOKENS.div_ceil(cost.block_tokens) as usize,
         share_prompts: args.share_prompts,
         split_steps: args.split_steps,
+        step_time: defaults.step_time.overridden(limit, args.chunk.is_some()),
         ..defaults.sized(args.chunk.unwrap_or(defaults.chunk_rows), args.sequences.unwrap_or(defaults.max_sequences))
     };
     let (host_blocks, disk_blocks) = (args.host_kv_tokens / cost.block_tokens, args.disk_kv_tokens / cost.block_tokens);

@@ -22,7 +22,7 @@ use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::sampler::SamplingParams;
 use distkv_model::synth::synth_to;
-use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps, StepTime};
 use serde_json::{Value, json};
 
 /// The cluster key of all nodes in a test's own process.
@@ -180,7 +180,7 @@ impl Setup {
             schedule: SchedulerConfig {
                 max_rows: self.chunk + max_sequences,
                 chunk_rows: self.chunk,
-                longest_step: None,
+                step_time: StepTime::Unlimited,
                 free_rows: 0,
                 light_rows: None,
                 max_logits: max_sequences,

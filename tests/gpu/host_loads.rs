@@ -13,7 +13,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use distkv_kv::tiers::{CacheTier, Loaded, Source, Tiers};
 use distkv_schedule::batch::Batch;
-use distkv_schedule::interface::{Action, Event, SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::interface::{Action, Event, SchedulerConfig, SharePrompts, SplitSteps, StepTime};
 use distkv_schedule::locate::{Locations, Locator, Query, ranges};
 use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::NewSequence;
@@ -30,7 +30,7 @@ const TURNS: u64 = 8;
 const CONFIG: SchedulerConfig = SchedulerConfig {
     max_rows: 2048,
     chunk_rows: 2048,
-    longest_step: None,
+    step_time: StepTime::Unlimited,
     free_rows: 0,
     light_rows: None,
     max_logits: 1,

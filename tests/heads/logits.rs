@@ -275,12 +275,11 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
             let mut files = open_short(dir.path());
             let has_state = files.config.has_state();
             let has_both = has_state && files.config.index_shape().is_some();
-            // In a full pool, the second state of a verification evicts the last checkpoint, unless write-back happens to
-            // be faster. A hybrid model's first request therefore ends right after a checkpoint. With growing index keys,
-            // a full pool would not even take that one, so the quarter that a borrowing request leaves free must hold both.
+            // With growing index keys, a full pool takes no checkpoint, so the quarter that a borrowing request leaves free
+            // must hold both.
             let (pool, shared, generated) = match tier {
                 Tier::Creditor if has_both => (1024, 960, 50),
-                Tier::Creditor => (128, 192, if has_state { 17 } else { 40 }),
+                Tier::Creditor => (128, 192, 40),
                 // Checkpoints are up to 48 tokens apart, and a peer is asked only for the last two that a prefix could have.
                 _ => (1024, 192, if has_both { 50 } else { 40 }),
             };

@@ -6,6 +6,7 @@ use distkv_kv::rblock::KvRun;
 use distkv_kv::step::{AttnSeq, GroupInput, HeadRows, RowSlot, StepImages, StepInput};
 
 use super::cooperative::Turn;
+use super::prompt_cost::PromptWork;
 use super::sequence::SeqId;
 
 pub use super::sequence::BlockWrite;
@@ -27,7 +28,8 @@ pub struct BatchItem {
     pub repeats: bool,
     /// Tokens before the rows whose KV arrives from a ring's predecessor during the step.
     pub received: u32,
-    /// The tokens of the last rows, which follow the sequence's newest if they are accepted. All rows have logits.
+    /// The tokens of the last rows, which follow the sequence's newest if they are accepted. They have logits, and so
+    /// has the newest.
     pub proposal: Vec<u32>,
 }
 
@@ -94,6 +96,13 @@ impl Batch {
         self.items.clear();
         self.writes.clear();
         (self.turn, self.halves) = (None, None);
+    }
+
+    pub fn prompt_work(&self) -> PromptWork {
+        let mut work = PromptWork::default();
+        let prompts = self.seqs.iter().filter(|seq| seq.row >= self.decoding);
+        prompts.for_each(|seq| work.add(seq.position as usize..(seq.position + seq.rows) as usize));
+        work
     }
 
     pub fn is_empty(&self) -> bool {

@@ -1,13 +1,15 @@
 //! The batching policy, which fills each step.
 //!
 //! Every decoding sequence gets one row, and more for its [proposal](super::speculation). The rest of the step, up to
-//! the chunk size, goes to prefill. Tenants go first in round-robin order. Within a tenant and priority, the request with
-//! the fewest remaining tokens goes first, which minimizes TTFT. A quarter is kept for the oldest prompt, so that it
-//! cannot starve.
+//! the [chunk size](super::chunk) and [its time](super::step_time), goes to prefill.
+//!
+//! Tenants go first in round-robin order. Within a tenant and priority, the request with the fewest remaining tokens goes
+//! first, which minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
 //!
 //! With several stages, a step takes only its share of the decoding sequences.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use distkv_kv::step::{AttnSeq, RowSlot};
 
@@ -15,12 +17,15 @@ use super::batch::{Batch, BatchItem};
 use super::chunk::Chunk;
 use super::fairness::Flow;
 use super::head::{self, DRAFTED};
-use super::interface::SchedulerConfig;
+use super::interface::{PromptLimits, SchedulerConfig, StepTime};
 use super::locate::Locator;
 use super::memory::Memory;
+use super::prompt_cost::PromptWork;
 use super::queue::Queue;
 use super::sequence::{BlockWrite, SeqId, Sequence};
 use super::speculation::{self, Budget};
+use super::step_time::{Allowance, StepTimer};
+use super::tuning::chunks::SHORT_CHUNKS;
 
 /// A sequence that has prompt tokens to compute.
 struct Prefill {
@@ -36,6 +41,7 @@ struct Prefill {
 pub(super) struct Batcher {
     config: SchedulerConfig,
     pub chunk: Chunk,
+    pub timer: StepTimer,
     /// The number of completed steps.
     pub serial: u64,
     /// Scratch space.
@@ -43,8 +49,8 @@ pub(super) struct Batcher {
     order: Vec<Prefill>,
     /// The next step starts with this tenant, or the one that follows it cyclically.
     next_tenant: u64,
-    /// The last step's limit on prefill rows.
-    pub prefill_rows: usize,
+    /// Those of the last step.
+    pub limits: PromptLimits,
     /// The last step had too few rows left for a ring's turn, so that goes first in the next.
     turn_is_overdue: bool,
     /// The same for this sequence's bidirectional image.
@@ -63,15 +69,15 @@ pub(super) struct Batcher {
 
 impl Batcher {
     pub fn new(config: SchedulerConfig) -> Self {
-        let chunk = Chunk::new(config.longest_step, config.chunk_rows, config.free_rows).light(config.light_rows);
         Self {
             config,
-            chunk,
+            chunk: Chunk::new(config.chunk_rows, config.free_rows).light(config.light_rows),
+            timer: StepTimer::new(config.free_rows),
             serial: 0,
             decodes: Vec::new(),
             order: Vec::new(),
             next_tenant: 0,
-            prefill_rows: config.chunk_rows,
+            limits: PromptLimits { rows: config.chunk_rows, time: Duration::MAX },
             turn_is_overdue: false,
             overdue_image: None,
             skips_prefill: false,
@@ -118,55 +124,110 @@ impl Batcher {
             return;
         }
         self.order_prefills(admitted, queue);
-        let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
-        let chunk = match (batch.decoding as usize).max(self.has_busy_neighbor.into()) {
-            // A long step would also delay the decodes that follow it through the stages.
-            0 if !admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len) => {
-                self.config.chunk_rows
-            }
-            // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
-            _ if admitted.iter().any(|s| !s.blocks.full.loans().is_empty() && can_prefill(s)) => self.chunk.rows(),
-            decoding => self.chunk.budget(decoding, self.order.len(), left),
+        let (chunk, allowance) = self.prompt_limits(batch, admitted, memory, locator);
+        let time = allowance.map_or(Duration::MAX, |it| Duration::from_nanos(it.ns as u64));
+        self.limits = PromptLimits { rows: chunk, time };
+        self.add_prefills(batch, admitted, allowance, memory);
+    }
+
+    /// The rows and the time that a step has for prompts, once `batch` has its decodes.
+    fn prompt_limits(
+        &self,
+        batch: &Batch,
+        admitted: &[Sequence],
+        memory: &Memory,
+        locator: &dyn Locator,
+    ) -> (usize, Option<Allowance>) {
+        let decoding = (batch.decoding as usize).max(self.has_busy_neighbor.into());
+        // A long step would also delay the decodes that follow it through the stages.
+        let is_awaited =
+            decoding > 0 || admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len);
+        let has_debtors = !self.order.is_empty() && memory.pool.lent() > 0 && locator.delays_debtors();
+        let rule = match self.config.step_time {
+            StepTime::Unlimited if has_debtors => StepTime::Auto { backlog_rows: 0 },
+            rule if is_awaited || has_debtors => rule,
+            _ => StepTime::Unlimited,
         };
-        let lends = !self.order.is_empty() && memory.pool.lent() > 0;
-        let most_at = |position: usize| if lends { locator.rows_as_creditor(position) } else { usize::MAX };
-        let chunk = chunk.min(most_at(0));
-        self.prefill_rows = chunk;
+        // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
+        let borrows = || admitted.iter().any(|s| !s.blocks.full.loans().is_empty() && can_prefill(s));
+        let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
+        let rows = match is_awaited && !borrows() {
+            true => self.chunk.budget(decoding, self.order.len(), left),
+            false => self.config.chunk_rows,
+        };
+        (rows, self.timer.allowance(rule, self.short_backlog(decoding, admitted)))
+    }
+
+    /// What a step with `decoding` rows must compute of the short prompts, or they would pile up.
+    fn short_backlog(&self, decoding: usize, admitted: &[Sequence]) -> PromptWork {
+        let StepTime::Auto { backlog_rows } = self.config.step_time else { return PromptWork::default() };
+        let is_short = |s: &&Sequence| s.tokens.len() <= SHORT_CHUNKS * self.config.chunk_rows;
+        let short = || self.order.iter().map(|prefill| &admitted[prefill.index]).filter(is_short);
+        let left = short().map(Sequence::remaining).sum();
+        let rows = self.chunk.budget(decoding, short().count(), left).min(left).min(backlog_rows) as f64;
+        PromptWork { rows, pairs: rows * short().map(|s| s.tokens.len() / 2).max().unwrap_or(0) as f64 }
+    }
+
+    fn add_prefills(
+        &mut self,
+        batch: &mut Batch,
+        admitted: &mut [Sequence],
+        mut allowance: Option<Allowance>,
+        memory: &Memory,
+    ) {
+        let oldest = self.order.iter().map(|prefill| prefill.index).min();
+        if allowance.is_some_and(|it| self.timer.owes_a_step(&it)) {
+            self.order.sort_by_key(|prefill| Some(prefill.index) != oldest);
+        }
         if std::mem::take(&mut self.turn_is_overdue) {
             self.order.sort_by_key(|prefill| admitted[prefill.index].progress.turn.is_none());
         }
         if let Some(overdue) = self.overdue_image.take() {
             self.order.sort_by_key(|prefill| admitted[prefill.index].id != overdue);
         }
-        let mut budget = chunk.min(self.config.max_rows - batch.tokens.len());
-        let oldest = self.order.iter().map(|prefill| prefill.index).min();
-        let mut kept = budget / 4;
+        let (decoding, mut times) = (batch.tokens.len(), (0.0, 0.0));
+        let mut budget = self.limits.rows.min(self.config.max_rows - decoding);
+        if let Some((allowance, first)) = allowance.zip(self.order.first()) {
+            budget = budget.min(self.timer.unpadded_rows(&allowance, admitted[first.index].next().start, decoding));
+        }
+        // With a time limit, the oldest prompt gets whole steps instead.
+        let mut kept = if allowance.is_some() { 0 } else { budget / 4 };
         for at in 0..self.order.len() {
-            let index = self.order[at].index;
+            let (index, is_first) = (self.order[at].index, batch.tokens.len() == decoding);
             if Some(index) == oldest {
                 kept = 0;
             }
-            if let Some(rows) = admitted[index].progress.turn.as_ref().map(Range::len) {
+            let next = admitted[index].next();
+            let timely = allowance.map_or(usize::MAX, |it| it.rows(next.clone(), is_first));
+            let added = if let Some(rows) = admitted[index].progress.turn.as_ref().map(Range::len) {
                 // A turn cannot be split. All helpers wait for its step, so it leaves only a quarter for others.
-                let is_first = batch.tokens.len() == batch.decoding as usize;
-                let fits = (is_first || rows <= budget) && batch.tokens.len() + rows <= self.config.max_rows;
-                self.turn_is_overdue = !fits || self.add_rows(batch, &mut admitted[index], rows, memory) == 0;
-                if !self.turn_is_overdue {
+                let fits =
+                    (is_first || rows <= budget.min(timely)) && batch.tokens.len() + rows <= self.config.max_rows;
+                let added = if fits { self.add_rows(batch, &mut admitted[index], [rows; 2], memory) } else { 0 };
+                self.turn_is_overdue = added == 0;
+                if added > 0 {
                     budget = budget.saturating_sub(rows).min(if kept > 0 { rows / 4 } else { 0 });
                     kept = budget;
                 }
-                continue;
-            }
-            let rows = (budget - kept).min(most_at(admitted[index].next().start));
-            let limit = rows_that_fit(&admitted[index], rows, admitted, memory);
-            let added = self.add_rows(batch, &mut admitted[index], limit, memory);
-            if added == 0 && admitted[index].shortest_step().len() > 1 {
-                self.overdue_image.get_or_insert(admitted[index].id);
-            }
-            // A bidirectional image may exceed the budget.
-            budget = budget.saturating_sub(added);
-            kept = kept.min(budget);
+                added
+            } else {
+                let (wanted, s) = (timely.min(budget - kept), &admitted[index]);
+                // A chunk that is sized by time may end within a block, or steps would differ by the time of one.
+                let spare = if allowance.is_some() && wanted > 0 { s.block_tokens() } else { 0 };
+                let limit = rows_that_fit(s, self.config.chunk_rows.min(wanted + spare), admitted, memory);
+                let added = self.add_rows(batch, &mut admitted[index], [limit, wanted], memory);
+                if added == 0 && admitted[index].shortest_step().len() > 1 {
+                    self.overdue_image.get_or_insert(admitted[index].id);
+                }
+                // A bidirectional image may exceed the budget.
+                budget = budget.saturating_sub(added);
+                kept = kept.min(budget);
+                added
+            };
+            let ns = allowance.as_mut().map_or(0.0, |it| it.spend(next.start..next.start + added));
+            times = (times.0 + ns, if Some(index) == oldest { ns } else { times.1 });
         }
+        self.timer.account(times.0, times.1);
     }
 
     fn add_decodes(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &Memory) {
@@ -193,7 +254,7 @@ impl Batcher {
         for &index in &ready {
             let rows = admitted[index].remaining();
             if batch.items.len() < limit && batch.tokens.len() + rows <= self.config.max_rows {
-                self.add_rows(batch, &mut admitted[index], rows, memory);
+                self.add_rows(batch, &mut admitted[index], [rows; 2], memory);
             }
         }
         (batch.decoding, self.decodes) = (batch.tokens.len() as u32, ready);
@@ -230,8 +291,9 @@ impl Batcher {
         }
     }
 
-    /// Adds up to `limit` rows of `s`, as memory and the logits buffer allow. Returns their number.
-    fn add_rows(&mut self, batch: &mut Batch, s: &mut Sequence, limit: usize, memory: &Memory) -> usize {
+    /// Adds rows of `s`, as memory and the logits buffer allow: at most the whole blocks within `limit`, and at most
+    /// `wanted`. Returns their number.
+    fn add_rows(&mut self, batch: &mut Batch, s: &mut Sequence, [limit, wanted]: [usize; 2], memory: &Memory) -> usize {
         let size = s.block_tokens();
         let (next, fills_gap, decoding) = (s.next(), !s.progress.gaps.is_empty(), s.is_decoding());
         let (start, scores) = (next.start, s.scores_next());
@@ -245,10 +307,10 @@ impl Batcher {
             }
             // Stay within the quota, so that other sequences get theirs.
             end = s.blocks.full.reach(start..end, s.blocks.promised().max(1));
-            // A chunk other than the last ends at a block boundary.
             if end < next.end && end / size * size > start {
                 end = end / size * size;
             }
+            end = end.min(start + wanted);
             let may_stop = s.progress.turn.is_none();
             if let Some(state) =
                 s.blocks.local.state().filter(|state| may_stop && self.checkpoint_budget >= state.size())
@@ -269,10 +331,10 @@ impl Batcher {
             state.plan_checkpoint(end, &mut self.checkpoint_budget, &mut memory.pool.cache());
         }
         // The head drafts from the hidden state of the open position.
-        let has_proposal = s.progress.proposal.first().is_some_and(|&it| it != DRAFTED || s.progress.open.is_some());
-        let may_propose = decoding && !fills_gap && next.len() == 1 && has_proposal;
+        let has_proposal = s.progress.proposal.first().is_some_and(|&it| it != DRAFTED || s.progress.may_draft());
+        let may_propose = decoding && !fills_gap && end == next.end && has_proposal;
         let proposal =
-            if may_propose { speculation::take(s, start, &mut self.proposal_budget, memory) } else { Vec::new() };
+            if may_propose { speculation::take(s, start..end, &mut self.proposal_budget, memory) } else { Vec::new() };
         s.blocks.raise_quota(0);
         s.precedence.is_starved = false;
         s.progress.begin_step(start..end);
@@ -293,10 +355,10 @@ impl Batcher {
         s.blocks.local.add_rows(seq, memory.mode.batch_invariant, fills_gap, &mut batch.local_groups);
 
         let first_logit = batch.logit_rows.len() as u32;
-        if scores || !proposal.is_empty() {
+        if scores {
             batch.logit_rows.extend(rows.clone());
         } else if ends {
-            batch.logit_rows.push(rows.end - 1);
+            batch.logit_rows.extend(rows.end - 1 - proposal.len() as u32..rows.end);
         }
         let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.progress.has_lost_tokens());
         let received = start.saturating_sub(s.progress.scheduled()) as u32;

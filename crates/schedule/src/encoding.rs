@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::chunk::Chunk;
 use crate::fairness::Flow;
+use crate::prompt_cost::{PromptCost, PromptWork};
 use crate::sequence::SeqId;
 use crate::waits::{Wait, Waiter};
 
@@ -20,6 +20,9 @@ use crate::waits::{Wait, Waiter};
 const REPORTED_AFTER: Duration = Duration::from_secs(1);
 /// The most rows of a step while another model on the device has work.
 const SHARED_ROWS: usize = 1024;
+/// With a time limit: the rows of the first step, and the fewest of any.
+const FIRST_ROWS: f64 = 64.0;
+const FEWEST_ROWS: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EncoderLimits {
@@ -92,8 +95,8 @@ struct Tenant {
 /// Call [`next_step`](Self::next_step), compute the step, and report its time to [`observe`](Self::observe).
 #[derive(Debug)]
 pub struct EncoderQueue {
-    max_inputs: usize,
-    chunk: Chunk,
+    limits: EncoderLimits,
+    cost: PromptCost,
     /// Another model on the device has asked for a step during or since the latest one.
     pub has_busy_neighbor: bool,
     jobs: BTreeMap<SeqId, Job>,
@@ -110,8 +113,9 @@ fn work(lengths: &[u32]) -> (u64, u64) {
 
 impl EncoderQueue {
     pub fn new(limits: EncoderLimits) -> Self {
-        let (chunk, (jobs, tenants)) = (Chunk::new(limits.longest_step, limits.rows, 0), Default::default());
-        Self { max_inputs: limits.inputs, chunk, has_busy_neighbor: false, jobs, tenants, backlog: (0, 0) }
+        let cost = PromptCost::new(limits.longest_step.map_or(1.0, |limit| limit.as_nanos() as f64 / FIRST_ROWS));
+        let (jobs, tenants) = Default::default();
+        Self { limits, cost, has_busy_neighbor: false, jobs, tenants, backlog: (0, 0) }
     }
 
     /// Queues a job whose inputs have these `lengths` in tokens. It must have an input, and a new id.
@@ -149,13 +153,13 @@ impl EncoderQueue {
     /// Takes the inputs of the next step out of the queue. Returns `None` if it is empty.
     pub fn next_step(&mut self, now: Duration) -> Option<EncoderStep> {
         let (mut step, mut inputs) = (EncoderStep::default(), 0);
-        let max_rows = self.chunk.rows().min(if self.has_busy_neighbor { SHARED_ROWS } else { usize::MAX });
+        let max_rows = self.timely_rows().min(if self.has_busy_neighbor { SHARED_ROWS } else { usize::MAX });
         while let Some(tenant) = self.tenants.values_mut().min_by_key(|tenant| tenant.rows) {
             let id = tenant.jobs.first().expect("a tenant has a job").job;
             let job = self.jobs.get_mut(&id).expect("a rank has a job");
             let (rows, pairs) = work(&job.lengths[job.next..=job.next]);
             // Passing over an input that does not fit could starve it.
-            if inputs == self.max_inputs || inputs > 0 && step.rows + rows as usize > max_rows {
+            if inputs == self.limits.inputs || inputs > 0 && step.rows + rows as usize > max_rows {
                 break;
             }
             (inputs, step.rows, step.pairs) = (inputs + 1, step.rows + rows as usize, step.pairs + pairs);
@@ -178,7 +182,16 @@ impl EncoderQueue {
 
     /// The device `took` this long for `step`.
     pub fn observe(&mut self, step: &EncoderStep, took: Duration) {
-        self.chunk.observe(step.rows, took.as_nanos() as f64, 0.0);
+        // The time of a small step is mostly that of reading the weights.
+        if 2 * step.rows >= self.timely_rows() || self.limits.longest_step.is_some_and(|limit| took > limit) {
+            self.cost.observe(PromptWork { rows: step.rows as f64, pairs: 0.0 }, took.as_nanos() as f64, 0.0);
+        }
+    }
+
+    /// The most rows of a step that meets the limits.
+    fn timely_rows(&self) -> usize {
+        let rows = |limit: Duration| ((limit.as_nanos() as f64 / self.cost.row_ns).round() as usize).max(FEWEST_ROWS);
+        self.limits.longest_step.map_or(usize::MAX, rows).min(self.limits.rows)
     }
 
     pub fn is_empty(&self) -> bool {

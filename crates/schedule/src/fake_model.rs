@@ -17,7 +17,7 @@ use rand_chacha::ChaCha8Rng;
 use super::batch::{Batch, BatchItem, BlockWrite};
 use super::block_table::{HeldLoan, LoanKey, Role};
 use super::fairness::Flow;
-use super::interface::{Action, Event, Lendable, Mode, SchedulerConfig, SharePrompts};
+use super::interface::{Action, Event, Lendable, Mode, SchedulerConfig, SharePrompts, StepTime};
 use super::migration::Fetch;
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
@@ -139,7 +139,7 @@ impl World {
         let config = SchedulerConfig {
             max_rows: CHUNK + 8,
             chunk_rows: CHUNK,
-            longest_step: None,
+            step_time: StepTime::Unlimited,
             free_rows: 0,
             light_rows: None,
             max_logits: 8,

@@ -61,8 +61,11 @@ pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence, kind: HeadKind) {
     batch.head.saved.resize(item.rows.end as usize - saved, NOT_SAVED);
     batch.head.saved.extend(first_saved..first_saved + saved as u32);
 
-    let Some(offset) = s.progress.open.take_if(|_| !item.fills_gap) else { return };
     let drafts = item.proposal.iter().filter(|token| **token == DRAFTED).count();
+    // A replay stores the head's KV itself, so only its drafts need a step of the head.
+    let replayed = s.progress.replay_saved.take().filter(|_| drafts > 0);
+    let Some(offset) = s.progress.open.take_if(|_| !item.fills_gap).or(replayed) else { return };
+    let start = if replayed.is_some() { item.end() - 1 } else { start };
     let (steps, saved, mut token) = (&mut batch.head_steps, first_saved + offset, s.tokens[start]);
     // The first step is for the sequences without drafts.
     let indices = if drafts == 0 && kind == HeadKind::OwnKv { 0..1 } else { 1..1 + drafts };
@@ -143,7 +146,7 @@ impl Batch {
         assert_eq!(tokens.len(), self.head_steps[index].items.len(), "each row drafts one token");
         for (drafted, &token) in self.head_steps[index].items.iter().zip(tokens) {
             let item = items.find(|item| item.seq == drafted.seq).expect("both steps have the same order");
-            let row = item.rows.start as usize + depth;
+            let row = item.rows.end as usize - 1 - item.proposal.len() + depth;
             (item.proposal[depth], self.tokens[row + 1]) = (token, token);
             if !self.head.next_tokens.is_empty() {
                 self.head.next_tokens[row] = token;

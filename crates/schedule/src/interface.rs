@@ -13,6 +13,7 @@ use distkv_kv::tiers::{CacheStats, Load, Loaded};
 use super::block_table::HeldLoan;
 use super::cooperative::RingAction;
 use super::cooperative::wire::{Message, Score};
+use super::prompt_cost::PromptWork;
 use super::sequence::SeqId;
 
 pub use crate::lendable::{Avoided, Claim, Lendable};
@@ -23,8 +24,7 @@ pub struct SchedulerConfig {
     pub max_rows: usize,
     /// Most prefill rows per step.
     pub chunk_rows: usize,
-    /// Target duration of a step that mixes prefill and decode.
-    pub longest_step: Option<Duration>,
+    pub step_time: StepTime,
     /// Step size from which a row costs little more than in a full chunk. 0: mixed steps take full chunks.
     pub free_rows: usize,
     /// A smaller step size that takes little longer than a single row, if the device has one.
@@ -40,6 +40,40 @@ pub struct SchedulerConfig {
     pub split_steps: SplitSteps,
 }
 
+/// How long a step with prompt tokens may take while someone waits for it: a decoding sequence, another model on the
+/// device, or a debtor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StepTime {
+    /// 20 ms, twice the decode step, or the time of [an efficient chunk](SchedulerConfig::free_rows) at the start of a
+    /// prompt, whichever is longest.
+    Auto {
+        /// A backlog of short prompts raises that chunk up to this many rows. Without that, 256
+        /// clients of a GPU lose 12% of their throughput (`serving_tests`).
+        backlog_rows: usize,
+    },
+    AtMost(Duration),
+    /// Only debtors limit it, as with `Auto`.
+    Unlimited,
+}
+
+impl StepTime {
+    /// This default under a user's options. A `limit` of zero means none, and so does a chunk size without a limit.
+    pub fn overridden(self, limit: Option<Duration>, has_chunk_size: bool) -> Self {
+        match limit {
+            None if !has_chunk_size => self,
+            None | Some(Duration::ZERO) => Self::Unlimited,
+            Some(limit) => Self::AtMost(limit),
+        }
+    }
+}
+
+/// What a step has for prompt tokens.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PromptLimits {
+    pub rows: usize,
+    pub time: Duration,
+}
+
 /// The default fraction of its pool that an instance with a model lends.
 pub const DEFAULT_LEND: f64 = 0.5;
 /// The default of [`SchedulerConfig::move_blocks`], in tokens. Lending from six quiet models needs 2,048 or more, but with
@@ -47,10 +81,9 @@ pub const DEFAULT_LEND: f64 = 0.5;
 pub const DEFAULT_MOVE_TOKENS: u32 = 4096;
 
 impl SchedulerConfig {
-    /// The defaults for CPUs. The cost per token is nearly flat from 32 tokens per step on. A full chunk takes most of a
-    /// second on two cores, and shorter chunks lose no throughput.
+    /// The defaults for CPUs. The cost per token is nearly flat from 32 tokens per step on.
     pub const CPU: Self =
-        Self { free_rows: 32, light_rows: None, longest_step: Some(Duration::from_millis(250)), ..Self::GPU }
+        Self { free_rows: 32, light_rows: None, step_time: StepTime::Auto { backlog_rows: 0 }, ..Self::GPU }
             .sized(256, 64);
 
     /// The defaults for a dense model with 16-bit weights on a GPU. An H200 is compute-bound from about 250 FLOPs per
@@ -58,7 +91,7 @@ impl SchedulerConfig {
     pub const GPU: Self = Self {
         max_rows: 4096 + 256,
         chunk_rows: 4096,
-        longest_step: None,
+        step_time: StepTime::Auto { backlog_rows: 4096 },
         free_rows: 256,
         light_rows: Some(128),
         max_logits: 256,
@@ -187,12 +220,12 @@ pub enum Event<'a> {
     TurnFailed(SeqId),
     /// Whether another model on the same device has work. Prefill then takes steps as short as alongside decodes.
     BusyNeighbor(bool),
-    /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them. With stages,
-    /// both are sums over all stages, without the time spent behind other steps.
-    PrefillTimed {
-        rows: usize,
+    /// A step took `took_ns`, and would have taken `decode_ns` without its `prompts`. With stages, both are sums over all
+    /// stages, without the time spent behind other steps.
+    StepTimed {
+        prompts: PromptWork,
         took_ns: f64,
-        without_ns: f64,
+        decode_ns: f64,
     },
     /// A step with migrations took `took_ns`, and would have taken `without_ns` without them.
     MigrationTimed {

@@ -17,6 +17,7 @@
 //! | `affinity` | the contexts that have just ended, and the preference for resident ones |
 //! | `loads`, `checkpoint_search` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `batcher`, `chunk`, [`halves`] | the step, the policy that fills it, its prefill budget, and its split |
+//! | `step_time`, [`prompt_cost`] | how long a step may take, and what prompt tokens add to it |
 //! | [`cooperative`], [`turn_blocks`] | a long prompt that several instances compute together |
 //! | [`migration`], [`relay`], `pace` | planned moves of running sequences |
 //! | `replication` | second copies of pinned blocks |
@@ -74,6 +75,7 @@ mod pace;
 pub mod planted;
 pub mod pricing;
 pub mod progress;
+pub mod prompt_cost;
 mod queue;
 mod recovery;
 pub mod relay;
@@ -85,6 +87,7 @@ pub mod speculation;
 mod speculation_tests;
 mod state;
 mod stem;
+mod step_time;
 pub mod tokens;
 pub mod tuning;
 pub mod turn_blocks;
@@ -123,6 +126,8 @@ mod serving_tests;
 mod stage_tests;
 #[cfg(test)]
 mod state_tests;
+#[cfg(test)]
+mod step_time_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

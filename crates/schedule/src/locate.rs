@@ -96,9 +96,10 @@ pub trait Locator: Send {
         Duration::ZERO
     }
 
-    /// The most prompt tokens from `position` on that a step may compute while debtors' queries wait for its kernels.
-    fn rows_as_creditor(&self, _position: usize) -> usize {
-        usize::MAX
+    /// True if a debtor waits for this instance's current kernel in each layer, so that its steps take as long as the
+    /// creditor's. CPUs have threads for debtors.
+    fn delays_debtors(&self) -> bool {
+        false
     }
 
     /// The instances to invite, if any are worth it.

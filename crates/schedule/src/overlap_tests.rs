@@ -15,7 +15,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};
-use super::interface::{Action, Event, Mode, SchedulerConfig, SharePrompts};
+use super::interface::{Action, Event, Mode, SchedulerConfig, SharePrompts, StepTime};
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId, Sequence};
 use super::tests::OwnTiers;
@@ -82,7 +82,7 @@ impl World {
         let config = SchedulerConfig {
             max_rows: 40,
             chunk_rows: 32,
-            longest_step: None,
+            step_time: StepTime::Unlimited,
             free_rows: 0,
             light_rows: None,
             max_logits: 8,

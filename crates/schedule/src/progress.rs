@@ -31,6 +31,8 @@ pub struct Progress {
     pub(super) open: Option<u32>,
     /// While a recurrent state lags behind accepted draft tokens: the length up to which the next step replays them.
     replay_end: usize,
+    /// Before a replay, with a prediction head: which of the saved rows has the hidden state that gave the newest token.
+    pub(super) replay_saved: Option<u32>,
     /// Tokens in `gaps` that had been computed and were lost.
     lost_tokens: usize,
     /// Tokens below this position had been computed before a loss restarted the sequence.
@@ -90,6 +92,11 @@ impl Progress {
         self.lost_tokens > 0
     }
 
+    /// True if the hidden state from which a prediction head drafts is saved.
+    pub(super) fn may_draft(&self) -> bool {
+        self.open.or(self.replay_saved).is_some()
+    }
+
     pub(super) fn replays_to(&self, length: usize) -> bool {
         self.replay_end == length
     }
@@ -130,9 +137,11 @@ impl Progress {
         repeated
     }
 
-    /// A verification has left KV up to `scheduled`. A recurrent state may have to be replayed from there.
-    pub(super) fn verified(&mut self, scheduled: usize, replay_end: Option<usize>) {
-        // The step has saved each of its rows, of which only the first was scheduled.
+    /// A verification has left KV up to `scheduled`. A recurrent state may have to be replayed from there. If it
+    /// has sampled a token, it has `accepted` some number of proposed ones.
+    pub(super) fn verified(&mut self, scheduled: usize, replay_end: Option<usize>, accepted: Option<usize>) {
+        // The step has saved the rows of the newest token and of the proposal, of which only the first was scheduled.
+        self.replay_saved = self.open.and(replay_end).and(accepted).map(|accepted| accepted as u32);
         self.open = self.open.and(scheduled.checked_sub(self.scheduled)).map(|accepted| accepted as u32);
         (self.scheduled, self.replay_end) = (scheduled, replay_end.unwrap_or(self.replay_end));
     }

@@ -237,7 +237,7 @@ impl Scheduler {
                 }
             }
             Event::BusyNeighbor(is_busy) => self.batcher.has_busy_neighbor = is_busy,
-            Event::PrefillTimed { rows, took_ns, without_ns } => self.batcher.chunk.observe(rows, took_ns, without_ns),
+            Event::StepTimed { prompts, took_ns, decode_ns } => self.batcher.timer.observe(prompts, took_ns, decode_ns),
             Event::MigrationTimed { took_ns, without_ns } => self.migrations.pace.observe(took_ns, without_ns),
         }
     }
@@ -346,7 +346,7 @@ impl Scheduler {
         let Some(s) = find(&mut self.admitted, item.seq) else { return };
         let start = item.position as usize;
         speculation::accept(s, start..start + item.rows.len(), sampled, is_over);
-        s.progress.record(start..start + sampled.len().max(1));
+        s.progress.record(start..item.end() - 1 + sampled.len().max(1));
         self.memory.commit(s, start..s.progress.scheduled(), true);
     }
 
@@ -413,8 +413,8 @@ impl Scheduler {
             self.update_demand();
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
             self.admitted.iter_mut().for_each(recovery::avoid_gap_in_image);
-            let (rows, locator) = (self.batcher.prefill_rows, &*self.admission.locator);
-            self.coordinator.advance(now, rows, &mut self.admitted, locator, &mut self.memory);
+            let (limits, locator) = (self.batcher.limits, &*self.admission.locator);
+            self.coordinator.advance(now, limits, &mut self.admitted, locator, &mut self.memory);
             if self.admitted.iter().any(Sequence::can_requeue) {
                 continue;
             }

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::batch::BatchItem;
-use crate::interface::{SchedulerConfig, SharePrompts};
+use crate::interface::{Event, SchedulerConfig, SharePrompts, StepTime};
 use crate::tests::World;
 
 /// A model's step times on an H200.
@@ -98,18 +98,18 @@ impl Results {
     const OUTPUT_TOKENS: u32 = 256;
 
     fn of(model: &Model, clients: u64, spread: f64) -> Self {
-        Self::with_prompts(model, clients, spread, (1000, 1000))
+        Self::with_prompts(model, clients, spread, (1000, 1000), SchedulerConfig::GPU.step_time)
     }
 
     /// Prompt lengths are drawn from `prompt` in the same way as in `distkv bench serve`.
-    fn with_prompts(model: &Model, clients: u64, spread: f64, prompt: (u32, u32)) -> Self {
+    fn with_prompts(model: &Model, clients: u64, spread: f64, prompt: (u32, u32), step_time: StepTime) -> Self {
         let answer = (Self::OUTPUT_TOKENS, Self::OUTPUT_TOKENS);
         let jobs =
             Synthetic { requests: 1000, rate: 1.0, prompt, output: answer, long_share: 0.0, long: prompt }.jobs(1);
         let config = SchedulerConfig {
             max_rows: 4096 + 256,
             chunk_rows: 4096,
-            longest_step: None,
+            step_time,
             free_rows: model.free_rows,
             light_rows: model.light_rows,
             max_logits: 256,
@@ -140,7 +140,14 @@ impl Results {
                 let (rows, before) = (item.rows.len() as f64, f64::from(item.position));
                 if rows == 1.0 { model.read * before } else { model.attend * rows * (before + rows / 2.0) }
             };
-            now += model.step(world.batch.tokens.len()) + items.iter().map(attended).sum::<f64>() + HOST;
+            let time = |rows: usize| {
+                let items = items.iter().filter(|item| (item.rows.start as usize) < rows);
+                model.step(rows) + items.map(attended).sum::<f64>() + HOST
+            };
+            let [took_ns, decode_ns] =
+                [world.batch.tokens.len(), world.batch.decoding as usize].map(|it| 1e6 * time(it));
+            world.scheduler.handle(Event::StepTimed { prompts: world.batch.prompt_work(), took_ns, decode_ns });
+            now += took_ns / 1e6;
             for item in items.iter().filter(|item| !item.logits.is_empty()) {
                 let (begin, last) = active.get_mut(&item.seq).unwrap();
                 match last.replace(now) {
@@ -203,5 +210,20 @@ fn staggered_clients_meet_throughput_and_latency_bounds() {
 /// a p99 inter-token latency of 28 ms.
 #[test]
 fn mixed_prompt_lengths_meet_throughput_and_latency_bounds() {
-    assert_bounds(Results::with_prompts(&LLAMA, 32, AT_ONCE, (64, 8000)), 3000.0, [200.0, 1800.0, 25.0]);
+    assert_bounds(
+        Results::with_prompts(&LLAMA, 32, AT_ONCE, (64, 8000), SchedulerConfig::GPU.step_time),
+        3000.0,
+        [200.0, 1800.0, 25.0],
+    );
+}
+
+#[test]
+fn the_time_limit_costs_short_prompts_less_than_two_percent() {
+    let mut ratios = Vec::new();
+    for (model, clients) in [&LLAMA, &QWEN].into_iter().flat_map(|model| [8, 64, 256].map(|it| (model, it))) {
+        let throughput = |rule| Results::with_prompts(model, clients, AT_ONCE, (500, 2000), rule).tokens_per_s;
+        ratios.push(throughput(SchedulerConfig::GPU.step_time) / throughput(StepTime::Unlimited));
+    }
+    println!("{ratios:.3?}");
+    assert!(ratios.iter().all(|ratio| *ratio > 0.98), "{ratios:.3?}");
 }

@@ -3,12 +3,17 @@
 //! Proposed tokens are not part of their sequence, and `scheduled` does not count them. The KV of rejected ones lies
 //! beyond the sequence's end, where later steps overwrite it. A recurrent state cannot be taken back that way, so the step
 //! writes to a new one. Unless all tokens are accepted, the next step *replays* the accepted ones from the old state.
-//! Those are decode rows too: as prefill they would be rounded differently than without the proposal.
+//! Those are decode rows too: as prefill they would be rounded differently than without the proposal. That step verifies
+//! a proposal as well, so the replay grows until one is accepted whole, or until it is [too long](MAX_REPLAYED).
 
 use std::ops::Range;
 
+use super::head::SAVED_PER_SEQUENCE;
 use super::memory::Memory;
 use super::sequence::Sequence;
+
+/// A step that replays more tokens takes no proposal, and thus brings the state up to date.
+pub(super) const MAX_REPLAYED: usize = 8;
 
 /// What a step has left for proposed tokens.
 #[derive(Clone, Copy, Default)]
@@ -18,12 +23,13 @@ pub(super) struct Budget {
     pub blocks: usize,
 }
 
-/// Takes as much of the proposal of `s` as fits into `budget`, and allocates its blocks. The newest token is at `position`,
-/// and has its blocks.
-pub(super) fn take(s: &mut Sequence, position: usize, budget: &mut Budget, memory: &Memory) -> Vec<u32> {
-    let (mut proposal, first, size) = (std::mem::take(&mut s.progress.proposal), position + 1, s.block_tokens());
+/// Takes as much of the proposal of `s` as fits into `budget`, and allocates its blocks. The step has the `known` tokens
+/// up to the newest, which have their blocks.
+pub(super) fn take(s: &mut Sequence, known: Range<usize>, budget: &mut Budget, memory: &Memory) -> Vec<u32> {
+    let (mut proposal, first, size) = (std::mem::take(&mut s.progress.proposal), known.end, s.block_tokens());
+    let most = if known.len() > 1 + MAX_REPLAYED { 0 } else { budget.rows.min(SAVED_PER_SEQUENCE - known.len()) };
     // The last token of a sequence gets no row.
-    let mut end = (first + proposal.len().min(budget.rows)).min(s.params.limit.saturating_sub(1)).max(first);
+    let mut end = (first + proposal.len().min(most)).min(s.params.limit.saturating_sub(1)).max(first);
     if let Some(state) = s.blocks.local.state() {
         // A checkpoint is taken only by a step whose rows all count.
         end = end.min(first.next_multiple_of(state.grid() * size) - 1).max(first);
@@ -46,17 +52,18 @@ pub(super) fn take(s: &mut Sequence, position: usize, budget: &mut Budget, memor
 /// Appends the `sampled` tokens of the step that computed the positions `rows`. All but the last were proposed.
 /// If the sequence `is_over`, `sampled` lacks that last one.
 pub(super) fn accept(s: &mut Sequence, rows: Range<usize>, sampled: &[u32], is_over: bool) {
-    assert!(s.tokens.len() == rows.start + 1 && sampled.len() <= rows.len(), "the tokens are not from this step");
+    let newest = s.tokens.len() - 1;
+    assert!(newest >= rows.start && newest + sampled.len() <= rows.end, "the tokens are not from this step");
     s.tokens.generated.extend_from_slice(sampled);
     let (scheduled, replay_end) = match s.blocks.local.state() {
         // The prefix cache gets the same blocks as after plain steps. The state is not used again.
         _ if is_over => (s.tokens.len(), None),
         None => (rows.start + sampled.len().max(1), None),
-        Some(state) if sampled.len() == rows.len() => {
+        Some(state) if newest + sampled.len() == rows.end => {
             state.complete(rows.end);
             (rows.end, None)
         }
         Some(_) => (rows.start, Some(s.tokens.len())),
     };
-    s.progress.verified(scheduled, replay_end);
+    s.progress.verified(scheduled, replay_end, sampled.len().checked_sub(1));
 }

@@ -45,3 +45,22 @@ fn a_sequence_with_remote_kv_verifies_proposals_too() {
     world.finish(1, 0.0);
     assert!(world.failed.is_empty() && world.verified[0] > 50, "{:?}", world.verified);
 }
+
+#[test]
+fn a_replay_verifies_a_proposal_too() {
+    let steps = |groups| {
+        let mut world = World::with_groups(1, 400, &[], 1, groups);
+        world.speculates = true;
+        world.add(1, World::prompt(1, 30), 1500);
+        let mut longest = 0;
+        while !world.done.contains(&1) {
+            world.step(0.0);
+            longest = longest.max(world.batch.decoding);
+        }
+        assert!(longest <= 16, "a step has decoded {longest} rows of one sequence");
+        world.steps as f64
+    };
+    // Steps that take a checkpoint have no proposal, and those of a state of this size are 128 tokens apart.
+    let (dense, hybrid) = (steps(LocalGroups::default()), steps(LocalGroups::State(64)));
+    assert!(dense / hybrid > 0.9, "{dense} and {hybrid} steps");
+}

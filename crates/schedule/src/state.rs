@@ -52,6 +52,9 @@ pub struct StateTable {
     wanted: Vec<usize>,
     /// The length of the checkpoint in the generated tokens, which the next one supersedes.
     moving: Option<usize>,
+    /// The last names of the prefixes of its latest permanent checkpoint and of the moving one. The next turn of the
+    /// conversation starts from one of them.
+    latest: [Option<BlockName>; 2],
 }
 
 impl StateTable {
@@ -70,6 +73,7 @@ impl StateTable {
             completed: 0,
             wanted,
             moving: None,
+            latest: [None; 2],
         };
         table.add_checkpoint(prompt_tokens.saturating_sub(PROMPT_SUFFIX_TOKENS) / block_tokens);
         table
@@ -127,7 +131,7 @@ impl StateTable {
             return false;
         }
         let blocks = checkpoint().map(|name| cache.pin(&name.hash).expect("the block was just found")).collect();
-        self.completed = names.len() * self.block_tokens;
+        (self.completed, self.latest) = (names.len() * self.block_tokens, [Some(*last), None]);
         self.held.push_back(Held { tokens: self.completed, blocks, is_named: true });
         true
     }
@@ -163,8 +167,11 @@ impl StateTable {
         if self.can_repeat_step() {
             return true;
         }
+        // The budget counts the sequence's own checkpoints, which must outlast an optional state.
+        let latest = self.latest.iter().flatten().filter(|_| cache.spare() < self.size).copied().collect::<Vec<_>>();
+        let own = in_groups(&latest, self.size).filter(|name| cache.touch(&name.hash)).count();
         let mut fresh = Vec::new();
-        if *budget < self.size || !fill(&mut fresh, self.size, cache) {
+        if *budget < self.size + own || !fill(&mut fresh, self.size, cache) {
             return false;
         }
         *budget -= self.size;
@@ -215,6 +222,8 @@ impl StateTable {
                 cache.persist(block);
             }
         }
+        let name = Some(names[length - 1]);
+        self.latest = if is_permanent { [name, None] } else { [self.latest[0], name] };
         if let Some(superseded) = std::mem::replace(&mut self.moving, (!is_permanent).then_some(length)) {
             for name in in_groups(&names[superseded - 1..superseded], self.size) {
                 if let Some(block) = cache.pin(&name.hash) {

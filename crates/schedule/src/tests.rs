@@ -13,7 +13,7 @@ use distkv_kv::tiers::{Load, Tiers};
 
 use super::batch::Batch;
 use super::block_table::HeldLoan;
-use super::interface::{Action, Event, Lendable, SchedulerConfig, SharePrompts};
+use super::interface::{Action, Event, Lendable, SchedulerConfig, SharePrompts, StepTime};
 use super::locate::{Locations, Locator, Query, ranges};
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
@@ -51,7 +51,7 @@ impl World {
         SchedulerConfig {
             max_rows: CHUNK + 8,
             chunk_rows: CHUNK,
-            longest_step: None,
+            step_time: StepTime::Unlimited,
             free_rows: 0,
             light_rows: None,
             max_logits: 8,

@@ -76,10 +76,26 @@ pub mod admission {
 ///
 /// No experiment is recorded for these values, except where one is named.
 pub mod chunks {
-    /// Minimum chunk, so that prefill progresses under any latency target.
-    pub const MIN_ROWS: f64 = 16.0;
-    /// Maximum growth per step. Small chunks hide behind reading the weights, so their cost does not extrapolate.
-    pub const MAX_GROWTH: f64 = 1.25;
+    /// The duration in ns of a step that someone waits for: 50 tokens a second, at which engines are compared on agents.
+    pub const TARGET_NS: f64 = 20e6;
+    /// A prompt gets at least the device's free rows divided by this: 32 on a GPU, where attention for fewer rows is bound
+    /// by reading the keys, and 4 on a CPU.
+    pub const FEWEST_ROWS_DIVISOR: usize = 8;
+    /// A prompt is short if its context has at most this many full chunks.
+    pub const SHORT_CHUNKS: usize = 2;
+    /// The time of an efficient chunk is learned from steps within this many such chunks of a prompt's start.
+    pub const EARLY_CHUNKS: f64 = 16.0;
+    /// The part of the prompts' time that goes to the oldest, so that it cannot starve.
+    pub const OLDEST_SHARE: f64 = 0.25;
+    /// The context at which attention is first taken to double the cost of a prompt token.
+    pub const TYPICAL_KEYS: f64 = 16384.0;
+    /// Standard deviations of logarithms: of a measured step time, of the device's speed from one step to the next, and
+    /// of the cost of attention relative to the rest.
+    pub const NOISE: f64 = 0.1;
+    pub const DRIFT: f64 = 0.02;
+    pub const SHAPE_DRIFT: f64 = 0.002;
+    /// The logarithm of an error that neither noise nor drift explains.
+    pub const SURPRISE: f64 = 1.0;
     /// The backlog is counted in prompts of this many tokens. For each, a step computes `1 / free` of the backlog, so a
     /// few prompts barely delay decoding and a burst is cleared quickly.
     pub const PROMPT_TOKENS: usize = 1000;
@@ -90,10 +106,6 @@ pub mod chunks {
     /// clients on an H200, light steps lowered the p99 inter-token latency from 8.3 to 5.4 ms. No other number of steps
     /// is recorded.
     pub const LIGHT_STEPS: usize = 16;
-    /// A GPU that lends computes prompts in steps of about this many ns.
-    pub const CREDITOR_STEP_NS: f64 = 20e6;
-    /// The fewest rows of such a step.
-    pub const MIN_CREDITOR_ROWS: usize = 32;
 }
 
 /// Which creditors a debtor asks, and which it avoids.

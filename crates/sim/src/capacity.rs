@@ -12,24 +12,32 @@ const PRECISION: f64 = 1.02;
 /// The search gives up at this multiple or fraction of its first speed.
 const RANGE: f64 = 1000.0;
 
-/// Limits on the 90th percentiles over the completed requests.
+/// Limits on percentiles over the completed requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Objectives {
+    /// For the p90.
     pub ttft: Duration,
-    /// Limits a request's mean inter-token latency.
+    /// Without this, it would pay to starve long prompts.
+    pub ttft_p99: Duration,
+    /// For the p90 of a request's mean inter-token latency.
     pub inter_token: Duration,
 }
 
 impl Objectives {
-    pub const INTERACTIVE: Self = Self { ttft: Duration::from_secs(10), inter_token: Duration::from_millis(100) };
+    /// For people who read, and whose models may have to be loaded first.
+    pub const INTERACTIVE: Self =
+        Self { ttft: Duration::from_secs(10), ttft_p99: Duration::MAX, inter_token: Duration::from_millis(100) };
 
     /// True if every model meets them.
     pub fn are_met(&self, report: &Report) -> bool {
         let within = |ms: f64, limit: Duration| ms <= limit.as_secs_f64() * 1e3;
         let complete = report.finished > 0 && report.unfinished == 0;
         let first = Latencies { first_token_ms: report.first_token_ms, between_ms: report.between_ms };
-        let meets =
-            |it: &Latencies| within(it.first_token_ms.p90, self.ttft) && within(it.between_ms.p90, self.inter_token);
+        let meets = |it: &Latencies| {
+            within(it.first_token_ms.p90, self.ttft)
+                && within(it.first_token_ms.p99, self.ttft_p99)
+                && within(it.between_ms.p90, self.inter_token)
+        };
         complete && meets(&first) && report.other_models.iter().all(meets)
     }
 }
@@ -139,6 +147,14 @@ mod tests {
     }
 
     #[test]
+    fn a_few_starved_prompts_miss_the_objectives() {
+        let objectives = Objectives { ttft_p99: Duration::from_secs(60), ..Objectives::INTERACTIVE };
+        let report =
+            |p99| Report { finished: 1, first_token_ms: Times { p99, ..Times::default() }, ..Report::default() };
+        assert_eq!([59e3, 61e3].map(|p99| objectives.are_met(&report(p99))), [true, false]);
+    }
+
+    #[test]
     fn a_candidate_that_is_no_better_takes_one_run() {
         let limits = [2.0, 1.0, 3.0, 2.9];
         let configs = [0, 1, 2, 3].map(|seed| Config { seed, ..Config::small(1) });
@@ -157,7 +173,11 @@ mod tests {
         let config = Config { faults: Vec::new(), ..Config::small(1) };
         let whole = World::new(config.clone()).run().report;
         let run = |ms: f64| {
-            let objectives = Objectives { ttft: Duration::from_secs_f64(ms / 1e3), inter_token: Duration::MAX };
+            let objectives = Objectives {
+                ttft: Duration::from_secs_f64(ms / 1e3),
+                inter_token: Duration::MAX,
+                ..Objectives::INTERACTIVE
+            };
             World::new(Config { objectives: Some(objectives), ..config.clone() }).run().report
         };
         assert_eq!(run(whole.first_token_ms.p90), whole);

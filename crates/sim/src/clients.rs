@@ -1,6 +1,7 @@
 //! The state of each simulated request, the check of its output, and latency statistics.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use distkv_cluster::dispatch::RequestId;
@@ -33,9 +34,12 @@ pub enum State {
 pub struct ClientRequest {
     pub state: State,
     model: usize,
-    /// `Duration::MAX` until the turn that it follows has ended.
+    /// `Duration::MAX` until the turns that it follows have ended.
     pub arrived: Duration,
-    pub next_turn: Option<usize>,
+    /// How many of those have yet to end, and the turns that follow this one.
+    awaited: usize,
+    followers: Vec<usize>,
+    prompt: u32,
     /// What a baseline's router has booked: the prompt tokens that no other request in flight had, and that no cache had.
     pub unshared: u32,
     pub uncached: u32,
@@ -66,6 +70,8 @@ pub struct Clients {
     pub upcoming: usize,
     pub start: Duration,
     warm_up: usize,
+    /// See [`Config::window`]. The prompt and the output tokens within it.
+    window: Option<(Range<Duration>, [u64; 2])>,
     /// The end of the warm-up, and the last arrival.
     steady: [Duration; 2],
     ttft: Histogram<u64>,
@@ -91,7 +97,9 @@ impl Clients {
             state: State::Unassigned,
             model: config.class_of(index),
             arrived: if job.pause.is_some() { Duration::MAX } else { start + job.at },
-            next_turn: None,
+            awaited: 0,
+            followers: Vec::new(),
+            prompt: job.prompt,
             unshared: 0,
             uncached: 0,
             first_token: None,
@@ -101,20 +109,26 @@ impl Clients {
             cached: 0,
             expected: None,
         };
-        let (mut requests, mut latest): (Vec<_>, _) = (jobs.iter().enumerate().map(request).collect(), BTreeMap::new());
+        let (mut requests, mut latest): (Vec<ClientRequest>, BTreeMap<u64, usize>) =
+            (jobs.iter().enumerate().map(request).collect(), BTreeMap::new());
         for (index, job) in jobs.iter().enumerate() {
-            let previous = job.session.and_then(|session| latest.insert(session, index));
-            if job.pause.is_some() {
-                requests[previous.expect("a turn with a pause follows another")].next_turn = Some(index);
+            for &previous in job.follows().filter_map(|session| latest.get(&session)) {
+                requests[index].awaited += 1;
+                requests[previous].followers.push(index);
             }
+            assert!(job.pause.is_none() || requests[index].awaited > 0, "a turn with a pause follows another");
+            latest.extend(job.session.map(|session| (session, index)));
         }
+        let window = config.window.clone().map(|window| start + window.start..start + window.end);
+        let arrivals = [jobs.get(warm_up), jobs.last()].map(|job| start + job.map_or(Duration::ZERO, |job| job.at));
         Self {
             requests,
             upcoming: jobs.len(),
             start,
             open: jobs.len(),
             warm_up,
-            steady: [jobs.get(warm_up), jobs.last()].map(|job| start + job.map_or(Duration::ZERO, |job| job.at)),
+            steady: window.as_ref().map_or(arrivals, |window| [window.start, window.end]),
+            window: window.map(|window| (window, [0; 2])),
             ttft: histogram(),
             per_token: histogram(),
             latency: histogram(),
@@ -123,6 +137,37 @@ impl Clients {
             generated: 0,
             last_completion: Duration::ZERO,
         }
+    }
+
+    /// Request `index` has ended. Returns the turns that now have their time of arrival.
+    pub fn release_followers(&mut self, now: Duration, index: usize, jobs: &mut [Job]) -> Vec<usize> {
+        let (mut ready, mut followers) = (Vec::new(), std::mem::take(&mut self.requests[index].followers));
+        while let Some(next) = followers.pop() {
+            let (request, arrival) = (&mut self.requests[next], now + jobs[next].pause.unwrap_or_default());
+            if request.state == State::Done {
+                continue;
+            }
+            if request.awaited == usize::MAX || self.window.as_ref().is_some_and(|(window, _)| arrival >= window.end) {
+                // It is never sent, nor are those that follow it.
+                (request.state, self.open, self.upcoming) = (State::Done, self.open - 1, self.upcoming - 1);
+                for later in std::mem::take(&mut request.followers) {
+                    self.requests[later].awaited = usize::MAX;
+                    followers.push(later);
+                }
+                continue;
+            }
+            request.awaited -= 1;
+            if request.awaited == 0 {
+                (request.arrived, jobs[next].at) = (arrival, arrival - self.start);
+                ready.push(next);
+            }
+        }
+        ready
+    }
+
+    /// False for a request of the warm-up.
+    fn counts(&self, index: usize) -> bool {
+        index >= self.warm_up && self.window.as_ref().is_none_or(|(it, _)| self.requests[index].arrived >= it.start)
     }
 
     /// Records that a request's first `tokens` tokens have been computed.
@@ -154,25 +199,29 @@ impl Clients {
         if std::mem::replace(&mut request.weights, weights) != weights && at > 0 {
             return Err(Problem(format!("request {index}: output token {at} comes from other weights")));
         }
+        if let Some((_, [prompts, outputs])) = self.window.as_mut().filter(|(window, _)| window.contains(&now)) {
+            *prompts += if request.first_token.is_none() { request.prompt.into() } else { 0 };
+            *outputs += 1;
+        }
         request.first_token.get_or_insert(now);
         request.tokens += 1;
         Ok(request.tokens)
     }
 
     pub fn complete(&mut self, now: Duration, index: usize) -> Result<(), Problem> {
-        let request = &mut self.requests[index];
+        let (counts, request) = (self.counts(index), &mut self.requests[index]);
         if request.expected.take().is_none_or(|(output, _)| request.tokens == 0 && !output.is_empty()) {
             return Err(Problem(format!("request {index} has completed twice, or without a token")));
         }
         request.state = State::Done;
         let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;
         let (first, count) = (request.first_token.unwrap_or(now), request.tokens as u64);
-        if index >= self.warm_up && request.model > 0 {
+        if counts && request.model > 0 {
             let [ttft, inter_token] =
                 self.other_models.entry(request.model).or_insert_with(|| [histogram(), histogram()]);
             ttft.saturating_record(us(request.arrived, first).max(1));
             (count > 1).then(|| inter_token.saturating_record((us(first, now) / (count - 1)).max(1)));
-        } else if index >= self.warm_up {
+        } else if counts {
             self.ttft.saturating_record(us(request.arrived, first).max(1));
             self.latency.saturating_record(us(request.arrived, now).max(1));
             self.per_token.saturating_record((us(request.arrived, now) / count.max(1)).max(1));
@@ -191,15 +240,14 @@ impl Clients {
         self.open <= self.upcoming
     }
 
-    /// True once more than a tenth of the first model's requests are certain to miss one of the objectives.
+    /// True once so many of the first model's requests have missed an objective that its percentile will miss it too.
     pub fn have_missed(&self, now: Duration, objectives: Objectives) -> bool {
-        let is_late = |request: &&ClientRequest| request.first_token.unwrap_or(now) - request.arrived > objectives.ttft;
-        let is_first = |request: &&ClientRequest| request.model == 0;
-        let arrived = self.requests.iter().skip(self.warm_up).filter(is_first).filter(|request| request.arrived <= now);
-        let late = arrived.filter(|request| request.state != State::TooLong).filter(is_late).count();
+        let counted = || self.requests.iter().enumerate().filter(|(index, it)| it.model == 0 && self.counts(*index));
+        let arrived = || counted().map(|(_, it)| it).filter(|it| it.arrived <= now && it.state != State::TooLong);
+        let late = |limit| arrived().filter(|it| it.first_token.unwrap_or(now) - it.arrived > limit).count();
         let limit = u64::try_from(objectives.inter_token.as_micros()).unwrap_or(u64::MAX);
-        let slow = self.inter_token.len() - self.inter_token.count_between(0, limit);
-        late.max(slow as usize) > self.requests.iter().filter(is_first).count() / 10
+        let (slow, all) = (self.inter_token.len() - self.inter_token.count_between(0, limit), counted().count());
+        late(objectives.ttft).max(slow as usize) > all / 10 || late(objectives.ttft_p99) > all / 100
     }
 
     /// Fills in the throughput and latencies; `report.prompt_tokens` must be final.
@@ -211,6 +259,10 @@ impl Clients {
         report.seconds = seconds;
         report.tokens_s = rate(report.prompt_tokens + self.generated);
         report.generated_s = rate(self.generated);
+        if let Some((window, [prompts, outputs])) = &self.window {
+            let rate = |tokens: u64| tokens as f64 / (window.end - window.start).as_secs_f64();
+            (report.tokens_s, report.generated_s) = (rate(prompts + outputs), rate(*outputs));
+        }
         report.first_token_ms = Times::of(&self.ttft);
         report.whole_ms = Times::of(&self.latency);
         report.per_token_ms = Times::of(&self.per_token);

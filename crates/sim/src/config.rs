@@ -1,12 +1,13 @@
 //! The configuration of a simulation: a cluster, its requests and its faults.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
 use distkv_kv::groups::{LocalGroups, Windows};
 use distkv_kv::slabs::Slabs;
 use distkv_schedule::capacity::Capacity;
-use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps, StepTime};
 use distkv_workload::{Job, Synthetic};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -206,6 +207,8 @@ pub struct Config {
     pub max_model_len: u64,
     /// Number of leading jobs that latencies and the steady state do not include.
     pub warm_up: usize,
+    /// For a closed loop: only the requests that arrive in this time count, with the tokens within it. None arrives later.
+    pub window: Option<Range<Duration>>,
     /// Faults, sorted by time.
     pub faults: Vec<Timed>,
     /// If true, check the affected instance's invariants after every event; otherwise check periodically.
@@ -243,12 +246,18 @@ impl Config {
             jobs,
             max_model_len: u64::MAX,
             warm_up: 0,
+            window: None,
             faults: Vec::new(),
             keep_log: false,
             truncates: false,
             give_up: false,
             objectives: None,
         }
+    }
+
+    /// The GPUs of the instances.
+    pub fn gpus(&self) -> usize {
+        (self.instances - self.memory_nodes.len()) * (self.setup.cost.ranks * self.setup.cost.stages) as usize
     }
 
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
@@ -297,7 +306,7 @@ impl Config {
             schedule: SchedulerConfig {
                 max_rows: 48,
                 chunk_rows: 24,
-                longest_step: None,
+                step_time: StepTime::Unlimited,
                 free_rows: 0,
                 light_rows: None,
                 max_logits: 16,

@@ -10,8 +10,9 @@ use distkv_kv::groups::{LocalGroups, Windows};
 use distkv_kv::rblock::{KvDtype, KvShape};
 use serde::{Deserialize, Serialize};
 
-/// The latency of an all-reduce over NVLink. vLLM has published 7 µs for 0.5 MB on two H100s (its pull request 24111).
-const ALL_REDUCE_NS: f64 = 5e3;
+/// The latency of a small all-reduce over NVLink by NCCL's own model (its `src/graph/tuning.cc`). vLLM's own kernel takes
+/// about a third of that (its pull request 24111).
+const ALL_REDUCE_NS: f64 = 15e3;
 /// A kernel that does next to nothing, in a CUDA graph; an assumption.
 pub const LAUNCH_NS: f64 = 2e3;
 
@@ -31,6 +32,12 @@ pub struct CostModel {
     /// Pipeline stages per instance, each a device with an equal share of the layers.
     #[serde(default = "default_stages")]
     pub stages: u32,
+    /// The devices of one stage. The other fields describe them together.
+    #[serde(default = "default_stages")]
+    pub ranks: u32,
+    /// The latency in ns of an all-reduce within a host, for the tensor sizes that are derived from this model.
+    #[serde(default = "default_all_reduce_ns")]
+    pub all_reduce_ns: f64,
     /// Model layers; each needs one round trip to the creditors.
     pub layers: u32,
     /// Tokens per rBlock.
@@ -157,6 +164,10 @@ fn default_stages() -> u32 {
     1
 }
 
+fn default_all_reduce_ns() -> f64 {
+    ALL_REDUCE_NS
+}
+
 fn default_launch_wait() -> f64 {
     1.0
 }
@@ -190,7 +201,7 @@ impl CostModel {
     pub fn check(&self) -> Result<(), Problem> {
         let Self { layer_rtt_ns, host_layer_rtt_ns, .. } = self;
         let times = [self.fixed_ns, self.row_ns, self.logit_ns, self.key_ns, self.pair_ns, self.control_ns];
-        let times = [&times[..], &[*layer_rtt_ns, *host_layer_rtt_ns]].concat();
+        let times = [&times[..], &[*layer_rtt_ns, *host_layer_rtt_ns, self.all_reduce_ns]].concat();
         if times.iter().any(|ns| !ns.is_finite() || *ns < 0.0) || self.fixed_ns < 1.0 {
             return Err("all *_ns times must be finite and non-negative, and fixed_ns must be at least 1".into());
         }
@@ -218,8 +229,8 @@ impl CostModel {
         if !self.experts.is_none_or(|it| is_time(it.all_ns) && (0.0..=1.0).contains(&it.selected_share)) {
             return Err("experts needs a finite, non-negative all_ns, and a selected_share from 0 to 1".into());
         }
-        if self.host_instances == 0 {
-            return Err("host_instances must be at least 1".into());
+        if self.host_instances == 0 || !(1..=4096).contains(&self.ranks) {
+            return Err("host_instances must be at least 1, and ranks from 1 to 4096".into());
         }
         if self.blocks < 4 || self.blocks >= 1 << 30 || !(1..=4096).contains(&self.block_tokens) || self.layers == 0 {
             return Err("blocks must be at least 4 and below 2^30, block_tokens 1 to 4096, layers at least 1".into());
@@ -284,14 +295,16 @@ impl CostModel {
     /// the divided weights free becomes KV.
     ///
     /// Each layer adds two all-reduces of the hidden states, which are as large as its queries. Within a host, each takes
-    /// [`ALL_REDUCE_NS`] plus the time of its bytes on the link. For a 70B model on eight H100s, that is a fifth of a
+    /// `all_reduce_ns` plus the time of its bytes on the link. For a 70B model on eight H100s, that is a fifth of a
     /// prefill, as TokenWeave has measured (arXiv 2505.11329).
     pub fn tensor_parallel(&self, n: u32) -> Self {
         let freed = u64::from(n.max(1) - 1) * self.weight_bytes / self.block_bytes().max(1);
         let blocks = u64::from(self.blocks) * u64::from(n.max(1)) + freed;
+        let ranks = self.ranks * n.max(1);
         let ((latency_ns, row_ns), n) = (self.all_reduces_ns(n, self.query_bytes), f64::from(n.max(1)));
         Self {
             blocks: u32::try_from(blocks).unwrap_or(u32::MAX),
+            ranks,
             fixed_ns: self.fixed_ns / n + latency_ns,
             row_ns: self.row_ns / n + row_ns,
             logit_ns: self.logit_ns / n,
@@ -305,6 +318,15 @@ impl CostModel {
         }
     }
 
+    /// The network of instances that each have `n` of a host's devices, and their adapters.
+    pub fn with_links_of(self, n: u32) -> Self {
+        Self {
+            link_bytes_s: f64::from(n) * self.link_bytes_s,
+            host_instances: (self.host_instances / n).max(1),
+            ..self
+        }
+    }
+
     /// What the all-reduces of `n` devices add to a step, and to a row whose hidden states have `bytes` in all layers.
     pub fn all_reduces_ns(&self, n: u32, bytes: u64) -> (f64, f64) {
         let (n, hosts) = (f64::from(n.max(1)), f64::from(n.max(1).div_ceil(self.host_instances)));
@@ -312,7 +334,7 @@ impl CostModel {
         let sent = |members: f64| (2.0 * (members - 1.0) / members).min(1.0 + 1.0 / members);
         let per_host = n / hosts;
         let byte_s = sent(per_host) / self.host_link_bytes_s + sent(hosts) / per_host / self.link_bytes_s;
-        let latency_ns = ALL_REDUCE_NS * f64::from(n > hosts) + self.layer_rtt_ns * f64::from(hosts > 1.0);
+        let latency_ns = self.all_reduce_ns * f64::from(n > hosts) + self.layer_rtt_ns * f64::from(hosts > 1.0);
         (2.0 * f64::from(self.layers) * latency_ns, 2.0 * bytes as f64 * byte_s * 1e9)
     }
 

@@ -1,5 +1,7 @@
-//! Requests for the simulator and the load generator: synthetic ones, and those of a recorded [`trace`].
+//! Requests for the simulator and the load generator: synthetic ones, those of a recorded [`trace`], and those of
+//! closed-loop [`sessions`].
 
+pub mod sessions;
 pub mod trace;
 
 use std::time::Duration;
@@ -44,6 +46,8 @@ pub struct Job {
     pub session: Option<u64>,
     /// If set, the job arrives this long after the previous job of its session has ended, and `at` is that job's.
     pub pause: Option<Duration>,
+    /// Further sessions whose previous jobs must have ended before the pause begins.
+    pub awaits: Vec<u64>,
 }
 
 impl Job {
@@ -66,6 +70,11 @@ impl Job {
     pub fn whole_chunks(&self) -> &[u64] {
         let count = self.prompt.checked_div(self.shared_tokens).filter(|_| self.text.is_empty()).unwrap_or(0);
         &self.shared[..self.shared.len().min(count as usize)]
+    }
+
+    /// The sessions whose previous jobs this one follows.
+    pub fn follows(&self) -> impl Iterator<Item = u64> {
+        self.session.iter().chain(&self.awaits).copied().filter(|_| self.pause.is_some())
     }
 
     pub fn salt(&self) -> Salt {

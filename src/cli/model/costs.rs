@@ -29,14 +29,36 @@ pub struct ModelCosts {
     /// The GPU that runs --model: h200, h100, a100, a100-40gb or l40s.
     #[arg(long, requires = "model", value_parser = gpus::named)]
     gpu: Option<&'static Gpu>,
-    /// Each instance of --model has this many GPUs of one host.
-    #[arg(long, requires = "model", value_parser = clap::value_parser!(u8).range(1..=HOST_GPUS as i64), value_name = "N")]
+    /// Each instance has this many GPUs of one host.
+    #[arg(long, conflicts_with = "small", value_parser = clap::value_parser!(u8).range(1..=HOST_GPUS as i64), value_name = "N")]
     tensor_parallel_size: Option<u8>,
+    /// Latency of an all-reduce between the ranks of a host, in microseconds [default: 15, as for NCCL].
+    #[arg(long, value_name = "MICROSECONDS", conflicts_with = "small")]
+    all_reduce_us: Option<u16>,
 }
 
 impl ModelCosts {
+    /// The costs of an instance: those of `--model`, or else those of `given` on the instance's GPUs.
+    pub fn of_instance(&self, given: impl FnOnce() -> anyhow::Result<CostModel>) -> anyhow::Result<CostModel> {
+        if let Some(cost) = self.derive()? {
+            return Ok(cost);
+        }
+        let (cost, ranks) = (self.with_all_reduce(given()?), u32::from(self.tensor_parallel_size.unwrap_or(1)));
+        ensure!(
+            ranks <= cost.host_instances,
+            "--tensor-parallel-size: a host has only {} of {}",
+            cost.host_instances,
+            cost.name
+        );
+        Ok(cost.tensor_parallel(ranks).with_links_of(ranks))
+    }
+
+    fn with_all_reduce(&self, cost: CostModel) -> CostModel {
+        CostModel { all_reduce_ns: self.all_reduce_us.map_or(cost.all_reduce_ns, |us| 1e3 * f64::from(us)), ..cost }
+    }
+
     /// `None` without `--model`.
-    pub fn derive(&self) -> anyhow::Result<Option<CostModel>> {
+    fn derive(&self) -> anyhow::Result<Option<CostModel>> {
         let Some((path, gpu)) = self.model.as_ref().zip(self.gpu) else { return Ok(None) };
         let (model, ranks) = (model_arg::preview(path, &Edition::default())?, self.tensor_parallel_size.unwrap_or(1));
         ensure!(model.encoder.is_none(), "--model must generate text, and {} is an encoder", model.name);
@@ -60,11 +82,12 @@ impl ModelCosts {
             u64::from(ranks) * share.config.kv_shape(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16).block_bytes() as u64;
         let launches = (share.config.layers * launches_per_layer(&share)) as f64;
         let queries: usize = model.config.attention_layers().map(|layer| 2 * layer.heads.q_width()).sum();
-        let host = CostModel::preset(gpu.host).expect("a preset");
+        let host = self.with_all_reduce(CostModel::preset(gpu.host).expect("a preset"));
         let mut cost = CostModel {
             name: format!("{} on {ranks} {}", model.name, gpu.name),
             source: "Derived from the model's shape and the GPU's published rates, not measured.".into(),
             layers: share.config.layers as u32,
+            ranks: ranks.into(),
             block_tokens,
             blocks: (plan.pool_tokens / block_tokens as usize) as u32,
             weight_bytes: u64::from(ranks) * plan.weights as u64,
@@ -90,8 +113,7 @@ impl ModelCosts {
         let (latency_ns, row_ns) =
             cost.all_reduces_ns(ranks.into(), (2 * model.config.hidden * model.config.layers) as u64);
         (cost.fixed_ns, cost.row_ns) = (cost.fixed_ns + latency_ns, cost.row_ns + row_ns);
-        (cost.link_bytes_s, cost.bus_bytes_s) = (n * cost.link_bytes_s, n * cost.bus_bytes_s);
-        cost.host_instances /= u32::from(ranks);
+        let cost = CostModel { bus_bytes_s: n * cost.bus_bytes_s, ..cost }.with_links_of(ranks.into());
         cost.check().with_context(|| format!("cannot simulate {}", cost.name))?;
         Ok(Some(cost))
     }

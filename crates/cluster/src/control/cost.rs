@@ -26,7 +26,6 @@ use super::perf::PerfModel;
 use super::row::{Backlog, LinkRow, PoolRow, Row, Tier};
 use distkv_schedule::market::Rates;
 use distkv_schedule::tuning::POLICY;
-use distkv_schedule::tuning::chunks::{CREDITOR_STEP_NS, MIN_CREDITOR_ROWS};
 
 pub use distkv_schedule::market::Delay;
 
@@ -182,13 +181,6 @@ impl Speed {
         f64::from(self.prefill.row_ns) * work.rows + f64::from(self.prefill.key_ns) * work.pairs
     }
 
-    /// The prefill chunk at `position` of a device that lends. In each layer, a debtor waits for the creditor's current
-    /// kernel, so its steps take as long as the creditor's and its device idles meanwhile. CPUs have threads for debtors.
-    pub fn rows_as_creditor(&self, position: usize) -> usize {
-        let rows = CREDITOR_STEP_NS / self.prefill_ns(Work::prefill(position..position + 1));
-        if self.tier == Tier::Device { (rows as usize).max(MIN_CREDITOR_ROWS) } else { usize::MAX }
-    }
-
     pub fn attention_ns(&self, work: Work) -> f64 {
         f64::from(self.prefill.key_ns) * work.pairs + f64::from(self.decode.key_ns) * work.keys
     }
@@ -216,6 +208,7 @@ pub struct Prices<'a> {
     pub sizes: Sizes,
     pub ledger: &'a Ledger,
     pub own: InstanceId,
+    pub own_shape: Option<KvShape>,
     /// The speed of `own`, from which unmeasured instances are estimated.
     pub own_speed: Speed,
     /// Measurements by `own` for which its row may have no room.
@@ -230,7 +223,8 @@ impl<'a> Prices<'a> {
         let rows = || ledger.get(own).into_iter().chain(ledger.rows()).filter(is_replica);
         let decode = rows().find_map(|row| row.perf).unwrap_or(sizes.nominal(tier).decode);
         let prefill = rows().find_map(|row| row.backlog.prefill).unwrap_or(sizes.nominal(tier).prefill);
-        Self { sizes, ledger, own, own_speed: Speed { tier, decode, prefill }, own_links: &[] }
+        let own_shape = ledger.get(own).and_then(|row| row.shape);
+        Self { sizes, ledger, own, own_shape, own_speed: Speed { tier, decode, prefill }, own_links: &[] }
     }
 
     // ---- times ----------------------------------------------------------------------
@@ -238,8 +232,9 @@ impl<'a> Prices<'a> {
     /// CPUs attend to a host tier in decode. In prefill, its KV is streamed to the owner's GPU once per chunk.
     pub fn speed(&self, pool: InstanceId) -> Speed {
         let own = self.own_speed;
-        let mut speed = self.ledger.pool(pool).map_or(own.scaled_to(Tier::Host), |row| own.of_pool(&row));
-        if let Some(row) = self.ledger.pool(pool).filter(|row| self.kv_ratio(row.owner) != 1.0) {
+        let row = self.ledger.pool(pool);
+        let mut speed = row.map_or_else(|| own.scaled_to(Tier::Host), |row| own.of_pool(&row));
+        if let Some(row) = row.filter(|row| self.kv_ratio(row.owner) != 1.0) {
             speed = self.speed_as_guest(&row, speed);
         }
         if pool.is_host_tier() {
@@ -255,7 +250,7 @@ impl<'a> Prices<'a> {
 
     /// The KV bytes per token of `own`, divided by the KV bytes per token of `other`.
     pub fn kv_ratio(&self, other: &Row) -> f64 {
-        let shapes = self.ledger.get(self.own).and_then(|row| row.shape).zip(other.shape);
+        let shapes = self.own_shape.zip(other.shape).filter(|(own, other)| own != other);
         shapes.map_or(1.0, |(own, other)| own.token_bytes() as f64 / other.token_bytes().max(1) as f64)
     }
 

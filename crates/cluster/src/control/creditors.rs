@@ -1,9 +1,10 @@
 //! The pools that this instance can borrow from, their [standing](super::standing), and the market that they form.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_schedule::market::Market;
 
 use super::cost::{Prices, Sizes};
@@ -11,7 +12,7 @@ use super::event::{ControlAction, Note};
 use super::lending::Lending;
 use super::offers::{Exchanges, market};
 use super::peers::Peers;
-use super::row::{LinkRow, PoolRow, Tier};
+use super::row::{LinkRow, PoolRow, Tier, TierRow};
 use super::standing::Standings;
 
 #[derive(Default)]
@@ -19,6 +20,19 @@ pub(super) struct Creditors {
     /// Creditors reported to the engine (alive, with a known ledger row), mapped to their incarnation.
     pub announced: BTreeMap<InstanceId, u32>,
     pub standings: Standings,
+    /// The last market. It is asked for after every input, and most inputs change no price.
+    priced: RefCell<Option<(PriceBasis, Market)>>,
+}
+
+/// All that a market depends on.
+#[derive(PartialEq)]
+struct PriceBasis {
+    ledger_version: u64,
+    links: Vec<LinkRow>,
+    /// The only pool whose state does not come from the ledger.
+    host_tier: Option<TierRow>,
+    /// Each creditor, and whether it is avoided.
+    creditors: Vec<(InstanceId, bool)>,
 }
 
 impl Creditors {
@@ -118,9 +132,8 @@ impl<'a> CreditorsView<'a> {
         reachable.filter_map(move |creditor| self.pool_row(*creditor))
     }
 
-    /// Calls `read` with this instance's prices; `None` if it runs no model.
-    fn with_prices<R>(self, read: impl FnOnce(&Prices<'_>) -> R) -> Option<R> {
-        let (shape, links) = (self.peers.config.shape?, Vec::<LinkRow>::from_iter(self.peers.links.rows()));
+    /// This instance's prices, if it has this `shape` and has measured these `links`.
+    fn prices(self, shape: &KvShape, links: &'a [LinkRow]) -> Prices<'a> {
         let sizes = Sizes {
             block_tokens: shape.block_tokens,
             layers: self.peers.config.layers.unwrap_or(shape.layers),
@@ -128,19 +141,28 @@ impl<'a> CreditorsView<'a> {
             query_bytes: self.peers.config.query_bytes,
             top_k: self.peers.config.top_k,
         };
-        Some(read(&Prices {
-            own_links: &links,
-            ..Prices::new(sizes, self.peers.config.instance, self.peers.gossip.ledger())
-        }))
+        Prices { own_links: links, ..Prices::new(sizes, self.peers.config.instance, self.peers.gossip.ledger()) }
     }
 
     /// The offers of all creditors. One that is avoided offers no blocks.
     pub fn market(self) -> Market {
         let Some(shape) = self.peers.config.shape else { return Market::default() };
-        let lendable =
-            |pool: PoolRow<'_>| if self.creditors.standings.is_avoided(pool.id) { 0 } else { pool.lendable(&shape) };
-        let pools = self.creditors.announced.keys().filter_map(|id| self.pool_row(*id));
-        let pools = Vec::from_iter(pools.map(|pool| (pool, lendable(pool) as usize)));
-        self.with_prices(|prices| market(prices, &pools)).unwrap_or_default()
+        let Creditors { announced, standings, priced } = self.creditors;
+        let basis = PriceBasis {
+            ledger_version: self.peers.gossip.ledger().version(),
+            links: self.peers.links.rows().collect(),
+            host_tier: self.lending.host_rmanager().map(|host| host.usage(Tier::Host)),
+            creditors: announced.keys().map(|id| (*id, standings.is_avoided(*id))).collect(),
+        };
+        if let Some((_, market)) = priced.borrow().as_ref().filter(|(earlier, _)| *earlier == basis) {
+            return market.clone();
+        }
+        let offered = |&(id, is_avoided): &(InstanceId, bool)| {
+            self.pool_row(id).map(|pool| (pool, if is_avoided { 0 } else { pool.lendable(&shape) as usize }))
+        };
+        let market =
+            market(&self.prices(&shape, &basis.links), &Vec::from_iter(basis.creditors.iter().filter_map(offered)));
+        priced.replace(Some((basis, market.clone())));
+        market
     }
 }

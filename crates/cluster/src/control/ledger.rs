@@ -19,6 +19,8 @@ pub struct Ledger {
     originals: BTreeMap<NodeId, (Arc<Row>, Duration)>,
     /// What this node adds to the predicted time of a step at each creditor, in ns. No other node learns of it.
     surcharges: BTreeMap<InstanceId, f64>,
+    /// Rises with every change.
+    version: u64,
 }
 
 impl Ledger {
@@ -34,16 +36,23 @@ impl Ledger {
 
     /// Stores `row` whatever its stamp.
     pub(super) fn replace(&mut self, row: Row) {
+        self.version += 1;
         self.rows.insert(row.node(), Arc::new(row));
     }
 
     /// Shares the row that `other` has for `node`, if any.
     pub(super) fn copy_row(&mut self, other: &Self, node: NodeId) {
+        self.version += 1;
         self.rows.extend(other.rows.get(&node).map(|row| (node, row.clone())));
     }
 
     pub(super) fn set_surcharges(&mut self, surcharges: BTreeMap<InstanceId, f64>) {
+        self.version += u64::from(self.surcharges != surcharges);
         self.surcharges = surcharges;
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version
     }
 
     /// How much longer than predicted this node has found a step at `creditor` to take, failures included.
@@ -73,6 +82,7 @@ impl Ledger {
     }
 
     pub fn remove(&mut self, node: NodeId) {
+        self.version += 1;
         self.rows.remove(&node);
         self.originals.remove(&node);
     }
@@ -92,6 +102,7 @@ impl Ledger {
     pub fn correct(&mut self, instance: InstanceId, until: Duration) -> Option<&mut Row> {
         let row = self.rows.get_mut(&instance.node()).filter(|row| row.instance == instance)?;
         self.originals.entry(instance.node()).or_insert_with(|| (row.clone(), until));
+        self.version += 1;
         Some(Arc::make_mut(row))
     }
 
@@ -101,6 +112,7 @@ impl Ledger {
         let expired = self.originals.iter().filter(|(_, (_, until))| has_expired(*until));
         let expired: Vec<_> = expired.map(|(node, _)| *node).collect();
         for node in &expired {
+            self.version += 1;
             self.rows.extend(self.originals.remove(node).map(|(row, _)| (*node, row)));
         }
         expired

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use distkv_schedule::market::{Market, Offer, Rates};
 use distkv_schedule::tuning::POLICY;
 
-use super::cost::Prices;
+use super::cost::{Prices, Speed};
 use super::message::Role;
 use super::row::{PoolRow, Row};
 
@@ -32,10 +32,9 @@ struct Load {
 
 impl Load {
     /// `None` if `pool` is not the main pool of an engine.
-    fn of(prices: &Prices<'_>, pool: &PoolRow<'_>) -> Option<Self> {
+    fn of(pool: &PoolRow<'_>, owner_speed: Speed) -> Option<Self> {
         let is_engine = pool.owner.profile.role == Role::Engine && !pool.id.is_host_tier();
-        is_engine
-            .then(|| Self { requests: requests(pool.owner), wait_ns: prices.owner_speed(pool).kernel_wait_ns(pool) })
+        is_engine.then(|| Self { requests: requests(pool.owner), wait_ns: owner_speed.kernel_wait_ns(pool) })
     }
 
     fn mean(loads: impl Iterator<Item = Self>) -> Self {
@@ -58,7 +57,7 @@ fn requests(row: &Row) -> f64 {
 
 /// The terms on which `pool` lends `blocks` to the instance of `prices`. `usual` is the mean load of the engines
 /// that run the model of its owner.
-fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) -> Offer {
+fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, owner_speed: Speed, blocks: usize, usual: Load) -> Offer {
     let (owner, mut rates) = (pool.owner, prices.rates(pool.id));
     // The tokens of this instance that have the size of some rBlocks of `row`.
     let tokens = |blocks: u32, row: &Row| {
@@ -74,7 +73,7 @@ fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) ->
         users += requests(debtor);
     }
     // Routing sends the next requests to the replica with the least load, and a loan outlasts that.
-    let (load, mut own_users) = (Load::of(prices, pool), 0.0);
+    let (load, mut own_users) = (Load::of(pool, owner_speed), 0.0);
     if let Some(load) = load {
         own_users = load.requests.max(usual.requests) + POLICY.future_requests;
         rates.step_ns += (usual.wait_ns - load.wait_ns).max(0.0);
@@ -87,7 +86,7 @@ fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) ->
     let is_short = is_engine && (owner.waiting > 0 || owner.running > 0 && pool.usage.free < low_water);
     // Lent memory then makes the owner's batch smaller, which spreads the time to read the weights over fewer keys.
     let used = pool.usage.total.saturating_sub(pool.usage.free);
-    let fixed_ns = f64::from(prices.owner_speed(pool).decode.fixed_ns);
+    let fixed_ns = f64::from(owner_speed.decode.fixed_ns);
     let memory_ns = if is_short || is_recalled { fixed_ns / tokens(used, owner).max(1.0) } else { 0.0 };
     // A loan must not make its creditor short of memory, or the blocks would return at once. Routing cannot relieve the
     // engine of another model, so that keeps room for its requests to double.
@@ -110,9 +109,10 @@ fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) ->
 /// The market of the instance of `prices`. `pools` are its creditors in order, each with the rBlocks that it can lend.
 pub fn market(prices: &Prices<'_>, pools: &[(PoolRow<'_>, usize)]) -> Market {
     let mut loads: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    pools
-        .iter()
-        .for_each(|(pool, _)| loads.entry(routing_group(pool.owner)).or_default().extend(Load::of(prices, pool)));
+    let speeds = Vec::from_iter(pools.iter().map(|(pool, _)| prices.owner_speed(pool)));
+    for ((pool, _), speed) in pools.iter().zip(&speeds) {
+        loads.entry(routing_group(pool.owner)).or_default().extend(Load::of(pool, *speed));
+    }
     let usual: BTreeMap<_, _> =
         loads.into_iter().map(|(group, loads)| (group, Load::mean(loads.into_iter()))).collect();
     let (decode, prefill) = (prices.own_speed.decode, prices.own_speed.prefill);
@@ -128,7 +128,8 @@ pub fn market(prices: &Prices<'_>, pools: &[(PoolRow<'_>, usize)]) -> Market {
         top_k: prices.sizes.top_k,
         offers: pools
             .iter()
-            .map(|(pool, blocks)| offer(prices, pool, *blocks, usual[&routing_group(pool.owner)]))
+            .zip(speeds)
+            .map(|((pool, blocks), speed)| offer(prices, pool, speed, *blocks, usual[&routing_group(pool.owner)]))
             .collect(),
     }
 }

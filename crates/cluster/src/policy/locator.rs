@@ -16,7 +16,7 @@ use super::survey::{Span, seed_of, tie_breaker};
 use crate::control::cost::{Delay, Prices, Sizes, Work, expected_steps};
 use crate::control::directory::{Directory, Hint, Prefills};
 use crate::control::ledger::Ledger;
-use crate::control::row::Row;
+use crate::control::row::{Row, Tier};
 use distkv_schedule::locate::{HalfWork, Locations, Locator, Query, Team, TeamQuery, ranges};
 use distkv_schedule::tuning::routing::RESOLUTION;
 use distkv_schedule::tuning::sources::{COVERAGE, FORGET, PRIOR_S};
@@ -143,8 +143,8 @@ impl Locator for ClusterLocator {
         Duration::from_nanos(speed.prefill_ns(Work::prefill(tokens)) as u64)
     }
 
-    fn rows_as_creditor(&self, position: usize) -> usize {
-        Prices::new(self.sizes, self.own, &self.directory.read().ledger).own_speed.rows_as_creditor(position)
+    fn delays_debtors(&self) -> bool {
+        self.directory.read().ledger.get(self.own).is_some_and(|row| row.tier() == Tier::Device)
     }
 
     fn team(&self, query: &TeamQuery<'_>) -> Option<Team> {

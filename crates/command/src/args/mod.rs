@@ -4,6 +4,7 @@ mod gpu;
 pub mod model;
 pub mod options;
 pub mod requests;
+pub mod sessions;
 pub mod speculation;
 pub mod tower;
 

@@ -123,13 +123,14 @@ pub struct EngineOptions {
     /// Maximum context length in tokens, prompt plus output; 0 or unset uses the model's own limit.
     #[arg(long, env = "DISTKV_MAX_MODEL_LEN", short = 'c', visible_alias = "ctx-size", display_order = 7)]
     pub max_model_len: Option<usize>,
-    /// Maximum prompt tokens per step (chunked prefill) [default: 256 on CPU, 4096 on GPU].
+    /// Maximum prompt tokens per step (chunked prefill); if given, steps are not limited by time [default: 256 on CPU,
+    /// 4096 on GPU].
     #[arg(long, env = "DISTKV_CHUNK_TOKENS", value_parser = clap::value_parser!(u32).range(1..=MAX_CHUNK_TOKENS as i64))]
     #[arg(help_heading = "Computing")]
     pub chunk_tokens: Option<u32>,
-    /// Target inter-token latency in milliseconds: while requests are decoding, prefill chunks shrink to meet it, down
-    /// to 16 tokens [default: 250 on CPU, none on GPU].
-    #[arg(long, env = "DISTKV_MAX_INTER_TOKEN_MS", value_parser = clap::value_parser!(u32).range(1..=60000))]
+    /// Target inter-token latency in milliseconds: while requests are decoding, prefill chunks shrink to meet it; 0 sets
+    /// none [default: 20, or as long as efficient steps need].
+    #[arg(long, env = "DISTKV_MAX_INTER_TOKEN_MS", value_parser = clap::value_parser!(u32).range(..=60000))]
     #[arg(help_heading = "Computing")]
     pub max_inter_token_ms: Option<u32>,
     /// Maximum number of sequences per step [default: 64 on CPU, 256 on GPU].
@@ -215,8 +216,12 @@ impl EngineOptions {
         EncoderLimits {
             rows: self.chunk_tokens.map_or(defaults.rows, |tokens| tokens as usize),
             inputs: self.max_sequences.map_or(defaults.inputs, |inputs| inputs as usize),
-            longest_step: self.max_inter_token_ms.map(|ms| Duration::from_millis(ms.into())).or(defaults.longest_step),
+            longest_step: self.max_inter_token().or(defaults.longest_step).filter(|limit| !limit.is_zero()),
         }
+    }
+
+    fn max_inter_token(&self) -> Option<Duration> {
+        self.max_inter_token_ms.map(|ms| Duration::from_millis(ms.into()))
     }
 
     /// Maximum number of sequences per step.
@@ -243,7 +248,7 @@ impl EngineOptions {
             chunk_rows,
             free_rows,
             light_rows,
-            longest_step: self.max_inter_token_ms.map(|ms| Duration::from_millis(ms.into())).or(defaults.longest_step),
+            step_time: defaults.step_time.overridden(self.max_inter_token(), self.chunk_tokens.is_some()),
             max_logits,
             max_sequences,
             replicas: self.kv_replicas as usize,

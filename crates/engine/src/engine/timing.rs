@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use distkv_cluster::control::perf::{Fit, PerfModel};
 use distkv_schedule::batch::Batch;
 use distkv_schedule::interface::Event;
+use distkv_schedule::prompt_cost::PromptWork;
 use distkv_schedule::scheduler::Scheduler;
 
 /// A step is fitted only if it is predicted to wait for creditors for at most this part of its time.
@@ -20,24 +21,14 @@ pub(super) struct Work {
     decode_rows: u32,
     /// Keys that the decode rows attend to.
     keys: u64,
-    prefill_rows: usize,
-    /// Query-key pairs of the prefill rows.
-    pairs: u64,
+    prompts: PromptWork,
 }
 
 impl Work {
     fn of(batch: &Batch, follows: bool, begun: Instant, migrated: bool) -> Self {
-        let (mut decode_rows, mut keys, mut pairs) = (0, 0, 0);
-        for item in &batch.items {
-            let (rows, position) = (item.rows.len() as u64, u64::from(item.position));
-            if item.rows.start < batch.decoding {
-                (decode_rows, keys) = (decode_rows + rows as u32, keys + position + 1);
-            } else {
-                pairs += rows * (position + rows.div_ceil(2));
-            }
-        }
-        let prefill_rows = batch.tokens.len() - batch.decoding as usize;
-        Self { follows, begun, migrated, decode_rows, keys, prefill_rows, pairs }
+        let decodes = batch.items.iter().filter(|item| item.rows.start < batch.decoding);
+        let keys = decodes.map(|item| u64::from(item.position) + 1).sum();
+        Self { follows, begun, migrated, decode_rows: batch.decoding, keys, prompts: batch.prompt_work() }
     }
 }
 
@@ -99,7 +90,8 @@ impl Timing {
     pub fn observe(&mut self, work: &Work, scheduler: &mut Scheduler) {
         let began = self.last_end.replace(Instant::now()).map_or(work.begun, |last| last.max(work.begun));
         let took = began.elapsed().as_nanos() as u64;
-        let Work { decode_rows, keys, prefill_rows, pairs, .. } = *work;
+        let Work { decode_rows, keys, prompts, .. } = *work;
+        let (prefill_rows, pairs) = (prompts.rows as usize, prompts.pairs as u64);
         tracing::trace!(decode_rows, keys, prefill_rows, pairs, ns = took, "step");
         if prefill_rows == 0 {
             self.last_decode = Duration::from_nanos(took);
@@ -107,21 +99,21 @@ impl Timing {
         let model = self.decode.model();
         let remote_wait_ns = scheduler.remote_wait_ns();
         let expected = model.map(|model| model.step_ns(f64::from(work.decode_rows), work.keys as f64));
+        let decode_ns = expected.unwrap_or(self.last_decode.as_nanos() as f64);
+        scheduler.handle(Event::StepTimed { prompts, took_ns: took as f64, decode_ns });
         // The models describe this device alone.
         let is_own_time = remote_wait_ns <= MAX_REMOTE_WAIT * took as f64;
-        match (work.prefill_rows, work.migrated, expected) {
+        match (prefill_rows, work.migrated, expected) {
             (0, false, _) if work.decode_rows > 0 && is_own_time => self.decode.step(work.decode_rows, work.keys, took),
             (0, true, Some(expected)) => {
                 scheduler.handle(Event::MigrationTimed { took_ns: took as f64, without_ns: expected + remote_wait_ns })
             }
             (0, ..) => {}
             (rows, ..) => {
-                let without = if work.decode_rows > 0 { expected.unwrap_or_default() } else { 0.0 };
-                scheduler.handle(Event::PrefillTimed { rows, took_ns: took as f64, without_ns: without });
                 let decode_attention = model.map_or(0, |model| (f64::from(model.key_ns) * work.keys as f64) as u64);
                 let time = took.saturating_sub(decode_attention).max(took / 10);
                 if is_own_time {
-                    self.prefill.step(rows as u32 + work.decode_rows, work.pairs, time);
+                    self.prefill.step(rows as u32 + work.decode_rows, pairs, time);
                 }
             }
         }

@@ -17,7 +17,7 @@ use distkv_model::transformer::{LoadError, Transformer};
 use distkv_model::vision::Vision;
 use distkv_model::weights::WeightSource;
 use distkv_schedule::head::SAVED_PER_SEQUENCE;
-use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps, StepTime};
 use distkv_support::Bytes;
 
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks};
@@ -129,7 +129,7 @@ impl ModelParts {
         let schedule = SchedulerConfig {
             max_rows: chunk_rows + 1,
             chunk_rows,
-            longest_step: None,
+            step_time: StepTime::Unlimited,
             free_rows: chunk_rows,
             light_rows: None,
             max_logits: 1,

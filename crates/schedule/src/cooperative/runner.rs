@@ -11,6 +11,7 @@ use super::wire::{Body, Invitation, MAX_IMAGES, MAX_LIST, MAX_TOKENS, Score};
 use super::{RingAction, RingId, Turn};
 use crate::exclusions::{self, Exclusion};
 use crate::interface::{Action, Mode, SchedulerConfig, SharePrompts};
+use crate::interface::{PromptLimits, StepTime};
 use crate::local::LocalTable;
 use crate::locate::{Locator, Team, TeamQuery};
 use crate::memory::Memory;
@@ -177,11 +178,11 @@ impl RingCoordinator {
         Turn::of(admitted.iter().find(|s| s.id == ring.seq)?, ring.id, *ring.team.helpers.last()?)
     }
 
-    /// Forms, continues or ends a ring, and assigns the runner's next chunk. The batcher allows `step_rows` rows now.
+    /// Forms, continues or ends a ring, and assigns the runner's next chunk. The batcher has these `limits` now.
     pub fn advance(
         &mut self,
         now: Duration,
-        step_rows: usize,
+        limits: PromptLimits,
         admitted: &mut [Sequence],
         locator: &dyn Locator,
         memory: &mut Memory,
@@ -200,7 +201,7 @@ impl RingCoordinator {
             match admitted.iter_mut().find(|s| s.id == ring.seq && may_continue(s)) {
                 Some(s) => {
                     let scorable = scorable_rows(s, count, memory);
-                    self.start(now, step_rows.min(scorable), &mut ring, s, memory);
+                    self.start(now, PromptLimits { rows: limits.rows.min(scorable), ..limits }, &mut ring, s, memory);
                     self.ring = match s.progress.lacks_scores() {
                         true => self.await_scores(now, ring, s, memory),
                         false => self.proceed(now, ring, s, spare, scorable, memory),
@@ -227,12 +228,12 @@ impl RingCoordinator {
     }
 
     /// Makes the plan, once all candidates have replied or the time is up.
-    fn start(&mut self, now: Duration, step_rows: usize, ring: &mut Ring, s: &Sequence, memory: &mut Memory) {
+    fn start(&mut self, now: Duration, limits: PromptLimits, ring: &mut Ring, s: &Sequence, memory: &mut Memory) {
         let Phase::Inviting { max_rows: replies, deadline } = &ring.phase else { return };
         if replies.contains(&None) && now < *deadline || ring.failed {
             return;
         }
-        let (block_tokens, mut max_rows) = (s.block_tokens(), step_rows);
+        let (block_tokens, mut max_rows) = (s.block_tokens(), limits.rows);
         for (helper, reply) in std::mem::take(&mut ring.team.helpers).into_iter().zip(replies) {
             if let Some(rows) = reply.filter(|rows| *rows >= block_tokens) {
                 ring.team.helpers.push(helper);
@@ -242,7 +243,10 @@ impl RingCoordinator {
                 memory.send(helper, ring.id, Body::End { completed: false });
             }
         }
-        let turn_time = self.config.longest_step.map_or(TURN_TIME, |limit| limit.min(TURN_TIME));
+        let turn_time = match self.config.step_time {
+            StepTime::AtMost(limit) => limit.min(TURN_TIME),
+            _ => limits.time.min(TURN_TIME),
+        };
         let sizing = Sizing { row_ns: ring.team.row_ns, pair_ns: ring.team.pair_ns, turn_time, max_rows, block_tokens };
         // The runner's first turn only completes a block. Its purpose is to provide the prefix.
         let (start, helpers) = (s.progress.scheduled() / block_tokens + 1, &ring.team.helpers);

@@ -131,6 +131,7 @@ impl CostModel {
         Self {
             name: name.into(),
             source: "Derived from the model's shape and the rates of one H200, not measured.".into(),
+            ranks: 8,
             layers: LAYERS as u32,
             block_tokens,
             blocks: ((QWEN3_235B_MEMORY[usize::from(token_ranks > 1)] - weights) / rank_token_bytes) as u32
@@ -157,6 +158,8 @@ impl CostModel {
             source: String::new(),
             tier: default_tier(),
             stages: 1,
+            ranks: 1,
+            all_reduce_ns: ALL_REDUCE_NS,
             layers: 32,
             block_tokens: 16,
             blocks: 6973,
@@ -195,6 +198,8 @@ impl CostModel {
             source: String::new(),
             tier: default_tier(),
             stages: 1,
+            ranks: 1,
+            all_reduce_ns: ALL_REDUCE_NS,
             layers: 4,
             block_tokens: 4,
             blocks,

@@ -155,10 +155,8 @@ impl Executor for Worker {
         };
         let local: f64 = batch.seqs.iter().map(attention).sum();
         let decodes = batch.seqs.iter().take_while(|seq| seq.row < batch.decoding);
-        let decode_ns = match batch.decoding as usize {
-            0 => 0.0,
-            rows => cost.rows_ns(rows) + cost.logits_ns(rows) + decodes.map(attention).sum::<f64>(),
-        };
+        let rows = batch.decoding as usize;
+        let decode_ns = cost.rows_ns(rows) + cost.logits_ns(rows) + decodes.map(attention).sum::<f64>();
         let ns = |ns: f64| Duration::from_nanos(ns as u64);
         let mut gemms = [Duration::ZERO; 2];
         let switches_ns = if batch.halves.is_some() { f64::from(cost.layers) * SWITCH_NS } else { 0.0 };
@@ -324,9 +322,10 @@ impl Worker {
     /// Tells the scheduler how long its step `took`. Without prefill rows, it would have taken `decode_ns`.
     fn report_time(&mut self, took: Duration, decode_ns: f64, iteration: &mut Iteration) {
         let batch = &iteration.batch;
-        if let rows @ 1.. = batch.tokens.len() - batch.decoding as usize {
-            let took_ns = took.as_nanos() as f64;
-            return iteration.scheduler.handle(Event::PrefillTimed { rows, took_ns, without_ns: decode_ns });
+        let (prompts, took_ns) = (batch.prompt_work(), took.as_nanos() as f64);
+        iteration.scheduler.handle(Event::StepTimed { prompts, took_ns, decode_ns });
+        if prompts.rows > 0.0 {
+            return;
         }
         let step_ms = took.as_secs_f64() * 1e3;
         self.largest_batch.observe(LargestBatch { requests: batch.items.len(), step_ms });

@@ -243,13 +243,11 @@ impl World {
         self.continue_session(index);
     }
 
-    /// Schedules the turn that waits for the end of request `index`.
+    /// Schedules the turns that wait for the end of request `index`.
     fn continue_session(&mut self, index: usize) {
-        let Some(next) = self.clients.requests[index].next_turn else { return };
-        let job = &mut self.config.jobs[next];
-        let arrival = self.now + job.pause.unwrap_or_default();
-        (self.clients.requests[next].arrived, job.at) = (arrival, arrival - self.clients.start);
-        self.push(arrival, Event::Job(next));
+        for next in self.clients.release_followers(self.now, index, &mut self.config.jobs) {
+            self.push(self.clients.requests[next].arrived, Event::Job(next));
+        }
     }
 
     /// Schedules the client's retry.

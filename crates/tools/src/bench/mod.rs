@@ -2,6 +2,7 @@
 
 pub mod attention;
 pub mod cache;
+pub mod curves;
 pub mod fabric;
 pub mod kv;
 pub mod model;

@@ -10,15 +10,20 @@ use hdrhistogram::Histogram;
 use plotters::prelude::*;
 use serde_json::{Value, json};
 
+use super::curves::{self, CurvePoint, SPEED_AXIS};
+
 const JSON: OwnFile = OwnFile {
     what: "a benchmark's report",
     is_start: |text| text.starts_with("{\n  \"title\": ") && text.contains("\n  \"latencies\": ["),
 };
 const HGRM: OwnFile = OwnFile { what: "a latency distribution", is_start: |text| text.starts_with(HGRM_HEAD) };
 const HGRM_HEAD: &str = "       Value     Percentile TotalCount 1/(1-Percentile)\n\n";
-const PLOT: OwnFile = OwnFile {
+pub const PLOT: OwnFile = OwnFile {
     what: "a benchmark's plot",
-    is_start: |text| text.starts_with("<svg ") && text.contains(&format!("\n{LATENCY_AXIS}\n</text>")),
+    is_start: |text| {
+        let has_axis = |axis: &&str| text.contains(&format!("\n{axis}\n</text>"));
+        text.starts_with("<svg ") && [LATENCY_AXIS, SPEED_AXIS].iter().any(has_axis)
+    },
 };
 const LATENCY_AXIS: &str = "latency, µs";
 
@@ -32,7 +37,7 @@ pub struct Output {
     /// name is inserted before FILE's extension.
     #[arg(long, value_name = "FILE", value_parser = HGRM.parser())]
     pub hgrm: Option<PathBuf>,
-    /// Plot latency by percentile to an SVG file.
+    /// Plot latency by percentile to an SVG file, or the throughput of sessions against their speed.
     #[arg(long, value_name = "FILE.svg", value_parser = PLOT.parser())]
     pub plot: Option<PathBuf>,
 }
@@ -43,6 +48,7 @@ pub struct Report {
     latencies: Vec<Latency>,
     figures: Vec<Figure>,
     notes: Vec<String>,
+    points: Vec<CurvePoint>,
 }
 
 /// A distribution of durations in nanoseconds.
@@ -71,7 +77,7 @@ const PERCENTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99)
 
 impl Report {
     pub fn new(title: impl Into<String>) -> Self {
-        Self { title: title.into(), latencies: Vec::new(), figures: Vec::new(), notes: Vec::new() }
+        Self { title: title.into(), latencies: Vec::new(), figures: Vec::new(), notes: Vec::new(), points: Vec::new() }
     }
 
     /// Adds a distribution of durations in ns.
@@ -87,6 +93,11 @@ impl Report {
     /// Adds a scalar result.
     pub fn figure(&mut self, name: impl Into<String>, value: f64, unit: impl Into<String>) {
         self.figures.push(Figure { name: name.into(), value, unit: unit.into() });
+    }
+
+    /// Adds a measurement of sessions. The plot then shows those.
+    pub fn point(&mut self, point: CurvePoint) {
+        self.points.push(point);
     }
 
     /// Adds a free-text remark, printed below the table.
@@ -150,6 +161,9 @@ impl Report {
                 let _ = writeln!(text, "{what:name$}  {:>12} {unit}", short(*value));
             }
         }
+        if !self.points.is_empty() {
+            text.extend(["\n", &curves::table(&self.points)]);
+        }
         if !self.notes.is_empty() {
             text.push('\n');
             self.notes.iter().for_each(|note| text.extend([note, "\n"]));
@@ -161,7 +175,11 @@ impl Report {
         let latencies: Vec<_> = self.latencies.iter().map(Latency::to_json).collect();
         let figures: Vec<_> =
             self.figures.iter().map(|f| json!({ "name": f.name, "value": f.value, "unit": f.unit })).collect();
-        json!({ "title": self.title, "latencies": latencies, "figures": figures, "notes": self.notes })
+        let mut json = json!({ "title": self.title, "latencies": latencies, "figures": figures, "notes": self.notes });
+        if !self.points.is_empty() {
+            json["points"] = json!(self.points);
+        }
+        json
     }
 
     fn write_hgrm(&self, path: &Path) -> Result<()> {
@@ -172,14 +190,19 @@ impl Report {
         Ok(())
     }
 
-    /// Plots latency against 1 / (1 − quantile), both on logarithmic axes.
-    fn plot(&self, path: &Path) -> Result<()> {
+    /// Plots the points, or else latency against 1 / (1 − quantile) on logarithmic axes.
+    pub fn plot(&self, path: &Path) -> Result<()> {
         let shown: Vec<_> = self.latencies.iter().filter(|l| !l.histogram.is_empty()).collect();
-        if shown.is_empty() {
+        if shown.is_empty() && self.points.is_empty() {
             bail!("no latency samples to plot to {}", path.display());
         }
         PLOT.check(path)?;
-        self.draw(&shown, path).with_context(|| format!("cannot plot to {}", path.display()))
+        let drawn = if self.points.is_empty() {
+            self.draw(&shown, path)
+        } else {
+            curves::draw(&self.title, &self.points, path)
+        };
+        drawn.with_context(|| format!("cannot plot to {}", path.display()))
     }
 
     fn draw(&self, shown: &[&Latency], path: &Path) -> Result<()> {

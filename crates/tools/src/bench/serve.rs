@@ -2,7 +2,8 @@
 //!
 //! `--clients` runs a closed loop: each client waits for its response before sending again. `--rate` and `--trace` run
 //! an open loop and measure latency from the scheduled arrival time, which avoids coordinated omission. In a trace, a
-//! turn of a session that has no timestamp is scheduled when the session's previous request ends.
+//! turn of a session that has no timestamp is scheduled when the session's previous request ends, and so is every
+//! later turn of `--sessions`.
 //!
 //! TTFT ends at the first event with text, and inter-token latency is the time between two such events. Time per output
 //! token is a request's mean after its first token. Token counts come from the server's `usage`. Prompts are random
@@ -23,10 +24,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use distkv_command::args::json_object;
-use distkv_command::args::requests::{Tokens, TraceFormat, read_trace};
+use distkv_command::args::requests::{Tokens, TraceFormat, read_trace, token_count};
+use distkv_command::args::sessions::{SESSION_TIME, SessionArgs};
 use distkv_support::progress_style;
 use distkv_support::web::{api_base, openai_key};
-use distkv_workload::{Job, Synthetic};
+use distkv_workload::sessions::ClosedLoop;
+use distkv_workload::{Job, Synthetic, mix};
 use indicatif::ProgressBar;
 use serde_json::{Map, Value};
 
@@ -42,7 +45,8 @@ use template::{RequestTemplate, Route};
 #[command(after_help = "Examples:
   distkv bench serve http://127.0.0.1:8000 --clients 1,4,16 --prompt 1K --answer 128
   distkv bench serve http://127.0.0.1:8000 --rate 2 --limit-ttft-ms 500 --limit-itl-ms 50
-  distkv bench serve http://127.0.0.1:8000 --trace conversation.jsonl --speed 2 --plot latency.svg")]
+  distkv bench serve http://127.0.0.1:8000 --trace conversation.jsonl --speed 2 --plot latency.svg
+  distkv bench serve http://127.0.0.1:8000 --sessions kv-cache-tester --users 8,16,32 --gpus 8 --plot agents.svg")]
 pub struct Args {
     /// Base URL of the server. Several servers of the same model get the requests round-robin.
     #[arg(env = "DISTKV_URL", default_value = "http://127.0.0.1:8000")]
@@ -57,7 +61,7 @@ pub struct Args {
     #[arg(long, value_enum, default_value_t)]
     route: Route,
     /// Concurrency: each client sends its next request when the last one finishes. A list runs one measurement each.
-    #[arg(long, value_delimiter = ',', default_value = "1", help_heading = "Load")]
+    #[arg(long, value_delimiter = ',', default_value = "1", conflicts_with = "sessions", help_heading = "Load")]
     clients: Vec<usize>,
     /// Send requests at this rate per second (Poisson arrivals) instead, whether or not the server keeps up.
     #[arg(long, value_delimiter = ',', conflicts_with = "clients", help_heading = "Load")]
@@ -76,7 +80,7 @@ pub struct Args {
     #[arg(long, help_heading = "Load")]
     requests: Option<usize>,
     /// Duration of each measurement, in seconds; requests in flight then finish. Defaults to 30 unless --requests or
-    /// --trace sets the end.
+    /// --trace sets the end, and to 1200 for --sessions, of which the first fifth does not count.
     #[arg(long, help_heading = "Load")]
     seconds: Option<f64>,
     /// Warmup requests before each measurement [default: one per client].
@@ -92,11 +96,11 @@ pub struct Args {
     #[arg(long, value_name = "A-B", default_value = "128", conflicts_with = "trace", help_heading = "Requests")]
     answer: Tokens,
     /// Length in tokens of a prefix shared by all prompts, to exercise prefix caching.
-    #[arg(long, value_name = "TOKENS", conflicts_with = "trace", help_heading = "Requests")]
+    #[arg(long, value_name = "TOKENS", conflicts_with_all = ["trace", "sessions"], help_heading = "Requests")]
     shared_prefix: Option<u32>,
     /// Read prompts from a file, one per line: plain text, or JSON with `prompt` or `messages` and optional extra
     /// request `fields`.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "shared_prefix", "trace"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "shared_prefix", "trace", "sessions"])]
     #[arg(help_heading = "Requests")]
     prompts: Option<PathBuf>,
     /// Let responses stop at EOS. By default `ignore_eos` and `min_tokens` force the length given by --answer, if the
@@ -109,7 +113,16 @@ pub struct Args {
     /// Random seed for arrival times and lengths.
     #[arg(long, default_value_t = 1, help_heading = "Requests")]
     seed: u64,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Sessions")]
+    agents: SessionArgs,
+    /// End a conversation of --sessions before its first turn with more tokens, such as 128K.
+    #[arg(long, value_name = "TOKENS", requires = "sessions", value_parser = token_count, help_heading = "Sessions")]
+    max_model_len: Option<u32>,
+    /// The server's GPUs, by which the throughput of --sessions is divided.
+    #[arg(long, default_value_t = 1, requires = "sessions", help_heading = "Sessions")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    gpus: u32,
+    #[command(flatten, next_help_heading = None)]
     limits: Limits,
     #[command(flatten)]
     output: Output,
@@ -128,6 +141,7 @@ struct Load {
     jobs: Vec<Job>,
     time: Option<Duration>,
     warm_up: usize,
+    sessions: Option<ClosedLoop>,
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
@@ -156,6 +170,17 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     let time = args.seconds.map(Duration::from_secs_f64);
+    if let Some(mut recordings) = args.agents.recordings(args.max_model_len)? {
+        let load = |(&users, level): (&u32, u64)| {
+            let sessions = ClosedLoop { users: users as usize, time: time.unwrap_or(SESSION_TIME), seed: args.seed };
+            let mut jobs = recordings.jobs(sessions)?;
+            // Otherwise the conversations would be in the server's cache from the previous measurement.
+            jobs.iter_mut().flat_map(|job| &mut job.shared).for_each(|id| *id = mix(*id, level));
+            let name = if args.agents.users.len() > 1 { format!("{users} users: ") } else { String::new() };
+            Ok(Load { name, pace: Pace::Timed, jobs, time: Some(sessions.time), warm_up: 0, sessions: Some(sessions) })
+        };
+        return args.agents.users.iter().zip(0..).map(load).collect();
+    }
     if let Some(path) = &args.trace {
         let mut jobs = read_trace(path, args.format, args.requests.unwrap_or(usize::MAX), args.speed)?;
         jobs.retain(|job| time.is_none_or(|time| job.at < time));
@@ -165,6 +190,7 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
             jobs,
             time,
             warm_up: args.warm_up.unwrap_or(1),
+            sessions: None,
         }]);
     }
     let time = time.or_else(|| args.requests.is_none().then(|| Duration::from_secs_f64(DEFAULT_SECONDS)));
@@ -185,14 +211,21 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
             let mut jobs = jobs(*rate, args.requests.unwrap_or(usize::MAX).min(enough));
             jobs.retain(|job| time.is_none_or(|time| job.at < time));
             let name = if args.rate.len() > 1 { format!("{rate}/s: ") } else { String::new() };
-            Load { name, pace: Pace::Timed, jobs, time: None, warm_up: args.warm_up.unwrap_or(1) }
+            Load { name, pace: Pace::Timed, jobs, time: None, warm_up: args.warm_up.unwrap_or(1), sessions: None }
         };
         return Ok(args.rate.iter().map(load).collect());
     }
     let load = |clients: &usize| {
         let name = if args.clients.len() > 1 { format!("{}: ", client_count(*clients)) } else { String::new() };
         let jobs = jobs(1.0, args.requests.unwrap_or(SAMPLED_LENGTHS));
-        Load { name, pace: Pace::Clients(*clients), jobs, time, warm_up: args.warm_up.unwrap_or(*clients) }
+        Load {
+            name,
+            pace: Pace::Clients(*clients),
+            jobs,
+            time,
+            warm_up: args.warm_up.unwrap_or(*clients),
+            sessions: None,
+        }
     };
     Ok(args.clients.iter().map(load).collect())
 }
@@ -242,7 +275,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
     let asker = Arc::new(asker);
     let mut interrupt = std::pin::pin!(async { drop(tokio::signal::ctrl_c().await) });
     let (mut error, mut number) = (None, 0);
-    for Load { name, pace, jobs, time, warm_up } in loads {
+    for Load { name, pace, jobs, time, warm_up, sessions } in loads {
         // Request numbers seed the prompts, so they must not repeat.
         let mut numbered = |jobs: Vec<Job>, count: usize| {
             let first = number;
@@ -267,9 +300,12 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
         }
         let endless = pace != Pace::Timed && time.is_some() && args.requests.is_none();
         let count = if endless { 1 << 40 } else { jobs.len() };
-        let bar = bar(&name, (!endless).then_some(count as u64));
+        let bar = bar(&name, (!endless && sessions.is_none()).then_some(count as u64));
         let (jobs, begin) = (numbered(jobs, count), Instant::now());
-        let mut metrics = ServerMetrics::new(args.limits, begin);
+        let mut metrics = match sessions.map(|sessions| sessions.window()) {
+            Some(window) => ServerMetrics::within(args.limits, begin + window.start..begin + window.end),
+            None => ServerMetrics::new(args.limits, begin),
+        };
         let watch = |metrics: &ServerMetrics| {
             bar.set_position(metrics.ended());
             if metrics.failed() > 0 {
@@ -279,6 +315,9 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
         let stopped = drive(&asker, jobs, pace, time, &mut metrics, begin, &mut interrupt, watch).await;
         bar.finish_and_clear();
         error = metrics.all_failed().cloned().filter(|_| !stopped);
+        let point =
+            sessions.filter(|_| !stopped).and_then(|it| metrics.point(&asker.template.model, it.users, args.gpus));
+        point.into_iter().for_each(|point| report.point(point));
         metrics.add_to_report(&name, &mut report);
         if stopped {
             report.note("stopped by Ctrl-C: unfinished requests are not counted");
@@ -292,6 +331,7 @@ fn describe(args: &Args) -> String {
     let list = |numbers: Vec<String>| numbers.join(", ");
     match &args.trace {
         Some(path) => format!("{} at {}x speed", path.display(), args.speed),
+        None if args.agents.sessions.is_some() => "sessions of agents".into(),
         None if args.rate.is_empty() => list(args.clients.iter().map(|clients| client_count(*clients)).collect()),
         None => format!("{} requests/s", list(args.rate.iter().map(f64::to_string).collect())),
     }

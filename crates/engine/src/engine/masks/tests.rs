@@ -9,7 +9,7 @@ use distkv_kv::rblock::{KvDtype, KvShape};
 use distkv_kv::tiers::Tiers;
 use distkv_model::synth::write_tokenizer;
 use distkv_schedule::batch::Batch;
-use distkv_schedule::interface::{SchedulerConfig, SharePrompts};
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, StepTime};
 use distkv_schedule::locate::{Locations, Locator, Query};
 use distkv_schedule::sequence::NewSequence;
 use distkv_text::structured_output::{GrammarCompiler, GrammarSource};
@@ -58,7 +58,7 @@ impl Rig {
         let config = SchedulerConfig {
             max_rows: 64,
             chunk_rows: 32,
-            longest_step: None,
+            step_time: StepTime::Unlimited,
             free_rows: 0,
             light_rows: None,
             max_logits: 8,

@@ -179,8 +179,7 @@ impl Speculation {
             self.contexts.retain(|seq, _| admitted.iter().any(|s| s.id == *seq));
         }
         self.is_sampling = admitted.iter().any(|s| s.tokens.last().is_some_and(|token| token & CHOSEN != 0));
-        // A replay of accepted tokens takes no proposal.
-        let decoding = admitted.iter().filter(|s| s.is_runnable() && s.is_decoding() && s.remaining() == 1);
+        let decoding = admitted.iter().filter(|s| s.is_runnable() && s.is_decoding());
         let decoding: Vec<_> = decoding.map(|s| (s.id, &s.tokens)).collect();
         let proposals = self.proposals(&decoding, admitted.len(), model)?;
         for (seq, proposal) in proposals {

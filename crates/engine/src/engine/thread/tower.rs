@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distkv_cluster::step_loop::StepLoop;
 use distkv_compute::device::DeviceError;
-use distkv_schedule::interface::Event;
+use distkv_schedule::interface::{Event, StepTime};
 
 use super::Engine;
 use crate::engine::RequestError;
@@ -12,7 +12,7 @@ use crate::engine::backend::Backend;
 use crate::engine::images::Failure;
 use crate::engine::worker::Worker;
 
-/// The length of a turn if the steps have no latency target.
+/// The length of a turn without a given latency target, unless a decode step takes longer.
 const DEFAULT_TURN: Duration = Duration::from_millis(25);
 /// The part of the latency target that a turn and a decode step may take together. The rest is for variation.
 const TARGET_SHARE: f64 = 0.75;
@@ -52,10 +52,14 @@ impl<B: Backend> Engine<B> {
         self.drive(StepLoop::drain);
         // With several stages, a sequence takes part in only one step out of `stages`.
         let stages = self.worker.properties.stages as f64;
-        let turn = self.config.schedule.longest_step.map_or(DEFAULT_TURN, |target| {
-            let share = target.mul_f64(TARGET_SHARE / stages);
-            share.saturating_sub(self.worker.timing.last_decode).max(share / 4)
-        });
+        let decode = self.worker.timing.last_decode;
+        let turn = match self.config.schedule.step_time {
+            StepTime::AtMost(target) => {
+                let share = target.mul_f64(TARGET_SHARE / stages);
+                share.saturating_sub(decode).max(share / 4)
+            }
+            StepTime::Auto { .. } | StepTime::Unlimited => DEFAULT_TURN.max(decode),
+        };
         let (Worker { images: Some(images), clients, .. }, false) = (&mut self.worker, self.stopped) else {
             return Ok(());
         };

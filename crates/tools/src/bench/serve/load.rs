@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use distkv_workload::Job;
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
@@ -32,11 +32,18 @@ pub struct Requester {
     pub source: PromptSource,
 }
 
+impl Requester {
+    fn body(&self, job: &Job, number: u64) -> Bytes {
+        self.template.body(self.source.input(job, number), job.output)
+    }
+}
+
 /// A request that is ready to be sent.
 struct DueRequest {
     number: u64,
     due: Option<Instant>,
-    body: Bytes,
+    /// The later turns of all sessions would not fit into memory, so each is built when its pause begins.
+    body: Option<Bytes>,
     job: Job,
 }
 
@@ -104,7 +111,7 @@ fn build_requests(
     requests: &mpsc::Sender<DueRequest>,
 ) {
     for (number, job) in jobs {
-        let body = requester.template.body(requester.source.input(&job, number), job.output);
+        let body = (pace != Pace::Timed || job.pause.is_none()).then(|| requester.body(&job, number));
         let due = (pace == Pace::Timed).then(|| begin + job.at);
         if let Some(due) = due {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -144,21 +151,28 @@ async fn open_loop(
     let mut ends = HashMap::new();
     while let Some(mut request) = requests.recv().await {
         let (requester, outcomes) = (requester.clone(), outcomes.clone());
-        let (ended, end) = oneshot::channel::<Instant>();
-        let previous = request.job.session.and_then(|session| ends.insert(session, end));
+        let previous: Vec<watch::Receiver<Option<Instant>>> =
+            request.job.follows().filter_map(|session| ends.get(&session).cloned()).collect();
+        let (ended, end) = watch::channel(None);
+        ends.extend(request.job.session.map(|session| (session, end)));
         in_flight.spawn(async move {
-            if let Some((previous, pause)) = previous.zip(request.job.pause) {
-                // The sender is dropped only if the measurement has ended.
-                let Ok(previous_end) = previous.await else { return };
-                if deadline.is_some_and(|deadline| previous_end + pause >= deadline) {
+            let mut due = request.due.unwrap_or_else(Instant::now);
+            for mut previous in previous {
+                // The sender is dropped without a time only if the measurement has ended.
+                let Ok(Some(end)) = previous.wait_for(Option::is_some).await.map(|end| *end) else { return };
+                due = due.max(end + request.job.pause.unwrap_or_default());
+            }
+            if request.body.is_none() {
+                if deadline.is_some_and(|deadline| due >= deadline) {
                     return;
                 }
-                request.due = Some(previous_end + pause);
-                sleep_until((previous_end + pause).into()).await;
+                let (builder, job, number) = (requester.clone(), request.job.clone(), request.number);
+                let Ok(body) = tokio::task::spawn_blocking(move || builder.body(&job, number)).await else { return };
+                (request.body, request.due) = (Some(body), Some(due.max(Instant::now())));
+                sleep_until(due.into()).await;
             }
             send(&requester, request, &outcomes).await;
-            // Nothing waits for the last request of a session.
-            let _ = ended.send(Instant::now());
+            ended.send_replace(Some(Instant::now()));
         });
         while in_flight.try_join_next().is_some() {}
     }
@@ -168,7 +182,7 @@ async fn open_loop(
 async fn send(requester: &Requester, request: DueRequest, outcomes: &Outcomes) {
     let due = request.due.unwrap_or_else(Instant::now);
     let client = &requester.clients[request.number as usize % requester.clients.len()];
-    let completion = client.stream(requester.template.route.path(), request.body).await;
+    let completion = client.stream(requester.template.route.path(), request.body.expect("a body")).await;
     // The receiver is gone if the measurement was stopped.
     let _ = outcomes.send(Outcome { due, max_tokens: request.job.output, completion });
 }

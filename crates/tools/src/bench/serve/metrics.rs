@@ -1,11 +1,13 @@
 //! Aggregates request timings into latency, throughput and goodput.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
 use super::client::{Completion, RequestError};
+use crate::bench::curves::CurvePoint;
 use crate::bench::report::{Report, histogram};
 
 /// Latency limits (SLOs) that a request must meet to count toward goodput.
@@ -55,6 +57,8 @@ pub struct ServerMetrics {
     errors: BTreeMap<String, (u64, RequestError)>,
     begin: Instant,
     end: Instant,
+    /// If set, only the requests from its start on count. It has the output tokens that have arrived within it.
+    window: Option<(Range<Instant>, f64)>,
 }
 
 /// Event loop lag of the load generator (p99) from which the report includes a warning.
@@ -80,7 +84,27 @@ impl ServerMetrics {
             errors: BTreeMap::new(),
             begin,
             end: begin,
+            window: None,
         }
+    }
+
+    /// For sessions, which are measured in this `window`.
+    pub fn within(limits: Limits, window: Range<Instant>) -> Self {
+        Self { window: Some((window.clone(), 0.0)), ..Self::new(limits, window.start) }
+    }
+
+    /// `None` without a window.
+    pub fn point(&self, system: &str, users: usize, gpus: u32) -> Option<CurvePoint> {
+        let (window, tokens) = self.window.as_ref()?;
+        let ms = |of: &Histogram<u64>, quantile| of.value_at_quantile(quantile) as f64 / 1e6;
+        Some(CurvePoint {
+            system: system.into(),
+            users,
+            user_tokens_s: CurvePoint::speed(ms(&self.tpot, 0.9)),
+            gpu_tokens_s: tokens / (window.end - window.start).as_secs_f64() / f64::from(gpus),
+            ttft_p90_ms: ms(&self.ttft, 0.9),
+            ttft_p99_ms: ms(&self.ttft, 0.99),
+        })
     }
 
     pub fn add(&mut self, outcome: Outcome) {
@@ -92,11 +116,18 @@ impl ServerMetrics {
                 return;
             }
         };
-        self.completed += 1;
-        self.end = self.end.max(completion.end);
         let texts = completion.chunk_times.len() as u64;
         // If the server reports no usage, count one token per chunk.
         let tokens = completion.usage.map_or(texts, |usage| usage.completion_tokens);
+        if let Some((window, sum)) = &mut self.window {
+            let within = completion.chunk_times.iter().filter(|time| window.contains(time)).count();
+            *sum += tokens as f64 * within as f64 / texts.max(1) as f64;
+            if due < window.start {
+                return;
+            }
+        }
+        self.completed += 1;
+        self.end = self.end.max(completion.end);
         self.without_usage += u64::from(completion.usage.is_none());
         self.texts += texts;
         self.output_tokens += tokens;

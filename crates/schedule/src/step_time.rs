@@ -1,0 +1,114 @@
+//! The duration of a step that someone waits for, and how prompts divide it.
+//!
+//! A prompt token at a context of 300K costs ten times one at 1K, so a step has time to give, not tokens.
+
+use std::ops::Range;
+
+use crate::interface::StepTime;
+use crate::prompt_cost::{PromptCost, PromptWork};
+use crate::tuning::chunks::{EARLY_CHUNKS, FEWEST_ROWS_DIVISOR, OLDEST_SHARE, TARGET_NS};
+
+#[derive(Debug)]
+pub struct StepTimer {
+    cost: PromptCost,
+    /// What the last step would have taken without prompt tokens.
+    decode_ns: f64,
+    /// See [`SchedulerConfig::free_rows`](super::interface::SchedulerConfig::free_rows).
+    free_rows: usize,
+    /// The time of that many rows at the start of a prompt. Later steps cannot tell it from the time of attention.
+    efficient_ns: f64,
+    /// The time that the oldest prompt has had less than its share.
+    owed_ns: f64,
+}
+
+/// The time that a step has left for prompt tokens.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    pub ns: f64,
+    cost: PromptCost,
+    /// Attention takes as long for fewer rows, because it still reads all keys.
+    fewest_rows: usize,
+}
+
+impl StepTimer {
+    pub fn new(free_rows: usize) -> Self {
+        let free_rows = free_rows.max(1);
+        Self {
+            cost: PromptCost::new(TARGET_NS / free_rows as f64),
+            decode_ns: 0.0,
+            free_rows,
+            efficient_ns: 0.0,
+            owed_ns: 0.0,
+        }
+    }
+
+    pub fn observe(&mut self, prompts: PromptWork, took_ns: f64, decode_ns: f64) {
+        self.decode_ns = decode_ns;
+        if prompts.rows > 0.0 {
+            self.cost.observe(prompts, took_ns, decode_ns);
+        }
+        let rows = self.free_rows as f64;
+        if prompts.pairs < prompts.rows * EARLY_CHUNKS * rows {
+            self.efficient_ns = self.cost.ns(PromptWork { rows, pairs: 0.0 });
+        }
+    }
+
+    /// `None` if the step may take any time. To keep up with short prompts, it needs the time for their `backlog`.
+    pub fn allowance(&self, rule: StepTime, backlog: PromptWork) -> Option<Allowance> {
+        let efficient_ns = self.efficient_ns.max(self.cost.ns(backlog));
+        let ns = match rule {
+            StepTime::Auto { .. } => (TARGET_NS - self.decode_ns).max(self.decode_ns).max(efficient_ns),
+            StepTime::AtMost(limit) => (limit.as_nanos() as f64 - self.decode_ns).max(0.0),
+            StepTime::Unlimited => return None,
+        };
+        Some(Allowance { ns, cost: self.cost, fewest_rows: self.free_rows.div_ceil(FEWEST_ROWS_DIVISOR) })
+    }
+
+    /// The rows for prompts that fill a step with `decoding` rows up to a size that the device does not pad. That matters
+    /// only while attention at `position` is the smaller part of their time.
+    pub fn unpadded_rows(&self, allowance: &Allowance, position: usize, decoding: usize) -> usize {
+        let rows = decoding + allowance.fitting_rows(position);
+        let matters = rows >= 2 * self.free_rows && self.cost.pair_ns * (position as f64) < self.cost.row_ns;
+        let unpadded = (rows / self.free_rows * self.free_rows).saturating_sub(decoding);
+        if matters && 2 * unpadded >= rows - decoding { unpadded.max(1) } else { usize::MAX }
+    }
+
+    /// True if the oldest prompt has a whole step's time to its credit. In small parts, it would read its keys too often.
+    pub fn owes_a_step(&self, allowance: &Allowance) -> bool {
+        self.owed_ns >= (1.0 - OLDEST_SHARE) * allowance.ns && self.owed_ns > 0.0
+    }
+
+    /// A step has given prompts `all_ns`, of which `oldest_ns` went to the oldest.
+    pub fn account(&mut self, all_ns: f64, oldest_ns: f64) {
+        self.owed_ns = (self.owed_ns + OLDEST_SHARE * all_ns - oldest_ns).clamp(0.0, self.owed_ns.max(4.0 * all_ns));
+    }
+}
+
+impl Allowance {
+    fn fitting_rows(&self, position: usize) -> usize {
+        let rows_at = |position: f64| self.ns.max(0.0) / (self.cost.row_ns + self.cost.pair_ns * position);
+        rows_at(position as f64 + rows_at(position as f64) / 2.0).round() as usize
+    }
+
+    /// How many of a prompt's next `tokens` the step takes. The first prompt of a step always progresses.
+    pub fn rows(&self, tokens: Range<usize>, is_first: bool) -> usize {
+        if !is_first && self.ns_of(tokens.start..tokens.end.min(tokens.start + self.fewest_rows)) > self.ns {
+            return 0;
+        }
+        let rows = self.fitting_rows(tokens.start).max(self.fewest_rows);
+        // A small rest would cost a further reading of all keys.
+        if tokens.len() < rows + self.fewest_rows { tokens.len() } else { rows }
+    }
+
+    /// Takes the time for `tokens`, and returns it.
+    pub fn spend(&mut self, tokens: Range<usize>) -> f64 {
+        let ns = if tokens.is_empty() { 0.0 } else { self.ns_of(tokens) };
+        self.ns -= ns;
+        ns
+    }
+
+    fn ns_of(&self, tokens: Range<usize>) -> f64 {
+        let keys = (tokens.start + tokens.end) as f64 / 2.0;
+        self.cost.ns(PromptWork { rows: tokens.len() as f64, pairs: keys * tokens.len().max(self.fewest_rows) as f64 })
+    }
+}

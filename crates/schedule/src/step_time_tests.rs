@@ -1,0 +1,112 @@
+//! Steps that are sized by time, on modeled devices.
+
+use std::time::Duration;
+
+use crate::interface::{Event, SchedulerConfig, SharePrompts, StepTime};
+use crate::tests::World;
+
+/// Times in ns: of a decode step, of a prompt token, and of a query-key pair.
+#[derive(Clone, Copy)]
+struct Device(f64, f64, f64);
+
+const GPU: Device = Device(4e6, 29e3, 0.95);
+const CPU: Device = Device(6e6, 1e6, 500.0);
+const STREAM: u64 = 0;
+const LONG: u64 = 1;
+
+struct Rig {
+    world: World,
+    device: Device,
+}
+
+impl Rig {
+    /// A sequence is decoding.
+    fn new(config: SchedulerConfig, device: Device) -> Self {
+        let config = SchedulerConfig { share_prompts: SharePrompts::Off, move_blocks: 0, ..config };
+        let mut rig = Self { world: World::with(config, 20_000, 0), device };
+        rig.world.add(STREAM, 20, 20_000);
+        (0..3).for_each(|_| _ = rig.step());
+        rig
+    }
+
+    /// The step's time in ms, and the sequences that it has ended.
+    fn step(&mut self) -> (f64, Vec<u64>) {
+        let (done, Device(decode_ns, row_ns, pair_ns)) = (self.world.step(), self.device);
+        let prompts = self.world.batch.prompt_work();
+        let took_ns = decode_ns + row_ns * prompts.rows + pair_ns * prompts.pairs;
+        self.world.scheduler.handle(Event::StepTimed { prompts, took_ns, decode_ns });
+        (took_ns / 1e6, done)
+    }
+
+    /// The time in ms of each step of a prompt, without the first few and the last.
+    fn prompt(&mut self, tokens: usize) -> Vec<f64> {
+        self.world.add(LONG, tokens, 1);
+        let steps = std::iter::repeat_with(|| self.step()).take_while(|(_, done)| done.is_empty());
+        steps.map(|(ms, _)| ms).skip(8).collect()
+    }
+}
+
+fn assert_near(times: &[f64], ms: f64) {
+    let far = times.iter().position(|time| !(0.7 * ms..1.15 * ms).contains(time));
+    assert!(times.len() > 20 && far.is_none(), "step {far:?} of {times:.1?}");
+}
+
+/// The steps in which only the time limits the chunk: near its end, a prompt is a small backlog.
+fn early(times: &[f64]) -> &[f64] {
+    &times[..times.len() * 2 / 3]
+}
+
+#[test]
+fn a_step_takes_20_ms_wherever_the_prompt_is() {
+    assert_near(&Rig::new(SchedulerConfig::GPU, GPU).prompt(120_000), 20.0);
+}
+
+#[test]
+fn a_slow_decode_step_is_doubled() {
+    assert_near(early(&Rig::new(SchedulerConfig::GPU, Device(30e6, GPU.1, GPU.2)).prompt(120_000)), 60.0);
+}
+
+#[test]
+fn a_cpu_takes_as_long_at_the_end_of_a_prompt_as_for_an_efficient_chunk_at_its_start() {
+    let times = Rig::new(SchedulerConfig::CPU, CPU).prompt(6000);
+    assert_near(&times[..100], 40.0);
+    assert!(times.iter().all(|ms| (0.8..1.25).contains(&(ms / times[0]))), "{times:.1?}");
+}
+
+#[test]
+fn a_given_limit_replaces_the_rule() {
+    let limited = |ms| {
+        let config = SchedulerConfig { step_time: StepTime::AtMost(Duration::from_millis(ms)), ..SchedulerConfig::GPU };
+        Rig::new(config, GPU).prompt(100_000)
+    };
+    assert_near(&limited(10), 10.0);
+    assert!(limited(1).len() <= 100_000 / 32, "a prompt progresses under any limit");
+    let unlimited = SchedulerConfig { step_time: StepTime::Unlimited, ..SchedulerConfig::GPU };
+    assert!(Rig::new(unlimited, GPU).prompt(120_000).iter().any(|ms| *ms > 100.0));
+}
+
+#[test]
+fn a_step_that_nobody_waits_for_takes_a_whole_chunk() {
+    let mut rig = Rig::new(SchedulerConfig::GPU, GPU);
+    rig.world.scheduler.remove(STREAM);
+    rig.world.add(LONG, 50_000, 1);
+    rig.step();
+    assert_eq!(rig.world.batch.tokens.len(), 4096);
+}
+
+#[test]
+fn short_prompts_leave_a_long_one_a_quarter_of_the_time() {
+    let alone: f64 = Rig::new(SchedulerConfig::GPU, GPU).prompt(60_000).iter().map(|ms| ms - GPU.0 / 1e6).sum();
+    let mut rig = Rig::new(SchedulerConfig::GPU, GPU);
+    rig.world.add(LONG, 60_000, 1);
+    (2..6).for_each(|seq| rig.world.add(seq, 900, 1));
+    let (mut next, mut time) = (6.., 0.0);
+    while let (ms, done) = rig.step()
+        && !done.contains(&LONG)
+    {
+        done.iter().zip(&mut next).for_each(|(_, seq)| rig.world.add(seq, 900, 1));
+        time += ms - GPU.0 / 1e6;
+        assert!(time < 4.5 * alone, "the long prompt starves");
+    }
+    assert!(time > 2.5 * alone, "short prompts go first: {time} ms against {alone}");
+}
