@@ -313,7 +313,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             run_with_progress(label, config).report
         };
         let pooled = config(&args, &cost, args.seed, trace.as_deref())?;
-        return capacity::find(&args, pooled, first, |speed| format!("speed {speed:.3}"), probe);
+        return capacity::find(&args, pooled, first, probe);
     }
     let mut reports = Vec::new();
     let mut log = args.world_log.clone();

@@ -273,8 +273,10 @@ class Plan:
             # many blocks for them as the other does, which may be twice as large.
             memory += state_bytes * (4 if "-pp" in layout else 2)
         options = f"""{layout} --kv-memory {memory} --block-tokens {self.block_tokens}
-            --chunk-tokens {self.chunk_tokens} --max-sequences {self.max_sequences} --lend {self.lend}
+            --max-sequences {self.max_sequences} --lend {self.lend}
             --kv-replicas {self.replicas} --place {self.place}""".split()
+        # That size is a CPU's default, with which steps are sized by time.
+        options += ["--chunk-tokens", str(self.chunk_tokens)] * (self.chunk_tokens != 256)
         options += ["--decode-context-parallel-size", "2"] * (self.divides_tokens and "-tp" in layout)
         options += ["--always-speculate"] * self.always_speculate
         options += ["--draft-model", str(draft)] * self.draft_model

@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use distkv_tools::bench::serve;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::http::Server;
 use super::toy::fixed_model;
@@ -57,4 +57,45 @@ fn bench_reports_server_errors() {
     assert!(error(&["--prompt", "1K"]).contains("400"), "{}", error(&["--prompt", "1K"]));
     let unknown = error(&["--model", "none"]);
     assert!(unknown.contains("404") && unknown.contains("none"), "{unknown}");
+}
+
+/// A conversation of two turns, with a sub-agent between them.
+fn recordings() -> tempfile::TempDir {
+    let request = |tokens: u32| json!({"t": 0, "in": tokens, "out": 3, "hash_ids": [1], "think_time": 0.01});
+    let requests =
+        [request(70), json!({"t": 0, "type": "subagent", "requests": [request(30)]}), request(80), request(9000)];
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("one.json"), json!({"block_size": 64, "requests": requests}).to_string()).unwrap();
+    dir
+}
+
+#[test]
+fn bench_and_the_simulator_plot_sessions() {
+    let (server, dir) = (Server::start(fixed_model("abc")), recordings());
+    let plot = dir.path().join("plot.svg");
+    let (sessions, plot_path) = (dir.path().to_str().unwrap(), plot.to_str().unwrap());
+    let load =
+        ["--sessions", sessions, "--users", "1,3", "--seconds", "2", "--max-model-len", "100", "--plot", plot_path];
+    let assert_curve = |report: Value| {
+        let points = report["points"].as_array().unwrap();
+        assert_eq!(Vec::from_iter(points.iter().map(|point| point["users"].as_u64().unwrap())), [1, 3]);
+        assert!(points.iter().all(|point| point["gpu_tokens_s"].as_f64().unwrap() > 0.0), "{report:#}");
+        assert!(std::fs::read_to_string(&plot).unwrap().contains("output tokens/s per GPU"));
+        std::fs::remove_file(&plot).unwrap();
+    };
+    let report = bench(&server, &load).unwrap();
+    assert!(!report.to_string().contains("failed"), "the long turn is left out: {report:#}");
+    assert_curve(report);
+    let simulate = |options: &[&str]| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_distkv"));
+        let output =
+            command.args(["sim", "--cost", "h200", "--instances", "2", "--json"]).args(options).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()
+    };
+    assert_curve(simulate(&load));
+    // A decode step takes 4 ms.
+    let report =
+        simulate(&["--sessions", sessions, "--users", "2", "--seconds", "2", "--capacity", "--limit-tpot-ms", "3"]);
+    assert_eq!(report["capacity"][0]["speed"], 0.0, "{report:#}");
 }

@@ -28,8 +28,8 @@ pub struct BatchItem {
     pub repeats: bool,
     /// Tokens before the rows whose KV arrives from a ring's predecessor during the step.
     pub received: u32,
-    /// The tokens of the last rows, which follow the sequence's newest if they are accepted. They have logits, and so
-    /// has the newest.
+    /// The tokens of the last rows, which follow the sequence's newest if they are accepted. All rows have logits, even
+    /// those of a replay, so that the step can be a CUDA graph.
     pub proposal: Vec<u32>,
 }
 

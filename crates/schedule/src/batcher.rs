@@ -155,7 +155,9 @@ impl Batcher {
             true => self.chunk.budget(decoding, self.order.len(), left),
             false => self.config.chunk_rows,
         };
-        (rows, self.timer.allowance(rule, self.short_backlog(decoding, admitted)))
+        let backlog = if has_debtors { PromptWork::default() } else { self.short_backlog(decoding, admitted) };
+        let is_all_backlog = backlog.rows >= rows.min(left) as f64 && left > 0;
+        (rows, self.timer.allowance(rule, backlog).filter(|_| !is_all_backlog))
     }
 
     /// What a step with `decoding` rows must compute of the short prompts, or they would pile up.
@@ -176,8 +178,10 @@ impl Batcher {
         memory: &Memory,
     ) {
         let oldest = self.order.iter().map(|prefill| prefill.index).min();
-        if allowance.is_some_and(|it| self.timer.owes_a_step(&it)) {
+        if allowance.is_some() && self.timer.owes_a_step() {
             self.order.sort_by_key(|prefill| Some(prefill.index) != oldest);
+        } else if let Some(first) = self.order.first() {
+            self.next_tenant = first.flow.tenant.wrapping_add(1);
         }
         if std::mem::take(&mut self.turn_is_overdue) {
             self.order.sort_by_key(|prefill| admitted[prefill.index].progress.turn.is_none());
@@ -286,9 +290,6 @@ impl Batcher {
         }
         let rank = |flow: Flow| flow.tenant.wrapping_sub(self.next_tenant);
         self.order.sort_unstable_by_key(|p| (rank(p.flow), p.flow.priority, p.request_tokens, p.tokens, p.index));
-        if let Some(first) = self.order.first() {
-            self.next_tenant = first.flow.tenant.wrapping_add(1);
-        }
     }
 
     /// Adds rows of `s`, as memory and the logits buffer allow: at most the whole blocks within `limit`, and at most
@@ -355,10 +356,10 @@ impl Batcher {
         s.blocks.local.add_rows(seq, memory.mode.batch_invariant, fills_gap, &mut batch.local_groups);
 
         let first_logit = batch.logit_rows.len() as u32;
-        if scores {
+        if scores || !proposal.is_empty() {
             batch.logit_rows.extend(rows.clone());
         } else if ends {
-            batch.logit_rows.extend(rows.end - 1 - proposal.len() as u32..rows.end);
+            batch.logit_rows.push(rows.end - 1);
         }
         let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.progress.has_lost_tokens());
         let received = start.saturating_sub(s.progress.scheduled()) as u32;

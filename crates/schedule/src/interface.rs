@@ -44,8 +44,8 @@ pub struct SchedulerConfig {
 /// device, or a debtor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepTime {
-    /// 20 ms, twice the decode step, or the time of [an efficient chunk](SchedulerConfig::free_rows) at the start of a
-    /// prompt, whichever is longest.
+    /// Just under 20 ms. Prompts get at least the time of [an efficient chunk](SchedulerConfig::free_rows) at the start
+    /// of a prompt, and as much as the decodes alone exceed the target.
     Auto {
         /// A backlog of short prompts raises that chunk up to this many rows. Without that, 256
         /// clients of a GPU lose 12% of their throughput (`serving_tests`).
@@ -220,8 +220,8 @@ pub enum Event<'a> {
     TurnFailed(SeqId),
     /// Whether another model on the same device has work. Prefill then takes steps as short as alongside decodes.
     BusyNeighbor(bool),
-    /// A step took `took_ns`, and would have taken `decode_ns` without its `prompts`. With stages, both are sums over all
-    /// stages, without the time spent behind other steps.
+    /// A step took `took_ns`, and would have taken `decode_ns` without its `prompts` and without creditors. With stages,
+    /// both are sums over all stages, without the time spent behind other steps.
     StepTimed {
         prompts: PromptWork,
         took_ns: f64,

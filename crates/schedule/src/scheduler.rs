@@ -237,7 +237,10 @@ impl Scheduler {
                 }
             }
             Event::BusyNeighbor(is_busy) => self.batcher.has_busy_neighbor = is_busy,
-            Event::StepTimed { prompts, took_ns, decode_ns } => self.batcher.timer.observe(prompts, took_ns, decode_ns),
+            Event::StepTimed { prompts, took_ns, decode_ns } => {
+                let remote_ns = pricing::remote_wait_ns(admitted.iter().filter(|s| s.is_decoding()), memory);
+                self.batcher.timer.observe(prompts, took_ns, decode_ns + remote_ns)
+            }
             Event::MigrationTimed { took_ns, without_ns } => self.migrations.pace.observe(took_ns, without_ns),
         }
     }

@@ -27,7 +27,9 @@ pub(super) struct Budget {
 /// up to the newest, which have their blocks.
 pub(super) fn take(s: &mut Sequence, known: Range<usize>, budget: &mut Budget, memory: &Memory) -> Vec<u32> {
     let (mut proposal, first, size) = (std::mem::take(&mut s.progress.proposal), known.end, s.block_tokens());
-    let most = if known.len() > 1 + MAX_REPLAYED { 0 } else { budget.rows.min(SAVED_PER_SEQUENCE - known.len()) };
+    let replayed = known.len() - 1;
+    let most =
+        if replayed > MAX_REPLAYED { 0 } else { budget.rows.min(SAVED_PER_SEQUENCE - 1).saturating_sub(replayed) };
     // The last token of a sequence gets no row.
     let mut end = (first + proposal.len().min(most)).min(s.params.limit.saturating_sub(1)).max(first);
     if let Some(state) = s.blocks.local.state() {
@@ -45,7 +47,7 @@ pub(super) fn take(s: &mut Sequence, known: Range<usize>, budget: &mut Budget, m
         budget.blocks = left;
     }
     proposal.truncate(memory.allocate(s, first..end) - first);
-    budget.rows -= proposal.len();
+    budget.rows -= if proposal.is_empty() { 0 } else { replayed + proposal.len() };
     proposal
 }
 

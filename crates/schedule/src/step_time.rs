@@ -17,8 +17,8 @@ pub struct StepTimer {
     free_rows: usize,
     /// The time of that many rows at the start of a prompt. Later steps cannot tell it from the time of attention.
     efficient_ns: f64,
-    /// The time that the oldest prompt has had less than its share.
-    owed_ns: f64,
+    /// The steps that the oldest prompt has had less than its share.
+    owed_steps: f64,
 }
 
 /// The time that a step has left for prompt tokens.
@@ -38,7 +38,7 @@ impl StepTimer {
             decode_ns: 0.0,
             free_rows,
             efficient_ns: 0.0,
-            owed_ns: 0.0,
+            owed_steps: 0.0,
         }
     }
 
@@ -57,7 +57,8 @@ impl StepTimer {
     pub fn allowance(&self, rule: StepTime, backlog: PromptWork) -> Option<Allowance> {
         let efficient_ns = self.efficient_ns.max(self.cost.ns(backlog));
         let ns = match rule {
-            StepTime::Auto { .. } => (TARGET_NS - self.decode_ns).max(self.decode_ns).max(efficient_ns),
+            // Far beyond the target, that doubles the decode step. Near it, doubling would admit ever more sequences.
+            StepTime::Auto { .. } => (TARGET_NS - self.decode_ns).abs().max(efficient_ns),
             StepTime::AtMost(limit) => (limit.as_nanos() as f64 - self.decode_ns).max(0.0),
             StepTime::Unlimited => return None,
         };
@@ -74,13 +75,15 @@ impl StepTimer {
     }
 
     /// True if the oldest prompt has a whole step's time to its credit. In small parts, it would read its keys too often.
-    pub fn owes_a_step(&self, allowance: &Allowance) -> bool {
-        self.owed_ns >= (1.0 - OLDEST_SHARE) * allowance.ns && self.owed_ns > 0.0
+    pub fn owes_a_step(&self) -> bool {
+        self.owed_steps >= 1.0 - OLDEST_SHARE
     }
 
     /// A step has given prompts `all_ns`, of which `oldest_ns` went to the oldest.
     pub fn account(&mut self, all_ns: f64, oldest_ns: f64) {
-        self.owed_ns = (self.owed_ns + OLDEST_SHARE * all_ns - oldest_ns).clamp(0.0, self.owed_ns.max(4.0 * all_ns));
+        if all_ns > 0.0 {
+            self.owed_steps = (self.owed_steps + OLDEST_SHARE - oldest_ns / all_ns).clamp(0.0, 1.0);
+        }
     }
 }
 

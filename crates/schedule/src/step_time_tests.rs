@@ -58,12 +58,12 @@ fn early(times: &[f64]) -> &[f64] {
 
 #[test]
 fn a_step_takes_20_ms_wherever_the_prompt_is() {
-    assert_near(&Rig::new(SchedulerConfig::GPU, GPU).prompt(120_000), 20.0);
+    assert_near(&Rig::new(SchedulerConfig::GPU, GPU).prompt(120_000), 19.0);
 }
 
 #[test]
-fn a_slow_decode_step_is_doubled() {
-    assert_near(early(&Rig::new(SchedulerConfig::GPU, Device(30e6, GPU.1, GPU.2)).prompt(120_000)), 60.0);
+fn a_decode_step_far_beyond_the_target_is_nearly_doubled() {
+    assert_near(early(&Rig::new(SchedulerConfig::GPU, Device(60e6, GPU.1, GPU.2)).prompt(150_000)), 101.0);
 }
 
 #[test]
@@ -109,4 +109,19 @@ fn short_prompts_leave_a_long_one_a_quarter_of_the_time() {
         assert!(time < 4.5 * alone, "the long prompt starves");
     }
     assert!(time > 2.5 * alone, "short prompts go first: {time} ms against {alone}");
+}
+
+#[test]
+fn the_oldest_prompt_gets_its_share_of_steps_that_rows_limit() {
+    let step_time = StepTime::AtMost(Duration::from_millis(100));
+    let mut rig = Rig::new(SchedulerConfig { step_time, ..SchedulerConfig::GPU.sized(256, 64) }, GPU);
+    rig.world.add(LONG, 2560, 1);
+    (2..6).for_each(|seq| rig.world.add(seq, 900, 1));
+    let mut next = 6..;
+    let has_ended = (0..50).any(|_| {
+        let (_, done) = rig.step();
+        done.iter().zip(&mut next).for_each(|(_, seq)| rig.world.add(seq, 900, 1));
+        done.contains(&LONG)
+    });
+    assert!(has_ended);
 }

@@ -76,8 +76,8 @@ pub mod admission {
 ///
 /// No experiment is recorded for these values, except where one is named.
 pub mod chunks {
-    /// The duration in ns of a step that someone waits for: 50 tokens a second, at which engines are compared on agents.
-    pub const TARGET_NS: f64 = 20e6;
+    /// The duration in ns of a step that someone waits for: 50 tokens a second, less a margin for prediction errors.
+    pub const TARGET_NS: f64 = 19e6;
     /// A prompt gets at least the device's free rows divided by this: 32 on a GPU, where attention for fewer rows is bound
     /// by reading the keys, and 4 on a CPU.
     pub const FEWEST_ROWS_DIVISOR: usize = 8;

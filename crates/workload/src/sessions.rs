@@ -62,9 +62,9 @@ enum Part {
 }
 
 #[derive(Clone, Debug)]
-pub struct Conversation(Vec<Part>);
+pub struct RecordedConversation(Vec<Part>);
 
-impl Conversation {
+impl RecordedConversation {
     /// Reads one recording, up to its first turn with more than `max_tokens` tokens.
     pub fn parse(text: &str, max_tokens: u32) -> Result<Self, Problem> {
         let Recording { block_size, requests } = serde_json::from_str(text).map_err(|error| error.to_string())?;
@@ -120,7 +120,7 @@ impl ClosedLoop {
     pub fn jobs<E: From<Problem>>(
         &self,
         count: usize,
-        mut conversation: impl FnMut(usize) -> Result<Conversation, E>,
+        mut conversation: impl FnMut(usize) -> Result<RecordedConversation, E>,
     ) -> Result<Vec<Job>, E> {
         let mut jobs = Vec::new();
         for user in 0..self.users as u64 {
@@ -158,7 +158,7 @@ struct User {
 
 impl User {
     /// Adds the parts of `conversation` that can begin within `seconds`. `salt` sets this replay apart from others.
-    fn replay(&mut self, Conversation(parts): Conversation, salt: u64, seconds: f64) {
+    fn replay(&mut self, RecordedConversation(parts): RecordedConversation, salt: u64, seconds: f64) {
         for part in parts {
             match part {
                 _ if self.seconds >= seconds => return,
@@ -211,7 +211,7 @@ mod tests {
         json!({"t": t, "type": "n", "in": 256 * blocks + 7, "out": 9, "hash_ids": ids, "think_time": think_time})
     }
 
-    fn conversation(max_tokens: u32) -> Conversation {
+    fn conversation(max_tokens: u32) -> RecordedConversation {
         let agent = |first_id| {
             let requests = [request(0.0, 0.0, first_id, 4), request(5.0, 2.0, first_id, 6)];
             json!({"t": 3.0, "type": "subagent", "duration_ms": 20_000, "requests": requests})
@@ -219,7 +219,7 @@ mod tests {
         let (first, second, third) =
             (request(0.0, 0.0, 1, 30), request(30.0, 25.0, 1, 32), request(900.0, 800.0, 1, 40));
         let text = json!({"block_size": 256, "requests": [first, agent(100), agent(200), second, third]});
-        Conversation::parse(&text.to_string(), max_tokens).unwrap()
+        RecordedConversation::parse(&text.to_string(), max_tokens).unwrap()
     }
 
     fn jobs(users: usize, seconds: u64, max_tokens: u32) -> Result<Vec<Job>, Problem> {
@@ -257,6 +257,6 @@ mod tests {
     fn a_conversation_ends_before_its_first_turn_that_does_not_fit() {
         assert!(jobs(1, 100, 9000).unwrap().iter().all(|job| job.prompt <= 8199));
         assert!(jobs(1, 100, 5000).unwrap_err().to_string().contains("fits the context"));
-        assert!(Conversation::parse(r#"{"block_size": 100, "requests": []}"#, 1).is_err());
+        assert!(RecordedConversation::parse(r#"{"block_size": 100, "requests": []}"#, 1).is_err());
     }
 }

@@ -19,17 +19,16 @@ pub(super) struct LatencyLimits {
     #[arg(long, value_name = "MS", default_value_t = 10_000, requires = "capacity")]
     limit_ttft_ms: u32,
     /// Limit of --capacity on the p99 time to first token.
-    #[arg(long, value_name = "MS", default_value_t = 60_000, requires = "capacity")]
+    #[arg(long, value_name = "MS", default_value_t = 30_000, requires = "capacity")]
     limit_ttft_p99_ms: u32,
 }
 
 /// Finds the capacity of the pooled cluster and of each baseline, starting at the load `first`. `probe` simulates one
-/// load, and `name` describes it.
+/// load, which is a speed or a number of users.
 pub(super) fn find(
     args: &Args,
     pooled: Config,
     first: f64,
-    name: fn(f64) -> String,
     mut probe: impl FnMut(f64, Config) -> Report,
 ) -> anyhow::Result<()> {
     let (cost, LatencyLimits { limit_tpot_ms, limit_ttft_ms, limit_ttft_p99_ms }) =
@@ -38,7 +37,12 @@ pub(super) fn find(
         [limit_tpot_ms, limit_ttft_ms, limit_ttft_p99_ms].map(|ms| Duration::from_millis(ms.into()));
     let search =
         |configs: Vec<Config>| capacity::best(&configs, first, Objectives { ttft, ttft_p99, inter_token }, &mut probe);
-    let found: Vec<Capacity> = systems(args, pooled).into_iter().map(search).collect();
+    let mut found: Vec<Capacity> = systems(args, pooled).into_iter().map(search).collect();
+    let has_users = args.agents.sessions.is_some();
+    for capacity in found.iter_mut().filter(|_| has_users) {
+        (capacity.speed, capacity.failed_at) = (capacity.speed.floor(), capacity.failed_at.map(f64::floor));
+    }
+    let name = |load: f64| if has_users { format!("{load} users") } else { format!("speed {load:.3}") };
     let reports: Vec<_> = found.iter().map(|capacity| capacity.report.clone()).collect();
     if args.json {
         outln!("{:#}", json!({ "cost": cost, "runs": reports, "capacity": found }));
@@ -48,7 +52,7 @@ pub(super) fn find(
     for Capacity { mode, router, speed, failed_at, .. } in &found {
         let (mode, load) = (label(mode, router.as_ref()), name(*speed));
         match failed_at {
-            _ if *speed == 0.0 => outln!("capacity, {mode}: no speed meets the objectives"),
+            _ if *speed == 0.0 => outln!("capacity, {mode}: no load meets the objectives"),
             None => outln!("capacity, {mode}: {load} or more"),
             Some(_) if args.no_pooled => outln!("capacity, {mode}: {load}"),
             Some(_) => outln!("capacity, {mode}: {load}; pooled has {:.2} times that", found[0].speed / speed),

@@ -46,7 +46,7 @@ pub(super) fn run(args: &Args, cost: &CostModel, mut recordings: Recordings) -> 
             };
             known.entry((name.clone(), users)).or_insert_with(simulate).clone()
         };
-        let found = capacity::find(args, first, most.users as f64, |users| format!("{} users", whole(users)), probe);
+        let found = capacity::find(args, first, most.users as f64, probe);
         return failure.and(found);
     }
     let (mut reports, mut points) = (Vec::new(), Vec::new());
@@ -71,6 +71,9 @@ pub(super) fn run(args: &Args, cost: &CostModel, mut recordings: Recordings) -> 
     match args.json {
         true => outln!("{:#}", json!({ "cost": cost, "runs": reports, "points": points })),
         false => outln!("{}", curves::table(&points).trim_end()),
+    }
+    for (point, report) in points.iter().zip(&reports).filter(|(_, report)| !args.json && report.too_long > 0) {
+        outln!("{}, {} users: {} requests were too long, and do not count", point.system, point.users, report.too_long);
     }
     if let Some(path) = &args.plot {
         let mut plot = Plot::new(format!("sessions of agents on {}, simulated", cost.name));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use distkv_support::text_file;
 use distkv_workload::Job;
-use distkv_workload::sessions::{ClosedLoop, Conversation};
+use distkv_workload::sessions::{ClosedLoop, RecordedConversation};
 
 /// The default duration of a measurement.
 pub const SESSION_TIME: Duration = Duration::from_mins(20);
@@ -28,7 +28,7 @@ pub struct SessionArgs {
 /// The files of `--sessions`, which are read when a user first needs them.
 pub struct Recordings {
     files: Vec<PathBuf>,
-    read: BTreeMap<usize, Conversation>,
+    read: BTreeMap<usize, RecordedConversation>,
     max_tokens: u32,
 }
 
@@ -51,7 +51,7 @@ impl Recordings {
         let conversation = |index| {
             if !self.read.contains_key(&index) {
                 let file: &PathBuf = &self.files[index];
-                let parse = || anyhow::Ok(Conversation::parse(&text_file::read(file)?, self.max_tokens)?);
+                let parse = || anyhow::Ok(RecordedConversation::parse(&text_file::read(file)?, self.max_tokens)?);
                 let conversation = parse().with_context(|| file.display().to_string())?;
                 self.read.insert(index, conversation);
             }

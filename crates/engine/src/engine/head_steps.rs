@@ -60,7 +60,7 @@ impl<B: Backend> Worker<B> {
         for (item, row) in items.iter().zip(self.logits.chunks_exact(vocab)) {
             if let Some(tap) = &mut self.draft_tap {
                 let verified = batch.items.iter().find(|it| it.seq == item.seq).expect("the batch verifies each draft");
-                tap(item.seq, verified.position as usize + 1, depth, row);
+                tap(item.seq, verified.end(), depth, row);
             }
             tokens.push(greedy(row).unwrap_or(0));
         }

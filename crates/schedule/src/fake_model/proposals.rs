@@ -27,7 +27,7 @@ impl World {
     pub(super) fn verify(&mut self, item: &BatchItem) -> bool {
         let s = self.scheduler.get(item.seq).unwrap();
         let (mut tokens, limit) = (s.tokens.to_vec(), s.params.limit);
-        assert!(tokens.len() == item.end() && item.logits.len() == 1 + item.proposal.len());
+        assert!(tokens.len() == item.end() && item.logits.len() == item.rows.len());
         tokens.push(answer(&tokens));
         let accepted = item.proposal.iter().take_while(|&proposed| {
             tokens.last() == Some(proposed) && {

@@ -67,7 +67,7 @@ impl Scheduler {
 
     /// How much longer the next steps are predicted to take than if all KV were local.
     pub fn remote_wait_ns(&self) -> f64 {
-        pricing::remote_wait_ns(&self.admitted, &self.memory)
+        pricing::remote_wait_ns(self.admitted.iter(), &self.memory)
     }
 
     /// Checks the block tables, and returns every reference that the scheduler and its `detached` sequences hold to a

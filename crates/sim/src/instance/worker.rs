@@ -210,7 +210,7 @@ impl Executor for Worker {
         let ticket = self.stages.enter(begun..self.now(), (&iteration.batch, tokens), cost, table);
         self.actions.extend((cost.stages > 1).then_some(SimAction::Wake { at: ticket.returns, what: Wake::Returned }));
         // The host reads the logits of a prompt, and samples from them too.
-        let is_scored = |item: &BatchItem| item.logits.len() > usize::from(item.ends) + item.proposal.len();
+        let is_scored = |item: &BatchItem| item.proposal.is_empty() && item.logits.len() > usize::from(item.ends);
         let may_sample = cost.stages == 1 && !iteration.batch.items.iter().any(is_scored);
         Ok(Launched { ticket, is_sampling: self.setup.features.runs_ahead && may_sample })
     }

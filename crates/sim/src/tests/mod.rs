@@ -9,6 +9,7 @@ mod paths;
 #[cfg(debug_assertions)]
 mod planted;
 mod pooling;
+mod sessions;
 mod sparse;
 mod stages;
 mod updates;

@@ -25,8 +25,9 @@ fn a_burst_is_served_about_as_fast_as_from_a_central_queue() {
                 Config { paths: Paths { ingress, ..Paths::default() }, ..burst(if is_long() { 4 } else { 2 }, seed) };
             run(config.clone()).tokens_s / run(config.baseline(Baseline::Central)).tokens_s
         };
-        let ratios = [1, 2, 3].map(ratio);
-        assert!(ratios.iter().sum::<f64>() / 3.0 >= 0.95, "{ingress:?}: {ratios:?}");
+        // Single seeds differ by 4%.
+        let ratios = Vec::from_iter((1..=12).map(ratio));
+        assert!(ratios.iter().sum::<f64>() / 12.0 >= 0.95, "{ingress:?}: {ratios:?}");
     }
 }
 

@@ -46,8 +46,8 @@ pub fn table(points: &[CurvePoint]) -> String {
 /// Writes an SVG file.
 pub(super) fn draw(title: &str, points: &[CurvePoint], path: &Path) -> Result<()> {
     let most = |of: fn(&CurvePoint) -> f64| 1.1 * points.iter().map(of).fold(0.0, f64::max);
-    let (right, top) = (most(|point| point.user_tokens_s), most(|point| point.gpu_tokens_s));
-    ensure!(right > 0.0 && top > 0.0, "no request has ended within the measurement");
+    let (right, top) = (most(|point| point.user_tokens_s).max(1.0), most(|point| point.gpu_tokens_s));
+    ensure!(top > 0.0, "no token has arrived within the measurement");
     let root = SVGBackend::new(path, (800, 480)).into_drawing_area();
     root.fill(&WHITE)?;
     let mut chart = ChartBuilder::on(&root)

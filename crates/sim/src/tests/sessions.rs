@@ -1,0 +1,62 @@
+//! Closed-loop sessions, and steps that are sized by time.
+
+use std::time::Duration;
+
+use distkv_error::Problem;
+use distkv_schedule::interface::StepTime;
+use distkv_workload::Job;
+use distkv_workload::sessions::{ClosedLoop, RecordedConversation};
+use serde_json::json;
+
+use super::{gpus, seeds};
+use crate::report::Report;
+use crate::world::{Config, World};
+
+fn run(config: Config) -> Report {
+    let report = World::new(config).run().report;
+    assert_eq!((&report.violation, report.too_long, report.unfinished), (&None, 0, 0));
+    report
+}
+
+/// Two turns 4 s apart, with two sub-agents between them. Each request has 10 output tokens.
+fn conversation() -> Result<RecordedConversation, Problem> {
+    let request = |think_time, ids: &[u64]| json!({"t": 0, "in": 512 * ids.len() + 1, "out": 10, "hash_ids": ids, "think_time": think_time});
+    let agent = |id, think_time| json!({"t": 0, "requests": [request(0, &[id]), request(think_time, &[id, id + 1])]});
+    let requests = [request(1, &[1]), agent(10, 1), agent(20, 3), request(1, &[1, 2])];
+    RecordedConversation::parse(&json!({"block_size": 512, "requests": requests}).to_string(), u32::MAX)
+}
+
+#[test]
+fn users_wait_for_their_turns_and_sub_agents_and_stop_at_the_end() {
+    for users in [1, 4] {
+        let load = ClosedLoop { users, time: Duration::from_secs(100), seed: 1 };
+        let jobs = load.jobs(1, |_| conversation()).unwrap();
+        let (all, report) = (jobs.len(), run(Config { window: Some(load.window()), ..gpus(2, "h200", 512, jobs) }));
+        // A conversation has six requests, and takes 5 s and a little for each of four of them.
+        let conversations_s = report.generated_s / 60.0 / users as f64;
+        assert!((1.0 / 5.6..1.0 / 5.0).contains(&conversations_s), "{report:?}");
+        assert!(report.finished < all / 2 && report.seconds < 101.0 && report.cached_tokens > 0, "{report:?}");
+    }
+}
+
+#[test]
+fn a_stream_keeps_its_pace_beside_a_long_prompt() {
+    let long = Job { at: Duration::from_secs(1), prompt: 300_000, output: 1, ..Job::default() };
+    let config = gpus(1, "h200", 512, vec![Job { prompt: 100, output: 3000, ..Job::default() }, long]);
+    let mut unlimited = config.clone();
+    unlimited.setup.schedule.step_time = StepTime::Unlimited;
+    let (timed, unlimited) = (run(config), run(unlimited));
+    assert!(timed.between_ms.max <= 20.0, "{:?}", timed.between_ms);
+    assert!(timed.first_token_ms.max < 1.3 * unlimited.first_token_ms.max, "{:?}", timed.first_token_ms);
+}
+
+/// Chunks then end anywhere within a block, in every kind of layer group.
+#[test]
+fn steps_that_are_sized_by_time_compute_the_right_tokens_under_faults() {
+    for seed in seeds(40, 400) {
+        let mut config = Config::small(seed);
+        config.setup.schedule.step_time = StepTime::AtMost(Duration::from_micros(2200 + 100 * (seed % 13)));
+        let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+        assert_eq!((report.violation, report.finished + report.too_long), (None, requests), "seed {seed}");
+    }
+}
