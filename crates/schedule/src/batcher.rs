@@ -144,7 +144,7 @@ impl Batcher {
             decoding > 0 || admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len);
         let has_debtors = !self.order.is_empty() && memory.pool.lent() > 0 && locator.delays_debtors();
         let rule = match self.config.step_time {
-            StepTime::Unlimited if has_debtors => StepTime::Auto { backlog_rows: 0 },
+            StepTime::Unlimited if has_debtors => StepTime::Auto { chunks: 1, backlog_rows: 0 },
             rule if is_awaited || has_debtors => rule,
             _ => StepTime::Unlimited,
         };
@@ -162,7 +162,7 @@ impl Batcher {
 
     /// What a step with `decoding` rows must compute of the short prompts, or they would pile up.
     fn short_backlog(&self, decoding: usize, admitted: &[Sequence]) -> PromptWork {
-        let StepTime::Auto { backlog_rows } = self.config.step_time else { return PromptWork::default() };
+        let StepTime::Auto { backlog_rows, .. } = self.config.step_time else { return PromptWork::default() };
         let is_short = |s: &&Sequence| s.tokens.len() <= SHORT_CHUNKS * self.config.chunk_rows;
         let short = || self.order.iter().map(|prefill| &admitted[prefill.index]).filter(is_short);
         let left = short().map(Sequence::remaining).sum();

@@ -47,6 +47,9 @@ pub enum StepTime {
     /// Just under 20 ms. Prompts get at least the time of [an efficient chunk](SchedulerConfig::free_rows) at the start
     /// of a prompt, and as much as the decodes alone exceed the target.
     Auto {
+        /// The efficient chunk, as a multiple of `free_rows`. A CPU's attention is slow for the few rows that the time of
+        /// one would leave to a long context.
+        chunks: u8,
         /// A backlog of short prompts raises that chunk up to this many rows. Without that, 256
         /// clients of a GPU lose 12% of their throughput (`serving_tests`).
         backlog_rows: usize,
@@ -83,7 +86,7 @@ pub const DEFAULT_MOVE_TOKENS: u32 = 4096;
 impl SchedulerConfig {
     /// The defaults for CPUs. The cost per token is nearly flat from 32 tokens per step on.
     pub const CPU: Self =
-        Self { free_rows: 32, light_rows: None, step_time: StepTime::Auto { backlog_rows: 0 }, ..Self::GPU }
+        Self { free_rows: 32, light_rows: None, step_time: StepTime::Auto { chunks: 2, backlog_rows: 0 }, ..Self::GPU }
             .sized(256, 64);
 
     /// The defaults for a dense model with 16-bit weights on a GPU. An H200 is compute-bound from about 250 FLOPs per
@@ -91,7 +94,7 @@ impl SchedulerConfig {
     pub const GPU: Self = Self {
         max_rows: 4096 + 256,
         chunk_rows: 4096,
-        step_time: StepTime::Auto { backlog_rows: 4096 },
+        step_time: StepTime::Auto { chunks: 1, backlog_rows: 4096 },
         free_rows: 256,
         light_rows: Some(128),
         max_logits: 256,

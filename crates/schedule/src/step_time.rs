@@ -55,10 +55,11 @@ impl StepTimer {
 
     /// `None` if the step may take any time. To keep up with short prompts, it needs the time for their `backlog`.
     pub fn allowance(&self, rule: StepTime, backlog: PromptWork) -> Option<Allowance> {
-        let efficient_ns = self.efficient_ns.max(self.cost.ns(backlog));
         let ns = match rule {
             // Far beyond the target, that doubles the decode step. Near it, doubling would admit ever more sequences.
-            StepTime::Auto { .. } => (TARGET_NS - self.decode_ns).abs().max(efficient_ns),
+            StepTime::Auto { chunks, .. } => {
+                (TARGET_NS - self.decode_ns).abs().max(f64::from(chunks) * self.efficient_ns).max(self.cost.ns(backlog))
+            }
             StepTime::AtMost(limit) => (limit.as_nanos() as f64 - self.decode_ns).max(0.0),
             StepTime::Unlimited => return None,
         };

@@ -69,7 +69,8 @@ fn a_decode_step_far_beyond_the_target_is_nearly_doubled() {
 #[test]
 fn a_cpu_takes_as_long_at_the_end_of_a_prompt_as_for_an_efficient_chunk_at_its_start() {
     let times = Rig::new(SchedulerConfig::CPU, CPU).prompt(6000);
-    assert_near(&times[..100], 40.0);
+    // 64 rows in the middle of the first 512.
+    assert_near(&times[..100], (CPU.0 + 64.0 * (CPU.1 + 256.0 * CPU.2)) / 1e6);
     assert!(times.iter().all(|ms| (0.8..1.25).contains(&(ms / times[0]))), "{times:.1?}");
 }
 
