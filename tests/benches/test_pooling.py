@@ -101,9 +101,9 @@ class Pooling(unittest.TestCase):
         self.assertTrue(row["static"] and same["pooled"] and all(steps.values()), report)
         self.assertEqual(steps["pooled (+ shared prompts)"], row["pooled"])
 
-    def test_without_long_requests_the_two_searches_agree_within_their_precision(self) -> None:
+    def test_without_long_requests_the_two_pools_have_the_same_capacity(self) -> None:
         [row, same] = rows(self.pooling("--systems", "pooled,same-requests").stdout, "Capacity on 1 host")
-        self.assertAlmostEqual(float(same["pooled"].split()[0]) / float(row["pooled"].split()[0]), 1, delta=0.03)
+        self.assertEqual(same["pooled"], row["pooled"])
 
     def test_a_missing_trace_is_named(self) -> None:
         self.assertIn("conversation_trace.jsonl", self.pooling("--only", "conversation", status=1).stderr)

@@ -64,11 +64,14 @@ fn continue_from(tier: Tier) {
     for model in models() {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), DType::F32);
+        // In the small pool, further index keys would evict the state's checkpoint, so the first request ends right after one.
+        let has_both = files.config.has_state() && files.config.index_shape().is_some();
+        let generated = if tier == Tier::Creditor && has_both { 17 } else { FIRST };
         let pool = if tier == Tier::Creditor { 64 } else { 1024 };
         // A planned move into the small pool could evict the checkpoint.
         let setup = Setup { move_blocks: 0, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[pool]) };
         let cluster = tier.add_to(setup, dir.path()).start(&files);
-        assert_eq!(tokens(cluster.submit(model.prompt.clone(), FIRST, false)), model.greedy[..FIRST]);
+        assert_eq!(tokens(cluster.submit(model.prompt.clone(), generated, false)), model.greedy[..generated]);
         cluster.assert_all_returned();
         tier.demote(&cluster);
 

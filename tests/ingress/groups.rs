@@ -131,4 +131,4 @@ fn the_bytes_of_a_gpu_decide_how_many_models_are_resident() {
 }
 
 /// Two of the models above fit, with their working memory.
-const GPU_MIB: u64 = 1600;
+const GPU_MIB: u64 = 1400;
