@@ -1,6 +1,7 @@
 //! `distkv sim`: the control plane and the schedulers on a simulated cluster.
 
 mod capacity;
+mod never_worse;
 mod sessions;
 
 use std::path::{Path, PathBuf};
@@ -16,7 +17,6 @@ use distkv_sim::baseline;
 use distkv_sim::ceiling::Ceiling;
 use distkv_sim::config::{self, Ingress, MemoryNode, Paths, Setup};
 use distkv_sim::cost::CostModel;
-use distkv_sim::drawn::{NEVER_WORSE, SCHEDULES};
 use distkv_sim::fault::{self, Timed};
 use distkv_sim::report::Report;
 use distkv_sim::router::Policy;
@@ -120,8 +120,8 @@ pub struct Args {
     /// Simulate small clusters with many faults or too little memory; the seed determines the whole configuration.
     #[arg(long)]
     small: bool,
-    /// Check that lending never makes a cluster slower: each seed draws a cluster and a load, which must reach 0.97 of the
-    /// throughput that they have with lending off.
+    /// Check that pooling never makes a cluster slower: each seed draws a cluster and a load, which must reach 0.97 of the
+    /// throughput that they have with lending off. Every fifth seed also compares a burst of rollouts with round robin.
     #[arg(long, conflicts_with_all = ["small", "baseline", "capacity", "longest", "ceiling", "trace", "sessions"])]
     never_worse: bool,
     /// Faults to inject: `default` (random), `none`, or a JSON file such as [{"at_ms": 5000, "fault": {"crash":
@@ -207,6 +207,9 @@ pub struct Args {
     /// Maximum prompt tokens per step, as --chunk-tokens of `distkv serve`.
     #[arg(long)]
     chunk: Option<usize>,
+    /// Also search each system's --capacity with these values of --chunk, and report its best.
+    #[arg(long, value_name = "TOKENS,…", value_delimiter = ',', requires = "capacity")]
+    try_chunks: Vec<usize>,
     /// Target inter-token latency in milliseconds, as in `distkv serve`.
     #[arg(long, value_name = "MS")]
     max_inter_token_ms: Option<u32>,
@@ -263,6 +266,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!((0.0..=1.0).contains(&args.long_answer_share), "--long-answer-share must be from 0 to 1");
     ensure!(args.speed > 0.0 && args.rate > 0.0, "--speed and --rate must be greater than 0");
     ensure!(args.chunk != Some(0) && args.sequences != Some(0), "--chunk and --sequences must be greater than 0");
+    ensure!(!args.try_chunks.contains(&0), "--try-chunks must be greater than 0");
     let has_store = args.host_kv_tokens > 0 || !args.baseline.contains(&Baseline::SharedStore);
     ensure!(has_store, "--baseline shared-store needs --host-kv-tokens, from which the store gets its memory");
     let has_memory_nodes = !args.memory_nodes.is_empty() || !args.gpu_memory_nodes.is_empty();
@@ -273,7 +277,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         "memory-only nodes need a cluster, so --baseline must be routing-only, no-lending or no-helpers"
     );
     if args.never_worse {
-        return never_worse(&args);
+        return never_worse::run(&args);
     }
     let mut cost = args.model.of_instance(|| cost(&args.cost))?;
     if let Some(stages) = args.stages {
@@ -356,49 +360,6 @@ fn systems(args: &Args, pooled: Config) -> Vec<Vec<Config>> {
 
 fn label(mode: &str, router: Option<&String>) -> String {
     router.map_or(mode.into(), |router| format!("{mode} ({router})"))
-}
-
-/// Compares each seed's cluster with the same cluster without lending.
-fn never_worse(args: &Args) -> anyhow::Result<()> {
-    let (mut reports, mut ratios) = (Vec::new(), Vec::new());
-    for seed in args.seed..args.seed.saturating_add(args.seeds) {
-        let runs = reports.len();
-        for schedule in 0..SCHEDULES {
-            let keep_log = args.world_log.is_some() && (seed, schedule) == (args.seed, 0);
-            let config = Config { keep_log, schedule, ..Config::drawn(seed) };
-            let alone = config.baseline(baseline::Baseline::NoLending);
-            let [pooled, alone] =
-                [config, alone].map(|config| run_with_progress(format!("seed {seed} {}", config.mode), config));
-            if let Some(path) = args.world_log.as_ref().filter(|_| keep_log) {
-                WORLD_LOG.write(path, &pooled.log).context("--world-log")?;
-            }
-            // Where lending has changed nothing, there is no noise to average out.
-            let course = |it: &Report| (it.loans, it.steps, it.seconds, it.whole_ms.mean);
-            let is_identical = course(&pooled.report) == course(&alone.report);
-            reports.extend([pooled.report, alone.report]);
-            if is_identical && schedule == 0 {
-                break;
-            }
-        }
-        let schedules = (reports.len() - runs) as f64 / 2.0;
-        let sum = |side: usize, of: fn(&Report) -> f64| reports[runs + side..].iter().step_by(2).map(of).sum::<f64>();
-        let figures: [fn(&Report) -> f64; 2] = [|report| report.tokens_s, |report| report.whole_ms.mean];
-        let [ratio, latency] = figures.map(|figure| sum(0, figure) / sum(1, figure));
-        if !args.json {
-            let (name, loans) = (Config::drawn(seed).setup.cost.name, sum(0, |it| it.loans as f64) / schedules);
-            outln!("seed {seed:<5} {name:<9} {loans:>6.0} loans  throughput {ratio:.3}  mean latency {latency:.3}");
-        }
-        ratios.push((seed, ratio));
-    }
-    let mean = compare(&reports, 2);
-    match args.json {
-        true => outln!("{:#}", json!({ "runs": reports, "throughput_ratio": mean })),
-        false => outln!("throughput ratio, with lending to without: {mean:.3} on average"),
-    }
-    check_invariants(&reports)?;
-    let slower: Vec<_> = ratios.iter().filter(|(_, ratio)| *ratio < NEVER_WORSE).map(|(seed, _)| seed).collect();
-    ensure!(slower.is_empty(), "with lending, the seeds {slower:?} reach less than {NEVER_WORSE} of the throughput");
-    Ok(())
 }
 
 fn check_invariants(reports: &[Report]) -> anyhow::Result<()> {

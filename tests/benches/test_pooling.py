@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""`benches/pooling` on a small trace: the tables, the plot, stored results, replication and bad input.
+"""`benches/pooling` on a small trace: the tables, stored results, replication and bad input.
 
 DISTKV_BIN=target/release/distkv tests/benches/test_pooling.py [TEST...]
 """
@@ -12,7 +12,6 @@ import tempfile
 import unittest
 from pathlib import Path
 from typing import Final
-from xml.etree import ElementTree
 
 SCRIPT: Final = Path(__file__).resolve().parents[2] / "benches/pooling"
 ROUTERS: Final = ("dynamo:4", "llm-d:3")
@@ -58,15 +57,9 @@ class Pooling(unittest.TestCase):
         self.assertEqual(report, (self.out / "results.md").read_text())
         [row] = rows(report, "Capacity on 1 host")
         for system in "router-host", "shared-store":
-            self.assertRegex(row[system], rf"^[\d.]+ \([\d.]+%\), ({'|'.join(ROUTERS)}), 1 seed$")
+            self.assertRegex(row[system], rf"^[\d.]+ \([\d.]+%\), ({'|'.join(ROUTERS)})(, chunk \d+)?, 1 seed$")
         pooled, *routed = (float(row[system].split()[0]) for system in ("pooled", "router-host", "shared-store"))
         self.assertAlmostEqual(float(row["pooled / best routed"]), pooled / max(routed), delta=0.02)
-
-        svg = ElementTree.parse(self.out / "pooling.svg")
-        texts = [element.text or "" for element in svg.findall(".//{*}text")]
-        self.assertTrue(texts[0].startswith("Simulated, not measured:"), texts)
-        self.assertEqual(texts[-2], row["pooled / best routed"])
-        self.assertRegex(texts[-1], r"^2 H200s per host, .*; 1 seed\.$")
 
         stored = self.stored()
         self.assertEqual(len(stored), 4)
@@ -74,7 +67,7 @@ class Pooling(unittest.TestCase):
         self.assertEqual((again.stdout, again.stderr, self.stored()), (report, "", stored))
 
         more = self.pooling("--seeds", "2", "--systems", "router-host")
-        self.assertRegex(more.stderr, r"^finished agents-hosts1-router-host-seed2 in \d+ s\n$")
+        self.assertRegex(more.stderr, r"^finished agents-hosts1-ranks1-router-host-seed2 in \d+ s\n$")
         self.assertRegex(rows(more.stdout, "Capacity on 1 host")[0]["router-host"], r"\[.+–.+\].*, 2 seeds$")
 
         with (self.folder / "coding_agents.jsonl").open("a") as file:
@@ -104,6 +97,11 @@ class Pooling(unittest.TestCase):
     def test_without_long_requests_the_two_pools_have_the_same_capacity(self) -> None:
         [row, same] = rows(self.pooling("--systems", "pooled,same-requests").stdout, "Capacity on 1 host")
         self.assertEqual(same["pooled"], row["pooled"])
+
+    def test_each_tensor_size_has_its_row(self) -> None:
+        report = self.pooling("--instances-per-host", "4", "--requests", "2", "--systems", "pooled,static").stdout
+        found = [(row["trace"], bool(row["pooled"]), bool(row["static"])) for row in rows(report, "Capacity on 1 host")]
+        self.assertEqual(found, [("coding agents", True, True), ("coding agents, 2 ranks", True, False)])
 
     def test_a_missing_trace_is_named(self) -> None:
         self.assertIn("conversation_trace.jsonl", self.pooling("--only", "conversation", status=1).stderr)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distkv_schedule::interface::StepTime;
 use serde::Serialize;
 
 use super::config::Config;
@@ -46,6 +47,8 @@ impl Objectives {
 pub struct Capacity {
     pub mode: String,
     pub router: Option<String>,
+    /// The fixed chunk that has replaced the configuration's own steps.
+    pub chunk: Option<usize>,
     /// The highest speed that met the objectives; 0 if none did.
     pub speed: f64,
     /// The lowest speed above it that missed them; `None` if there are too few requests to overload the cluster.
@@ -55,24 +58,33 @@ pub struct Capacity {
     pub report: Report,
 }
 
-/// The highest capacity of any of `configs`. Their jobs arrive at the speed `first`, and `run` simulates one speed.
+/// The highest capacity of any of `configs`, or of the best of them with one of the fixed `chunks`. Their jobs arrive at the speed `first`, and `run` simulates one speed.
 ///
 /// A candidate is dropped if it fails at the lowest speed at which the best so far has failed, so most take one run.
 pub fn best(
     configs: &[Config],
+    chunks: &[usize],
     first: f64,
     objectives: Objectives,
     mut run: impl FnMut(f64, Config) -> Report,
 ) -> Capacity {
-    let mut best = search(&configs[0], [first; 2], objectives, true, &mut run);
-    for config in &configs[1..] {
+    let (mut best, mut leader) = (search(&configs[0], [first; 2], objectives, true, &mut run), configs[0].clone());
+    let others = configs[1..].iter().map(|config| (Some(config), None));
+    for (other, chunk) in others.chain(chunks.iter().map(|chunk| (None, Some(*chunk)))) {
         let Some(failed_at) = best.failed_at.filter(|_| best.report.violation.is_none()) else { break };
+        let mut config = other.unwrap_or(&leader).clone();
+        if let Some(chunk) = chunk {
+            let schedule = &mut config.setup.schedule;
+            *schedule = schedule.sized(chunk, schedule.max_sequences);
+            schedule.step_time = StepTime::Unlimited;
+        }
         let found = match best.speed > 0.0 {
-            true => search(config, [first, failed_at], objectives, false, &mut run),
-            false => search(config, [first; 2], objectives, true, &mut run),
+            true => search(&config, [first, failed_at], objectives, false, &mut run),
+            false => search(&config, [first; 2], objectives, true, &mut run),
         };
         if found.speed > best.speed || found.report.violation.is_some() {
-            best = found;
+            best = Capacity { chunk, ..found };
+            leader = other.cloned().unwrap_or(leader);
         }
     }
     best
@@ -89,6 +101,7 @@ fn search(
     let mut found = Capacity {
         mode: config.mode.clone(),
         router: config.router(),
+        chunk: None,
         speed: 0.0,
         failed_at: None,
         report: Report::default(),
@@ -136,7 +149,7 @@ mod tests {
                 let first_token_ms = Times { p90: 10_000.0 * speed / limit, ..Times::default() };
                 Report { finished: 1, first_token_ms, ..Report::default() }
             };
-            best(&[Config::small(1)], 2.0, Objectives::INTERACTIVE, run)
+            best(&[Config::small(1)], &[], 2.0, Objectives::INTERACTIVE, run)
         };
         for limit in [0.03, 1.9, 2.1, 77.0] {
             let found = find(limit);
@@ -159,13 +172,25 @@ mod tests {
         let limits = [2.0, 1.0, 3.0, 2.9];
         let configs = [0, 1, 2, 3].map(|seed| Config { seed, ..Config::small(1) });
         let mut runs = [0; 4];
-        let found = best(&configs, 2.0, Objectives::INTERACTIVE, |speed, Config { seed, .. }| {
+        let found = best(&configs, &[], 2.0, Objectives::INTERACTIVE, |speed, Config { seed, .. }| {
             runs[seed as usize] += 1;
             let first_token_ms = Times { p90: 10_000.0 * speed / limits[seed as usize], ..Times::default() };
             Report { seed, finished: 1, first_token_ms, ..Report::default() }
         });
         assert!(found.report.seed == 2 && (3.0 / PRECISION..=3.0).contains(&found.speed), "{found:?}");
         assert_eq!((runs[1], runs[3]), (1, 1));
+    }
+
+    #[test]
+    fn the_best_candidate_is_tried_with_each_chunk() {
+        let configs = [1, 2, 0].map(|seed| Config { seed, ..Config::small(1) });
+        let found = best(&configs, &[1000, 3000, 2000], 2.0, Objectives::INTERACTIVE, |speed, config| {
+            let limit = (1 + config.seed) as f64 * config.setup.schedule.chunk_rows.max(1000) as f64 / 1000.0;
+            let first_token_ms = Times { p90: 10_000.0 * speed / limit, ..Times::default() };
+            Report { seed: config.seed, finished: 1, first_token_ms, ..Report::default() }
+        });
+        assert_eq!((found.report.seed, found.chunk), (2, Some(3000)));
+        assert!((9.0 / PRECISION..=9.0).contains(&found.speed), "{found:?}");
     }
 
     #[test]

@@ -1,25 +1,29 @@
-//! Clusters and loads that a seed draws, for the property that lending never makes a cluster slower.
+//! Clusters and loads that a seed draws, for the property that a cluster is never slower than a simpler one.
 //!
-//! Every request fits one instance, so the same cluster with lending off can serve them all.
+//! Every request fits one instance, so the simpler cluster can serve them all.
 
 use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
-use distkv_schedule::interface::{DEFAULT_MOVE_TOKENS, SchedulerConfig};
-use distkv_workload::{Job, Synthetic, length};
+use distkv_schedule::interface::{DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerConfig};
+use distkv_workload::{Job, Synthetic, length, mix};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::config::{Config, MemoryNode, Setup};
+use super::baseline::Baseline;
+use super::config::{Config, Ingress, MemoryNode, Paths, Setup};
 use super::cost::CostModel;
 use super::fault::{Fault, Timed};
 
-/// The least throughput of a drawn cluster, as a part of its throughput with lending off.
+/// The least throughput of a drawn cluster, as a part of its baseline's.
 pub const NEVER_WORSE: f64 = 0.97;
-/// That is the mean over this many [schedules](Config::schedule) of a workload. In a single one, the order of two messages
-/// can decide where a long request runs, and thus several percent.
-pub const SCHEDULES: u64 = 4;
+/// That is the mean over this many [variants](DrawnLoad::variants).
+const VARIANTS: u64 = 4;
+/// The multiples of this seed also draw [rollouts](DrawnLoad::Rollouts).
+const ROLLOUT_SEEDS: u64 = 5;
+/// Rollouts for each instance.
+const ROLLOUTS: usize = 64;
 
 /// The largest pool, in tokens. Larger ones take longer to simulate and add no new case.
 const MAX_POOL_TOKENS: u32 = 220_000;
@@ -29,14 +33,47 @@ const BATCHES: u32 = 10;
 /// The seeds up to this one have one model.
 const SINGLE_MODEL_SEEDS: u64 = 200;
 
+/// A kind of load, which has its own baseline.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum DrawnLoad {
+    /// [`Config::drawn`], against the same cluster with lending off.
+    Requests,
+    /// One burst of short prompts with long outputs, as in reinforcement learning, against round robin.
+    Rollouts,
+}
+
+impl DrawnLoad {
+    pub fn of_seed(seed: u64) -> &'static [Self] {
+        if seed.is_multiple_of(ROLLOUT_SEEDS) { &[Self::Requests, Self::Rollouts] } else { &[Self::Requests] }
+    }
+
+    /// The cluster and its baseline, in the variants whose mean counts.
+    ///
+    /// A single run varies by several percent. For requests, the order of two messages can decide where a long one runs, so
+    /// the variants are [schedules](Config::schedule). Rollouts end with the instance that happens to get the longest
+    /// outputs, so their variants have other lengths.
+    pub fn variants(self, seed: u64) -> impl Iterator<Item = [Config; 2]> {
+        let baseline = if self == Self::Requests { Baseline::NoLending } else { Baseline::RoundRobin };
+        (0..VARIANTS).map(move |schedule| {
+            let config = if self == Self::Requests { Config::drawn(seed) } else { rollouts(seed, schedule) };
+            let config = Config { schedule, ..config };
+            let baseline = config.baseline(baseline);
+            [config, baseline]
+        })
+    }
+}
+
 fn pick<T: Copy>(rng: &mut ChaCha8Rng, options: &[T]) -> T {
     *options.choose(rng).expect("there is an option")
 }
 
+fn preset(name: &str) -> CostModel {
+    CostModel::preset(name).expect("the name is that of a preset")
+}
+
 /// A device with its model and its links.
 fn cost(rng: &mut ChaCha8Rng) -> CostModel {
-    let name = pick(rng, &["h200", "a100", "a100-13b", "a100-70b", "h100-32b", "h100-32b"]);
-    let cost = CostModel::preset(name).expect("the name is that of a preset");
+    let cost = preset(pick(rng, &["h200", "a100", "a100-13b", "a100-70b", "h100-32b", "h100-32b"]));
     let tokens = (cost.blocks * cost.block_tokens).min(MAX_POOL_TOKENS / cost.stages) / pick(rng, &[1, 1, 2]);
     let block_tokens = if tokens > 60_000 { 128 } else { 64 };
     CostModel {
@@ -69,6 +106,37 @@ fn requests(rng: &mut ChaCha8Rng, cost: &CostModel, batch: u32, count: u32) -> (
     (jobs, rate)
 }
 
+/// A node with the defaults of `distkv serve`, and no cache tiers.
+fn setup(cost: CostModel) -> Setup {
+    let move_blocks = DEFAULT_MOVE_TOKENS.div_ceil(cost.block_tokens) as usize;
+    Setup {
+        lend: DEFAULT_LEND,
+        lease: Duration::from_secs(10),
+        schedule: SchedulerConfig { move_blocks, ..SchedulerConfig::GPU },
+        host_blocks: 0,
+        disk_blocks: 0,
+        local_groups: cost.local_groups(),
+        features: Default::default(),
+        cost,
+    }
+}
+
+/// Two to four instances, with or without room for all rollouts. Up to 16 rollouts have the same prompt.
+fn rollouts(seed: u64, variant: u64) -> Config {
+    let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x7011);
+    let cost = if rng.random() { cost(rng) } else { preset("h200").with_block_tokens(128) };
+    let (instances, group) = (rng.random_range(2..=4), pick(rng, &[1, 8, 16]));
+    let (prompt, output) = ((500, 2000), pick(rng, &[(2000, 4000), (3000, 6000)]));
+    let burst = Synthetic { requests: instances * ROLLOUTS, rate: 1e6, prompt, output, long_share: 0.0, long: prompt };
+    let mut jobs = burst.jobs(mix(seed, variant));
+    for (siblings, id) in jobs.chunks_mut(group).zip(0..) {
+        let prompt = siblings[0].prompt;
+        siblings.iter_mut().for_each(|job| (job.prompt, job.shared, job.shared_tokens) = (prompt, vec![id], prompt));
+    }
+    let paths = Paths { ingress: pick(rng, &[Ingress::First, Ingress::OfModel]), ..Paths::default() };
+    Config { paths, ..Config::new(seed, instances, setup(cost), jobs) }
+}
+
 impl Config {
     /// One to four instances with up to two memory-only nodes, on CPUs or GPUs, one of which may reply late. The seed also
     /// draws the device, the links, the cache tiers, the routing and the load, from nearly idle to a single burst.
@@ -95,16 +163,9 @@ impl Config {
         }
         let setup = Setup {
             lend: pick(rng, &[0.5, 0.5, 0.9]),
-            lease: Duration::from_secs(10),
-            schedule: SchedulerConfig {
-                move_blocks: DEFAULT_MOVE_TOKENS.div_ceil(cost.block_tokens) as usize,
-                ..SchedulerConfig::GPU
-            },
             host_blocks: cost.blocks * pick(rng, &[0, 0, 2]),
             disk_blocks: cost.blocks * pick(rng, &[0, 0, 0, 4]),
-            local_groups: cost.local_groups(),
-            features: Default::default(),
-            cost,
+            ..setup(cost)
         };
         let config = Self::new(seed, engines as usize + memory_nodes.len(), setup, jobs);
         let config = Self { memory_nodes, faults, forwards: rng.random_bool(0.8), ..config };

@@ -13,7 +13,7 @@
 //!   and the invariants
 //! - `liveness`: the checks that requests do not hang
 //! - [`baseline`], [`router`], [`ceiling`]: what the cluster is compared with
-//! - [`drawn`]: random clusters, none of which may be slower with lending than without
+//! - [`drawn`]: random clusters, none of which may be slower than a simpler one
 //! - `mixed`, [`quiet_models`]: clusters with several models, and what a busy model gains from quiet ones
 //! - `drawn_paths`: the request paths, swaps, sleep and updates that a seed draws
 //! - [`many_models`]: more models than nodes

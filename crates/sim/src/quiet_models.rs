@@ -228,7 +228,7 @@ impl Host {
         let guess =
             self.earlier.get(&group).copied().unwrap_or(alone * (1.0 + 0.5 * lenders as f64 / (gpus * gpus).max(5.0)));
         let first = to_beat.max(guess);
-        let found = capacity::best(&[self.config(group, Vec::new(), 0)], first, objectives, |rate, _| probe(rate));
+        let found = capacity::best(&[self.config(group, Vec::new(), 0)], &[], first, objectives, |rate, _| probe(rate));
         found.report.violation.clone().map_or(Ok(()), Err)?;
         Ok(self.known.entry(group).or_insert((found.speed, found.report)).clone())
     }

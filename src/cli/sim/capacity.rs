@@ -35,8 +35,9 @@ pub(super) fn find(
         (pooled.setup.cost.clone(), args.limits);
     let [inter_token, ttft, ttft_p99] =
         [limit_tpot_ms, limit_ttft_ms, limit_ttft_p99_ms].map(|ms| Duration::from_millis(ms.into()));
-    let search =
-        |configs: Vec<Config>| capacity::best(&configs, first, Objectives { ttft, ttft_p99, inter_token }, &mut probe);
+    let search = |configs: Vec<Config>| {
+        capacity::best(&configs, &args.try_chunks, first, Objectives { ttft, ttft_p99, inter_token }, &mut probe)
+    };
     let mut found: Vec<Capacity> = systems(args, pooled).into_iter().map(search).collect();
     let has_users = args.agents.sessions.is_some();
     for capacity in found.iter_mut().filter(|_| has_users) {
@@ -49,8 +50,9 @@ pub(super) fn find(
         return check_invariants(&reports);
     }
     reports.iter().for_each(print);
-    for Capacity { mode, router, speed, failed_at, .. } in &found {
+    for Capacity { mode, router, chunk, speed, failed_at, .. } in &found {
         let (mode, load) = (label(mode, router.as_ref()), name(*speed));
+        let load = chunk.map_or(load.clone(), |chunk| format!("{load} with --chunk {chunk}"));
         match failed_at {
             _ if *speed == 0.0 => outln!("capacity, {mode}: no load meets the objectives"),
             None => outln!("capacity, {mode}: {load} or more"),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use distkv_command::args::sessions::{MAX_USERS, Recordings, SESSION_TIME};
+use distkv_schedule::interface::StepTime;
 use distkv_sim::config::block_tokens_for;
 use distkv_sim::cost::CostModel;
 use distkv_sim::report::Report;
@@ -35,6 +36,12 @@ pub(super) fn run(args: &Args, cost: &CostModel, mut recordings: Recordings) -> 
         let (first, mut known, mut failure) = (pooled(most)?, BTreeMap::new(), Ok(()));
         let probe = |users: f64, config: Config| {
             let (users, name) = (whole(users), label(&config.mode, config.router().as_ref()));
+            let key = (
+                name.clone(),
+                users,
+                config.setup.schedule.chunk_rows,
+                config.setup.schedule.step_time == StepTime::Unlimited,
+            );
             let simulate = || match pooled(load(users, args.seed)) {
                 Ok(Config { jobs, .. }) => {
                     run_with_progress(format!("{name}, {users} users"), Config { jobs, ..config }).report
@@ -44,7 +51,7 @@ pub(super) fn run(args: &Args, cost: &CostModel, mut recordings: Recordings) -> 
                     Report::default()
                 }
             };
-            known.entry((name.clone(), users)).or_insert_with(simulate).clone()
+            known.entry(key).or_insert_with(simulate).clone()
         };
         let found = capacity::find(args, first, most.users as f64, probe);
         return failure.and(found);

@@ -368,7 +368,12 @@ fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelF
     let tokenizer = crate::gguf::read_tokenizer(&parsed)?;
     let template = parsed.get("tokenizer.chat_template").and_then(|v| v.as_str()).filter(|it| !it.trim().is_empty());
     let chat = match (template, &tokenizer) {
-        (Some(template), Some(tokenizer)) => Some(ChatTemplate::with_tokenizer(mapping.name(), template, tokenizer)?),
+        (Some(template), Some(tokenizer)) => {
+            // Converters write -1 for a token that the model lacks.
+            let id = |(name, key)| Some((name, gguf::token_id(&parsed, key, config.model.vocab).ok()??));
+            let further = [("pad_token", "padding"), ("unk_token", "unknown")].into_iter().filter_map(id);
+            Some(ChatTemplate::with_token_ids(mapping.name(), template, tokenizer, further)?)
+        }
         _ => None,
     };
     // Release the header's pages; the vocabulary strings are not read again.

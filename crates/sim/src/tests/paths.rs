@@ -7,6 +7,7 @@ use distkv_workload::{Job, Synthetic};
 use super::{gpus, is_long, run};
 use crate::baseline::Baseline;
 use crate::config::{Ingress, Paths};
+use crate::drawn::{DrawnLoad, NEVER_WORSE};
 use crate::fault::{DRAIN_LIMIT, Fault, Timed};
 use crate::world::Config;
 
@@ -66,5 +67,15 @@ fn a_request_that_outlasts_a_drain_is_handed_back() {
         let faults = vec![Timed { at_ms: 10_300, fault: Fault::Drain { node: 1, back_ms: 1000 } }];
         let report = run(Config { paths, faults, ..gpus(2, "a100", 128, vec![job]) });
         assert!(report.forwarded > 0 && [report.resumed, report.handed_back] == [expected; 2], "{report:?}");
+    }
+}
+
+/// The usual run takes the load that is quickest to simulate.
+#[test]
+fn a_burst_of_rollouts_is_served_about_as_fast_as_by_round_robin() {
+    for seed in if is_long() { Vec::from_iter((5..=60).step_by(5)) } else { vec![30] } {
+        let speeds = DrawnLoad::Rollouts.variants(seed).map(|pair| pair.map(|config| run(config).tokens_s));
+        let [pooled, round_robin] = speeds.fold([0.0; 2], |sum, pair| [sum[0] + pair[0], sum[1] + pair[1]]);
+        assert!(pooled >= NEVER_WORSE * round_robin, "seed {seed}: {pooled} against {round_robin}");
     }
 }

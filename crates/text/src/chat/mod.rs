@@ -119,9 +119,20 @@ impl ChatTemplate {
         Self::build(file, [(DEFAULT, template)].into_iter(), special)
     }
 
-    /// Like [`new`](Self::new), with the special tokens taken from `tokenizer`. Used for GGUF.
+    /// Like [`new`](Self::new), with the special tokens taken from `tokenizer`.
     pub fn with_tokenizer(file: &str, template: &str, tokenizer: &Tokenizer) -> Result<Self> {
-        let mut special = Map::new();
+        Self::with_token_ids(file, template, tokenizer, [])
+    }
+
+    /// The same with `further` special tokens, such as `pad_token`, which a GGUF file gives by their ids.
+    pub fn with_token_ids<'a>(
+        file: &str,
+        template: &str,
+        tokenizer: &Tokenizer,
+        further: impl IntoIterator<Item = (&'a str, u32)>,
+    ) -> Result<Self> {
+        let mut special =
+            Map::from_iter(further.into_iter().map(|(name, id)| (name.into(), tokenizer.token_text(id).into())));
         for (name, id) in [("bos_token", tokenizer.bos()), ("eos_token", tokenizer.eos())] {
             special.insert(name.into(), Value::String(id.map(|id| tokenizer.token_text(id)).unwrap_or_default()));
         }
