@@ -267,6 +267,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.speed > 0.0 && args.rate > 0.0, "--speed and --rate must be greater than 0");
     ensure!(args.chunk != Some(0) && args.sequences != Some(0), "--chunk and --sequences must be greater than 0");
     ensure!(!args.try_chunks.contains(&0), "--try-chunks must be greater than 0");
+    let divides_model = args.model.is_given() && args.baseline.contains(&Baseline::Static);
+    ensure!(!divides_model, "with --model, give --tensor-parallel-size instead of --baseline static");
     let has_store = args.host_kv_tokens > 0 || !args.baseline.contains(&Baseline::SharedStore);
     ensure!(has_store, "--baseline shared-store needs --host-kv-tokens, from which the store gets its memory");
     let has_memory_nodes = !args.memory_nodes.is_empty() || !args.gpu_memory_nodes.is_empty();
@@ -423,6 +425,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         }
     };
     let defaults = if cost.tier == Tier::Host { SchedulerConfig::CPU } else { SchedulerConfig::GPU };
+    let defaults = if cost.experts.is_some() { defaults.with_experts(cost.tier != Tier::Host) } else { defaults };
     let limit = args.max_inter_token_ms.map(|ms| Duration::from_millis(ms.into()));
     let schedule = SchedulerConfig {
         move_blocks: DEFAULT_MOVE_TOKENS.div_ceil(cost.block_tokens) as usize,

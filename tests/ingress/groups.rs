@@ -130,5 +130,5 @@ fn the_bytes_of_a_gpu_decide_how_many_models_are_resident() {
     assert_close(&logprobs(&node, "a"), &before[0], "after its neighbor's swap");
 }
 
-/// Two of the models above fit, with their working memory.
+/// Two of the models above fit, with their contexts and scratch space, but three do not.
 const GPU_MIB: u64 = 1400;

@@ -66,6 +66,7 @@ fn recordings() -> tempfile::TempDir {
         [request(70), json!({"t": 0, "type": "subagent", "requests": [request(30)]}), request(80), request(9000)];
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("one.json"), json!({"block_size": 64, "requests": requests}).to_string()).unwrap();
+    std::fs::write(dir.path().join("._one.json"), b"\0\x05\x16\x07").unwrap();
     dir
 }
 
@@ -80,6 +81,7 @@ fn bench_and_the_simulator_plot_sessions() {
         let points = report["points"].as_array().unwrap();
         assert_eq!(Vec::from_iter(points.iter().map(|point| point["users"].as_u64().unwrap())), [1, 3]);
         assert!(points.iter().all(|point| point["gpu_tokens_s"].as_f64().unwrap() > 0.0), "{report:#}");
+        assert!(points.iter().all(|point| point["requests"].is_u64()), "{report:#}");
         assert!(std::fs::read_to_string(&plot).unwrap().contains("output tokens/s per GPU"));
         std::fs::remove_file(&plot).unwrap();
     };

@@ -143,11 +143,7 @@ impl Batcher {
         let is_awaited =
             decoding > 0 || admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len);
         let has_debtors = !self.order.is_empty() && memory.pool.lent() > 0 && locator.delays_debtors();
-        let rule = match self.config.step_time {
-            StepTime::Unlimited if has_debtors => StepTime::Auto { chunks: 1, backlog_rows: 0 },
-            rule if is_awaited || has_debtors => rule,
-            _ => StepTime::Unlimited,
-        };
+        let rule = self.config.step_time.of_step(is_awaited, has_debtors);
         // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
         let borrows = || admitted.iter().any(|s| !s.blocks.full.loans().is_empty() && can_prefill(s));
         let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();

@@ -15,6 +15,8 @@ use super::cooperative::RingAction;
 use super::cooperative::wire::{Message, Score};
 use super::prompt_cost::PromptWork;
 use super::sequence::SeqId;
+use super::speculation::MAX_REPLAYED;
+use super::tuning::chunks::TARGET_NS;
 
 pub use crate::lendable::{Avoided, Claim, Lendable};
 
@@ -54,8 +56,9 @@ pub enum StepTime {
         /// clients of a GPU lose 12% of their throughput (`serving_tests`).
         backlog_rows: usize,
     },
+    /// Debtors shorten a longer limit to that of `Auto`.
     AtMost(Duration),
-    /// Only debtors limit it, as with `Auto`.
+    /// Only debtors limit it.
     Unlimited,
 }
 
@@ -66,6 +69,17 @@ impl StepTime {
             None if !has_chunk_size => self,
             None | Some(Duration::ZERO) => Self::Unlimited,
             Some(limit) => Self::AtMost(limit),
+        }
+    }
+
+    /// The rule for one step, which may be `awaited` by the instance's own streams, and may delay `debtors`.
+    pub(super) fn of_step(self, is_awaited: bool, has_debtors: bool) -> Self {
+        let for_debtors = Self::Auto { chunks: 1, backlog_rows: 0 };
+        match self {
+            Self::Unlimited if has_debtors => for_debtors,
+            Self::AtMost(limit) if has_debtors && limit.as_nanos() as f64 > TARGET_NS => for_debtors,
+            rule if is_awaited || has_debtors => rule,
+            _ => Self::Unlimited,
         }
     }
 }
@@ -104,6 +118,21 @@ impl SchedulerConfig {
         share_prompts: SharePrompts::Auto,
         split_steps: SplitSteps::Auto,
     };
+
+    /// For a model with experts. On a GPU, it needs more tokens per step, as each expert sees few of them.
+    pub const fn with_experts(self, is_gpu: bool) -> Self {
+        Self { free_rows: if is_gpu { 2 * self.free_rows } else { self.free_rows }, light_rows: None, ..self }
+    }
+
+    /// With `rows` further rows that have logits.
+    pub const fn with_more_logits(self, rows: usize) -> Self {
+        Self { max_rows: self.max_rows + rows, max_logits: self.max_logits + rows, ..self }
+    }
+
+    /// With the logits for one sequence to verify `proposed` tokens after its longest [replay](super::speculation).
+    pub const fn with_room_for_replay(self, proposed: usize) -> Self {
+        self.with_more_logits((1 + MAX_REPLAYED + proposed).saturating_sub(self.max_logits))
+    }
 
     /// With steps of one chunk and one row for each sequence.
     pub const fn sized(self, chunk_rows: usize, sequences: usize) -> Self {

@@ -13,7 +13,7 @@ use super::memory::Memory;
 use super::sequence::Sequence;
 
 /// A step that replays more tokens takes no proposal, and thus brings the state up to date.
-pub(super) const MAX_REPLAYED: usize = 8;
+pub const MAX_REPLAYED: usize = 8;
 
 /// What a step has left for proposed tokens.
 #[derive(Clone, Copy, Default)]

@@ -3,6 +3,8 @@
 use distkv_kv::groups::{LocalGroups, Windows};
 
 use super::fake_model::World;
+use super::interface::SchedulerConfig;
+use super::speculation::MAX_REPLAYED;
 
 #[test]
 fn accepted_proposals_save_steps_in_every_kind_of_layer_group() {
@@ -63,4 +65,10 @@ fn a_replay_verifies_a_proposal_too() {
     // Steps that take a checkpoint have no proposal, and those of a state of this size are 128 tokens apart.
     let (dense, hybrid) = (steps(LocalGroups::default()), steps(LocalGroups::State(64)));
     assert!(dense / hybrid > 0.9, "{dense} and {hybrid} steps");
+}
+
+#[test]
+fn a_batch_of_one_gets_the_logits_for_a_replay_and_a_proposal() {
+    let [one, many] = [1, 64].map(|sequences| SchedulerConfig::CPU.sized(256, sequences).with_room_for_replay(1));
+    assert_eq!([one.max_logits, one.max_rows, many.max_logits], [MAX_REPLAYED + 2, 256 + MAX_REPLAYED + 2, 64]);
 }

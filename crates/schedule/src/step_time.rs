@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use crate::interface::StepTime;
 use crate::prompt_cost::{PromptCost, PromptWork};
-use crate::tuning::chunks::{EARLY_CHUNKS, FEWEST_ROWS_DIVISOR, OLDEST_SHARE, TARGET_NS};
+use crate::tuning::chunks::{EARLY_CHUNKS, FEWEST_ROWS_DIVISOR, FIRST_STEPS, OLDEST_SHARE, TARGET_NS};
 
 #[derive(Debug)]
 pub struct StepTimer {
@@ -17,6 +17,8 @@ pub struct StepTimer {
     free_rows: usize,
     /// The time of that many rows at the start of a prompt. Later steps cannot tell it from the time of attention.
     efficient_ns: f64,
+    /// The steps with prompt tokens so far.
+    observed: u64,
     /// The steps that the oldest prompt has had less than its share.
     owed_steps: f64,
 }
@@ -38,6 +40,7 @@ impl StepTimer {
             decode_ns: 0.0,
             free_rows,
             efficient_ns: 0.0,
+            observed: 0,
             owed_steps: 0.0,
         }
     }
@@ -46,9 +49,11 @@ impl StepTimer {
         self.decode_ns = decode_ns;
         if prompts.rows > 0.0 {
             self.cost.observe(prompts, took_ns, decode_ns);
+            self.observed += 1;
         }
         let rows = self.free_rows as f64;
-        if prompts.pairs < prompts.rows * EARLY_CHUNKS * rows {
+        // If all prompts begin with a cached prefix, the first steps must do.
+        if prompts.pairs < prompts.rows * EARLY_CHUNKS * rows || self.observed <= FIRST_STEPS {
             self.efficient_ns = self.cost.ns(PromptWork { rows, pairs: 0.0 });
         }
     }

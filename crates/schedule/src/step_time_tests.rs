@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use crate::interface::{Event, SchedulerConfig, SharePrompts, StepTime};
+use crate::prompt_cost::PromptWork;
+use crate::step_time::StepTimer;
 use crate::tests::World;
 
 /// Times in ns: of a decode step, of a prompt token, and of a query-key pair.
@@ -125,4 +127,30 @@ fn the_oldest_prompt_gets_its_share_of_steps_that_rows_limit() {
         done.contains(&LONG)
     });
     assert!(has_ended);
+}
+
+#[test]
+fn a_slow_cpu_takes_efficient_chunks_although_every_prompt_has_a_cached_prefix() {
+    let (mut timer, row_ns) = (StepTimer::new(SchedulerConfig::CPU.free_rows), 30e6);
+    for position in (2000..).step_by(32).take(20) {
+        let mut work = PromptWork::default();
+        work.add(position..position + 32);
+        timer.observe(work, 100e6 + row_ns * work.rows, 100e6);
+    }
+    let allowance = timer.allowance(SchedulerConfig::CPU.step_time, PromptWork::default()).unwrap();
+    let rows = allowance.rows(2640..9000, true);
+    assert!((32..=64).contains(&rows), "{rows}");
+}
+
+#[test]
+fn options_replace_the_rule_but_cannot_make_debtors_wait_longer() {
+    let (auto, ms) = (SchedulerConfig::GPU.step_time, Duration::from_millis);
+    let given = |limit: Option<u64>, has_chunk_size| auto.overridden(limit.map(ms), has_chunk_size);
+    assert_eq!([given(None, false), given(Some(5), true)], [auto, StepTime::AtMost(ms(5))]);
+    assert_eq!([given(None, true), given(Some(0), false)], [StepTime::Unlimited; 2]);
+    for rule in [auto, StepTime::AtMost(ms(200)), StepTime::Unlimited] {
+        assert_eq!([rule.of_step(true, false), rule.of_step(false, false)], [rule, StepTime::Unlimited]);
+        assert!(matches!(rule.of_step(false, true), StepTime::Auto { .. }), "{rule:?}");
+    }
+    assert_eq!(StepTime::AtMost(ms(5)).of_step(false, true), StepTime::AtMost(ms(5)));
 }

@@ -85,6 +85,8 @@ pub mod chunks {
     pub const SHORT_CHUNKS: usize = 2;
     /// The time of an efficient chunk is learned from steps within this many such chunks of a prompt's start.
     pub const EARLY_CHUNKS: f64 = 16.0;
+    /// It is also learned from this many first steps of an instance, in which the guess of its speed is corrected.
+    pub const FIRST_STEPS: u64 = 8;
     /// The part of the prompts' time that goes to the oldest, so that it cannot starve.
     pub const OLDEST_SHARE: f64 = 0.25;
     /// The context at which attention is first taken to double the cost of a prompt token.

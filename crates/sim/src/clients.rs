@@ -255,7 +255,7 @@ impl Clients {
         let begun = self.requests.iter().map(|request| request.arrived).min().unwrap_or_default();
         let seconds = self.last_completion.saturating_sub(begun).as_secs_f64();
         let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
-        report.unfinished = self.open;
+        (report.unfinished, report.measured) = (self.open, self.ttft.len());
         report.seconds = seconds;
         report.tokens_s = rate(report.prompt_tokens + self.generated);
         report.generated_s = rate(self.generated);

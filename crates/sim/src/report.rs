@@ -59,6 +59,8 @@ pub struct Report {
     pub router: Option<String>,
     /// Requests that completed with exactly the expected tokens.
     pub finished: usize,
+    /// Those of them whose latencies count.
+    pub measured: u64,
     /// The `finished` requests whose output ended where the cluster could hold no more.
     pub truncated: usize,
     /// Requests too long for the available memory.

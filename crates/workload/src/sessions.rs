@@ -134,7 +134,8 @@ impl ClosedLoop {
                     break;
                 }
                 if number == count && user.jobs.is_empty() {
-                    return Err(Problem("no conversation begins with a request that fits the context".into()).into());
+                    let problem = "no file begins with a request that has `in` and `out`, and that fits the context";
+                    return Err(Problem(problem.into()).into());
                 }
                 user.replay(conversation(index)?, mix(user.id, number as u64), self.time.as_secs_f64());
             }

@@ -43,7 +43,10 @@ impl ModelCosts {
         if let Some(cost) = self.derive()? {
             return Ok(cost);
         }
-        let (cost, ranks) = (self.with_all_reduce(given()?), u32::from(self.tensor_parallel_size.unwrap_or(1)));
+        let cost = given()?;
+        let is_fixed = self.all_reduce_us.is_some() && cost.ranks > 1;
+        ensure!(!is_fixed, "--all-reduce-us: the all-reduces of {} are a part of its step times", cost.name);
+        let (cost, ranks) = (self.with_all_reduce(cost), u32::from(self.tensor_parallel_size.unwrap_or(1)));
         ensure!(
             ranks <= cost.host_instances,
             "--tensor-parallel-size: a host has only {} of {}",
@@ -51,6 +54,10 @@ impl ModelCosts {
             cost.name
         );
         Ok(cost.tensor_parallel(ranks).with_links_of(ranks))
+    }
+
+    pub fn is_given(&self) -> bool {
+        self.model.is_some()
     }
 
     fn with_all_reduce(&self, cost: CostModel) -> CostModel {

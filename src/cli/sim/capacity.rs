@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distkv_command::args::sessions::MAX_USERS;
 use distkv_sim::capacity::{self, Capacity, Objectives};
 use distkv_sim::report::Report;
 use distkv_sim::world::Config;
@@ -41,7 +42,8 @@ pub(super) fn find(
     let mut found: Vec<Capacity> = systems(args, pooled).into_iter().map(search).collect();
     let has_users = args.agents.sessions.is_some();
     for capacity in found.iter_mut().filter(|_| has_users) {
-        (capacity.speed, capacity.failed_at) = (capacity.speed.floor(), capacity.failed_at.map(f64::floor));
+        capacity.speed = capacity.speed.floor().min(MAX_USERS.into());
+        capacity.failed_at = capacity.failed_at.map(f64::floor);
     }
     let name = |load: f64| if has_users { format!("{load} users") } else { format!("speed {load:.3}") };
     let reports: Vec<_> = found.iter().map(|capacity| capacity.report.clone()).collect();
@@ -50,13 +52,13 @@ pub(super) fn find(
         return check_invariants(&reports);
     }
     reports.iter().for_each(print);
-    for Capacity { mode, router, chunk, speed, failed_at, .. } in &found {
+    for (index, Capacity { mode, router, chunk, speed, failed_at, .. }) in found.iter().enumerate() {
         let (mode, load) = (label(mode, router.as_ref()), name(*speed));
         let load = chunk.map_or(load.clone(), |chunk| format!("{load} with --chunk {chunk}"));
         match failed_at {
             _ if *speed == 0.0 => outln!("capacity, {mode}: no load meets the objectives"),
             None => outln!("capacity, {mode}: {load} or more"),
-            Some(_) if args.no_pooled => outln!("capacity, {mode}: {load}"),
+            Some(_) if args.no_pooled || index == 0 => outln!("capacity, {mode}: {load}"),
             Some(_) => outln!("capacity, {mode}: {load}; pooled has {:.2} times that", found[0].speed / speed),
         }
     }

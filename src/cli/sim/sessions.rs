@@ -66,6 +66,7 @@ pub(super) fn run(args: &Args, cost: &CostModel, mut recordings: Recordings) -> 
                 points.push(CurvePoint {
                     system,
                     users: users as usize,
+                    requests: report.measured,
                     user_tokens_s: CurvePoint::speed(report.between_ms.p90),
                     gpu_tokens_s: report.generated_s / gpus as f64,
                     ttft_p90_ms: report.first_token_ms.p90,

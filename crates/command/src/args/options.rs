@@ -236,9 +236,8 @@ impl EngineOptions {
     /// Scheduler limits for this device. `weights` is the type of the dense layers; `experts` is true for MoE models.
     pub fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
         let defaults = self.default_schedule();
-        // On a GPU, MoE models need more tokens per step, as each expert sees few of them.
-        let free_rows = defaults.free_rows * if experts && self.device != DeviceName::Cpu { 2 } else { 1 };
-        let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && !experts;
+        let defaults = if experts { defaults.with_experts(self.device != DeviceName::Cpu) } else { defaults };
+        let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32));
         let light_rows = defaults.light_rows.filter(|_| plain);
         let chunk_rows = self.chunk_tokens.map_or(defaults.chunk_rows, |tokens| tokens as usize);
         let max_sequences = self.max_sequences();
@@ -246,7 +245,7 @@ impl EngineOptions {
         SchedulerConfig {
             max_rows: chunk_rows + max_logits,
             chunk_rows,
-            free_rows,
+            free_rows: defaults.free_rows,
             light_rows,
             step_time: defaults.step_time.overridden(self.max_inter_token(), self.chunk_tokens.is_some()),
             max_logits,
@@ -301,9 +300,13 @@ impl EngineOptions {
         self.check(files)?;
         let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
         let mut schedule = self.schedule(weights, files.config.mixture.is_some());
+        if let proposed @ 1.. = self.speculation.config().tokens
+            && files.config.has_state()
+        {
+            schedule = schedule.with_room_for_replay(proposed);
+        }
         // With a head, even a full batch has a row for a draft of each sequence.
-        let drafts = if files.config.has_head() { schedule.max_sequences } else { 0 };
-        (schedule.max_rows, schedule.max_logits) = (schedule.max_rows + drafts, schedule.max_logits + drafts);
+        let schedule = schedule.with_more_logits(if files.config.has_head() { schedule.max_sequences } else { 0 });
         let mut config = self.with_kv_layout(&files.config).with_max_len(max_model_len);
         if KvDtype::from(self.kv_dtype) == KvDtype::Fp8 && !self.no_kv_scales && files.encoder.is_none() {
             config.kv_scales = kv_scales::read(&config, &*files.weights).map_err(|reason| {

@@ -15,6 +15,8 @@ pub struct CurvePoint {
     /// What was measured. The points of one system form a curve.
     pub system: String,
     pub users: usize,
+    /// Those that count. Percentiles of few requests say little.
+    pub requests: u64,
     /// The inverse of the p90 time per output token; 0 if no request had two tokens.
     pub user_tokens_s: f64,
     /// Output tokens.
@@ -32,12 +34,13 @@ impl CurvePoint {
 
 pub fn table(points: &[CurvePoint]) -> String {
     let width = points.iter().map(|point| point.system.chars().count()).max().unwrap_or(0);
-    let mut text = format!("{:width$}  users  p90 tokens/s per user  tokens/s per GPU  TTFT p90, s  p99, s\n", "");
-    for CurvePoint { system, users, user_tokens_s, gpu_tokens_s, ttft_p90_ms, ttft_p99_ms } in points {
+    let mut text =
+        format!("{:width$}  users  requests  p90 tokens/s per user  tokens/s per GPU  TTFT p90, s  p99, s\n", "");
+    for CurvePoint { system, users, requests, user_tokens_s, gpu_tokens_s, ttft_p90_ms, ttft_p99_ms } in points {
         let (p90, p99) = (ttft_p90_ms / 1e3, ttft_p99_ms / 1e3);
         let _ = writeln!(
             text,
-            "{system:width$}  {users:5}  {user_tokens_s:21.1}  {gpu_tokens_s:16.1}  {p90:11.2}  {p99:6.1}"
+            "{system:width$}  {users:5}  {requests:8}  {user_tokens_s:21.1}  {gpu_tokens_s:16.1}  {p90:11.2}  {p99:6.2}"
         );
     }
     text

@@ -95,16 +95,21 @@ impl ServerMetrics {
 
     /// `None` without a window.
     pub fn point(&self, system: &str, users: usize, gpus: u32) -> Option<CurvePoint> {
-        let (window, tokens) = self.window.as_ref()?;
+        let tokens_s = self.window_tokens_s()?;
         let ms = |of: &Histogram<u64>, quantile| of.value_at_quantile(quantile) as f64 / 1e6;
         Some(CurvePoint {
             system: system.into(),
             users,
             user_tokens_s: CurvePoint::speed(ms(&self.tpot, 0.9)),
-            gpu_tokens_s: tokens / (window.end - window.start).as_secs_f64() / f64::from(gpus),
+            requests: self.completed,
+            gpu_tokens_s: tokens_s / f64::from(gpus),
             ttft_p90_ms: ms(&self.ttft, 0.9),
             ttft_p99_ms: ms(&self.ttft, 0.99),
         })
+    }
+
+    fn window_tokens_s(&self) -> Option<f64> {
+        self.window.as_ref().map(|(window, tokens)| tokens / (window.end - window.start).as_secs_f64())
     }
 
     pub fn add(&mut self, outcome: Outcome) {
@@ -195,7 +200,7 @@ impl ServerMetrics {
         if self.without_usage == 0 {
             report.figure(name("input"), rate(self.prompt_tokens), "tokens/s");
         }
-        report.figure(name("output"), rate(self.output_tokens), "tokens/s");
+        report.figure(name("output"), self.window_tokens_s().unwrap_or(rate(self.output_tokens)), "tokens/s");
         let mean = |sum: u64| sum as f64 / self.completed.max(1) as f64;
         if self.without_usage == 0 {
             report.figure(name("prompt, mean"), mean(self.prompt_tokens), "tokens");
