@@ -15,7 +15,6 @@ use super::cooperative::RingAction;
 use super::cooperative::wire::{Message, Score};
 use super::prompt_cost::PromptWork;
 use super::sequence::SeqId;
-use super::speculation::MAX_REPLAYED;
 use super::tuning::chunks::TARGET_NS;
 
 pub use crate::lendable::{Avoided, Claim, Lendable};
@@ -91,6 +90,8 @@ pub(super) struct PromptLimits {
     pub time: Duration,
 }
 
+/// A step that replays more tokens takes no proposal, and thus brings the recurrent state up to date.
+pub(super) const MAX_REPLAYED: usize = 8;
 /// The default fraction of its pool that an instance with a model lends.
 pub const DEFAULT_LEND: f64 = 0.5;
 /// The default of [`SchedulerConfig::move_blocks`], in tokens. Lending from six quiet models needs 2,048 or more, but with

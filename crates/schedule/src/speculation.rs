@@ -9,11 +9,9 @@
 use std::ops::Range;
 
 use super::head::SAVED_PER_SEQUENCE;
+use super::interface::MAX_REPLAYED;
 use super::memory::Memory;
 use super::sequence::Sequence;
-
-/// A step that replays more tokens takes no proposal, and thus brings the state up to date.
-pub const MAX_REPLAYED: usize = 8;
 
 /// What a step has left for proposed tokens.
 #[derive(Clone, Copy, Default)]

@@ -3,8 +3,7 @@
 use distkv_kv::groups::{LocalGroups, Windows};
 
 use super::fake_model::World;
-use super::interface::SchedulerConfig;
-use super::speculation::MAX_REPLAYED;
+use super::interface::{MAX_REPLAYED, SchedulerConfig};
 
 #[test]
 fn accepted_proposals_save_steps_in_every_kind_of_layer_group() {
