@@ -1,8 +1,11 @@
 // Chat panel, built on the public /v1/chat/completions API.
 
-/** The conversation in API format, kept in session storage. */
+/** The conversation in API format. The panel shows exactly these messages, and the next request sends them. */
 let messages = [];
+/** The model that the chat talks to. Once it is set, only the user changes it. */
 let model = null;
+/** The names in `/v1/models`. */
+let offered = [];
 /** AbortController of the response in progress, or null. */
 let ending = null;
 /** The data URLs of the images that were pasted for the next message. */
@@ -18,21 +21,54 @@ const store = (name, value) => {
   return null;
 };
 
-function enable() {
-  const ready = model !== null;
-  for (const id of ["say", "heat", "send"]) $(id).disabled = !ready;
-  $("send").hidden = ending !== null;
-  $("stop").hidden = ending === null;
-  $("fresh").hidden = messages.length === 0;
+/** Stores `value` as JSON. Images are left out if they exceed the browser's quota. */
+function save(name, value) {
+  const json = JSON.stringify(value);
+  store(name, json);
+  if (store(name) === json) return;
+  const withoutImages = (field, item) => {
+    if (field === "images") return [];
+    return field === "content" ? partsOf(item).words : item;
+  };
+  store(name, JSON.stringify(value, withoutImages));
 }
 
-/** Fetches the names of the cluster's models, and updates the panel if there is none. */
+const saveChat = () => save("distkv.chat", messages);
+
+/** Splits a message's content into its text and the URLs of its images. */
+function partsOf(content) {
+  const parts = Array.isArray(content) ? list(content) : [{ text: content }];
+  const images = parts.filter((part) => part.image_url).map((part) => text(part.image_url.url));
+  return { words: parts.map((part) => text(part.text)).join(""), images };
+}
+
+const isAvailable = () => offered.includes(model);
+
+function enable() {
+  for (const id of ["say", "heat"]) $(id).disabled = model === null;
+  $("send").disabled = !isAvailable();
+  $("send").hidden = ending !== null;
+  $("stop").hidden = ending === null;
+  $("fresh").hidden = messages.length === 0 && !$("talk").firstChild;
+}
+
+/** Fetches the names of the cluster's models. */
 async function findModel() {
-  const names = list((await ask("v1/models"))?.data).map((entry) => text(entry.id));
-  model = [model, store("distkv.model"), names[0]].find((name) => names.includes(name)) ?? null;
-  follow($("model"), names, (name) => name, (name) => h("option", { value: name, textContent: name }), () => {});
-  $("model").value = model ?? "";
+  offered = list((await ask("v1/models"))?.data).map((entry) => text(entry.id));
+  model ??= store("distkv.model") ?? offered[0] ?? null;
+  showModel();
+}
+
+function showModel() {
+  const isAbsent = model !== null && !isAvailable();
+  follow($("model"), isAbsent ? [...offered, model] : offered, (name) => name, (name) => {
+    return h("option", { value: name, textContent: name });
+  }, (option, name) => (option.disabled = !offered.includes(name)));
+  if ($("model").value !== model) $("model").value = model ?? "";
   $("model").hidden = model === null;
+  const advice = offered.length ? "Wait for it, or choose another model." : "The chat continues when it is back.";
+  say($("absent"), isAbsent ? `${model} is not available. ${advice}` : "");
+  $("absent").hidden = !isAbsent;
   $("say").placeholder = model === null ? "This node has no model" : "Ask the model";
   $("elsewhere").hidden = model !== null;
   $("talk").hidden = model === null;
@@ -58,15 +94,32 @@ function showPasted() {
   const button = (url, index) => h("button", { type: "button", title: "Remove", onclick: remove(index) }, picture(url));
   $("pasted").replaceChildren(...pasted.map(button));
   $("pasted").hidden = pasted.length === 0;
+  save("distkv.pasted", { images: pasted });
+}
+
+function setDraft(draft) {
+  $("say").value = draft;
+  store("distkv.draft", draft);
+}
+
+/**
+ * Moves the last message, which has no answer, back into the field. It cannot stay in the conversation, because many
+ * chat templates refuse two messages of the user in a row.
+ */
+function takeBack() {
+  const { words, images } = partsOf(messages.pop().content);
+  saveChat();
+  setDraft([words, $("say").value].filter(Boolean).join("\n\n"));
+  pasted.unshift(...images);
+  showPasted();
 }
 
 function add(role, content) {
   const talk = $("talk");
   // Auto-scroll only if the user has not scrolled up.
   const follows = talk.scrollHeight - talk.scrollTop - talk.clientHeight < 40;
-  const parts = Array.isArray(content) ? content : [{ text: content }];
-  const show = (part) => (part.image_url ? picture(part.image_url.url) : text(part.text));
-  const entry = h("p", { className: role }, ...parts.map(show));
+  const { words, images } = partsOf(content);
+  const entry = h("p", { className: role }, ...images.map(picture), words);
   talk.append(entry);
   if (follows) talk.scrollTop = talk.scrollHeight;
   return entry;
@@ -107,10 +160,16 @@ async function send(question) {
   const content = images.length ? [...images, { type: "text", text: question }] : question;
   showPasted();
   conversation.push({ role: "user", content });
-  add("user", content);
+  // A reload finds the message at the end of the chat, and the answer so far beside it.
+  store("distkv.answer", null);
+  saveChat();
+  store("distkv.model", model);
+  const asked = add("user", content);
   const entry = add("assistant", "");
   const started = performance.now();
-  let [answer, thoughtful, first, usage, reason, note] = ["", false, null, null, null, ""];
+  let [answer, thoughtful, first, usage, reason, note, failure] = ["", false, null, null, null, "", null];
+  // A message stays if the model has finished its turn, or if the user has stopped it after the first token.
+  let stays = true;
   ending = new AbortController();
   $("talk").setAttribute("aria-busy", "true");
   enable();
@@ -137,6 +196,7 @@ async function send(question) {
       extend(entry, thought);
       if (piece && !answer && thoughtful) extend(entry, "\n\n");
       answer += piece;
+      store("distkv.answer", answer);
       extend(entry, piece);
     }
     const tokens = num(usage?.completion_tokens);
@@ -149,20 +209,25 @@ async function send(question) {
     ].filter(Boolean).join(", ");
   } catch (error) {
     if (ending.signal.aborted) {
-      note = "stopped";
-    } else if (messages === conversation) {
-      add("note error", `${answer ? "The answer ends here" : "No answer"}: ${error.message}`);
-      if (!answer) $("say").value ||= question;
+      stays = first !== null;
+      note = stays ? "stopped" : "stopped before the answer began; your message is back in the field";
+    } else {
+      stays = answer !== "";
+      failure = `${stays ? "The answer ends here" : "No answer"}: ${error.message}`;
     }
   }
-  // Drop a message that got no response, so that it is not resent.
-  if (answer) conversation.push({ role: "assistant", content: answer });
-  else conversation.pop();
-  if (!answer) entry.remove();
   // The user may have started a new chat in the meantime.
   if (messages === conversation) {
+    if (stays) {
+      messages.push({ role: "assistant", content: answer });
+      saveChat();
+    } else {
+      asked.remove();
+      entry.remove();
+      takeBack();
+    }
+    if (failure) add("note error", failure);
     if (note) add("note", note);
-    store("distkv.chat", JSON.stringify(messages));
   }
   ending = null;
   $("talk").removeAttribute("aria-busy");
@@ -172,10 +237,11 @@ async function send(question) {
 $("ask").addEventListener("submit", (event) => {
   event.preventDefault();
   const question = $("say").value.trim();
-  if (!(question || pasted.length) || ending || model === null) return;
-  $("say").value = "";
+  if (!(question || pasted.length) || ending || !isAvailable()) return;
+  setDraft("");
   send(question);
 });
+$("say").addEventListener("input", () => store("distkv.draft", $("say").value));
 $("say").addEventListener("keydown", (event) => {
   if (event.key === "Enter" && !event.shiftKey && !event.isComposing) {
     event.preventDefault();
@@ -199,6 +265,7 @@ $("say").addEventListener("paste", (event) => {
 $("model").addEventListener("change", () => {
   model = $("model").value;
   store("distkv.model", model);
+  showModel();
 });
 $("stop").addEventListener("click", () => {
   ending?.abort();
@@ -213,9 +280,23 @@ $("fresh").addEventListener("click", () => {
   $("say").focus();
 });
 
-try {
-  messages = list(JSON.parse(store("distkv.chat") ?? "[]"));
+/** Restores the chat and the field after a reload, which has ended any answer in progress. */
+function restore() {
+  messages = list(JSON.parse(store("distkv.chat")));
+  pasted = JSON.parse(store("distkv.pasted"))?.images ?? [];
+  $("say").value = store("distkv.draft") ?? "";
+  const wasAnswering = messages.at(-1)?.role === "user";
+  const answer = store("distkv.answer");
+  if (wasAnswering && answer) messages.push({ role: "assistant", content: answer });
+  else if (wasAnswering) takeBack();
+  saveChat();
+  showPasted();
   for (const { role, content } of messages) add(role === "user" ? "user" : "assistant", content);
+  if (wasAnswering) add("note", answer ? "stopped by the reload" : "stopped by the reload; your message is back in the field");
+}
+
+try {
+  restore();
 } catch {
-  messages = [];
+  [messages, pasted] = [[], []];
 }

@@ -16,14 +16,14 @@ function read(json) {
     const total = num(entry.blocks_total);
     const free = num(entry.blocks_free) ?? 0;
     const lent = num(entry.blocks_lent) ?? 0;
-    // `blocks_free` includes the cached blocks, because they can be evicted.
+    // As in `distkv status`, the free rBlocks include the cached ones, because those can be evicted.
     const cached = Math.min(free, num(entry.blocks_cached) ?? 0);
     const own = Math.max(0, (total ?? 0) - free - lent);
     return {
       ...entry,
       id: text(entry.id),
       own: text(entry.id) === self && self !== "",
-      memory: { total: total ?? 0, known: total !== null, own, lent, cached, free: free - cached },
+      memory: { total: total ?? 0, known: total !== null, own, lent, cached, free },
     };
   });
   nameAll(instances);
@@ -102,7 +102,7 @@ function readLinks(json, instances) {
 function memoryText(instance) {
   const { total, own, lent, cached, free } = instance.memory;
   if (!total) return num(instance.lendable_bytes) ? `${bytes(instance.lendable_bytes)} to lend, no loan yet` : "";
-  return `${count(own)} of ${plural(total, "rBlock")} in own use, ${count(lent)} lent, ${count(cached)} cached, ${count(free)} free`;
+  return `${count(own)} of its ${plural(total, "rBlock")} in own use, ${count(lent)} lent, ${count(free)} free (${count(cached)} of them cached)`;
 }
 
 /** Draws a memory bar. Its background is the free memory. */
@@ -112,25 +112,53 @@ function drawBar(bar, memory) {
   OCCUPIED.forEach((kind, i) => (bar.children[i].style.width = width(memory[kind])));
 }
 
+/** The tokens that `blocks` of the instance's own rBlocks hold. */
+const tokensIn = (instance, blocks) => (num(blocks) ?? 0) * (num(instance.block_tokens) ?? 0);
+
+/** True if a token takes different amounts of memory in different pools. The rule is that of `distkv status`. */
+function isMixed(instances) {
+  const models = new Set(instances.map((i) => text(i.model)).filter(Boolean));
+  return models.size > 1 || instances.some((i) => list(i.other_shapes).length > 0);
+}
+
+/** The memory of each model in its own tokens, like the table `TOKENS OF` of `distkv status`. */
+function drawMemoryByModel(instances) {
+  const reporting = instances.filter((i) => i.borrowable_tokens);
+  const names = [...new Set(reporting.map((i) => text(i.model)))].sort();
+  const cells = (name) => {
+    const own = reporting.filter((i) => text(i.model) === name);
+    // Each instance reports for its whole model, but an isolated one cannot borrow.
+    const most = (place, kind) => count(Math.max(...own.map((i) => num(i[place]?.[kind]) ?? 0)));
+    const free = (place) => `${most(place, "free")} of ${most(place, "total")}`;
+    const borrowed = own.reduce((all, i) => all + tokensIn(i, i.blocks_borrowed), 0);
+    return [name, free("model_tokens"), free("borrowable_tokens"), count(borrowed)];
+  };
+  $("by-model").hidden = names.length === 0;
+  follow($("by-model-rows"), names.map(cells), ([name]) => name, (values) => {
+    return h("tr", {}, ...values.map(() => h("td")));
+  }, (row, values) => values.forEach((value, i) => say(row.cells[i], value)));
+}
+
 function drawMemory({ instances }) {
+  const mixed = isMixed(instances);
+  drawMemoryByModel(mixed ? instances : []);
+  $("all").hidden = $("legend").hidden = mixed;
   const all = { total: 0, own: 0, lent: 0, cached: 0, free: 0 };
-  for (const { memory } of instances) for (const kind in all) all[kind] += memory[kind];
-  const tokens = instances.reduce((n, i) => n + i.memory.total * (num(i.block_tokens) ?? 0), 0);
-  // The tokens of different KV shapes cannot be added.
-  const isMixed = instances.some((i) => list(i.other_shapes).length || i.isolated);
-  const room = tokens && !isMixed ? `, room for ${plural(tokens, "token")}` : "";
-  // A lender without loans reports its bytes even if they are divided into rBlocks, which `tokens` has counted.
-  const more = sum(instances.filter((i) => !i.memory.total), "lendable_bytes");
+  for (const i of instances) for (const kind in all) all[kind] += tokensIn(i, i.memory[kind]);
+  const room = all.total && !mixed ? `, room for ${plural(all.total, "token")}` : "";
+  // A lender without loans reports its bytes even if they are divided into rBlocks, which `all` has counted. The table
+  // by model counts all lenders.
+  const more = mixed ? 0 : sum(instances.filter((i) => !i.memory.total), "lendable_bytes");
   say($("memory-title"), `${plural(instances.length, "instance")}${room}${more ? `, ${bytes(more)} more to lend` : ""}`);
   const rate = sum(instances, "tokens_s");
   say($("load"), `${count(sum(instances, "running"))} running, ${count(sum(instances, "waiting"))} waiting, ${plural(rate, "token")}/s`);
   drawBar($("all"), all);
-  const kinds = [["own", "own use"], ["lent", "lent"], ["cached", "cached"], ["free", "free"]];
+  const kinds = [["own", "own use"], ["lent", "lent"], ["free", "free"], ["cached", "of which cached"]];
   follow($("legend"), kinds, ([kind]) => kind, ([kind, name]) => {
     return h("li", {}, h("i", { className: kind }), `${name} `, h("b"), h("span"));
   }, (item, [kind]) => {
     say(item.querySelector("b"), count(all[kind]));
-    say(item.querySelector("span"), ` rBlocks ${share(all[kind], all.total) && `(${share(all[kind], all.total)})`}`);
+    say(item.querySelector("span"), ` tokens ${share(all[kind], all.total) && `(${share(all[kind], all.total)})`}`);
   });
 }
 

@@ -60,7 +60,9 @@ async function poll() {
     cluster = read(json);
     draw();
     drawLatency(metrics);
-    if (heard === null || before !== modelsKey() || document.body.classList.contains("stale")) await findModel();
+    const mayHaveChanged = heard === null || before !== modelsKey() || document.body.classList.contains("stale");
+    // A node may learn a model's name later than it sees the instance, so keep asking for a model that is missing.
+    if (mayHaveChanged || !isAvailable()) await findModel();
     if (model === null) showOtherModels();
     heard = Date.now();
     tellLive(null);

@@ -9,6 +9,8 @@ const OCCUPIED = ["own", "lent", "cached"];
 /** The characters that fit next to an arc, and next to a bar. */
 const LABEL_LENGTH = { arc: 8, bar: 5 };
 const LINE_HEIGHT = 13;
+/** The width and height of a loan's label. */
+const LOAN_LABEL = [90, 2 * LINE_HEIGHT];
 
 /** Keeps the end, because that is where the names of a cluster's hosts differ. */
 const clip = (name, length) => (name.length > length ? `…${name.slice(1 - length)}` : name);
@@ -61,8 +63,9 @@ function drawRing(instances, debts) {
   follow($("ring-loans"), drawn, (d) => `${d.debtor} ${d.creditor}`, makeLoan, (group, debt) => {
     drawLoan(group, g, debt, drawn);
   });
-  // Labels are drawn above the arrows, and only if there are few enough to fit.
-  const labelled = g.arcs && drawn.length <= 4 ? drawn : [];
+  // Labels are drawn above the arrows, and only where they fit. The table of loans has the same figures.
+  const collides = (a) => drawn.some((b) => a !== b && LOAN_LABEL.every((size, i) => Math.abs(a.label[i] - b.label[i]) < size));
+  const labelled = g.arcs && drawn.length <= 4 ? drawn.filter((debt) => !collides(debt)) : [];
   const makeLabel = () => s("g", { class: "label" }, s("text"), s("text"));
   follow($("ring-labels"), labelled, (d) => `${d.debtor} ${d.creditor}`, makeLabel, (group, { blocks, rtt, label }) => {
     [plural(blocks, "rBlock"), duration(rtt)].forEach((line, i) => {
