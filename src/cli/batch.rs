@@ -25,9 +25,10 @@ use distkv_tools::batch::{Ending, remote};
   srun distkv batch DIR --device cuda -i in.jsonl -o out.jsonl
   distkv batch --url http://127.0.0.1:8000 -i in.jsonl -o out.jsonl
 
-Run the same command again to resume. The exit code is 0 once every line has a result or an error record.")]
+Run the same command again to resume. The exit code is 0 once every line has a record, unless all are errors.")]
 pub struct Args {
-    /// Requests, as JSON lines or an array, with `custom_id`, `method`, `url` and `body`; - is standard input.
+    /// Requests, as JSON lines or an array, with `custom_id`, `method`, `url` and `body`, or only a body with `prompt` or
+    /// `messages`; - is standard input.
     #[arg(short, long, alias = "input-file", value_name = "FILE", display_order = 0)]
     input: PathBuf,
     /// Results, one JSON object per line; - is standard output. Requests that have a result in the file are skipped.
@@ -82,6 +83,7 @@ impl Args {
 pub fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     host::raise_file_limit();
     ensure!(!args.node.can_unload(), "--enable-sleep-mode and --always-resident are only for `distkv serve`");
+    ensure!(!args.node.check, "--check is only for `distkv serve`");
     // Nobody waits for a batch's single tokens, so its steps take large chunks.
     args.node.engine.max_inter_token_ms.get_or_insert(0);
     if let Some(url) = &args.url {

@@ -1,23 +1,54 @@
-//! `distkv keygen`: creates key files.
+//! `distkv keygen`: creates key files, and adds clients' keys to them.
 
-use std::path::PathBuf;
+use std::fs::OpenOptions;
+use std::io::{Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
-use distkv_command::cluster_key;
+use anyhow::{Context, Result, bail, ensure};
+use distkv_command::{cluster_key, key_line};
+
+use super::output::outln;
 
 /// Arguments of `distkv keygen`.
 #[derive(clap::Args)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   distkv keygen cluster.key api.key
+  distkv keygen keys.txt --name alice --expires 2027-06-30 --rpm 60
 
-Each file gets its own random key, and only its owner can read it. An existing file is never replaced.")]
+Without --name, each file gets its own random key, and an existing file is never replaced. With it, a key is added to the
+file, and printed. Only its owner can read a new file.")]
 pub struct Args {
-    /// The files to create, for --cluster-key-file or as API keys.
+    /// The files to create, for --cluster-key-file or as API keys; with --name, the file of --api-key-file.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
+    /// Add a client's key, which has this name in usage records and metrics.
+    #[arg(long)]
+    name: Option<String>,
+    /// The models that the key may use, separated by commas [default: all].
+    #[arg(long, requires = "name")]
+    models: Option<String>,
+    /// Its last day, or its end, in UTC: 2027-06-30 or 2027-06-30T12:00:00Z.
+    #[arg(long, requires = "name", value_name = "DATE")]
+    expires: Option<String>,
+    /// The keys of a group share a prefix cache.
+    #[arg(long, requires = "name")]
+    group: Option<String>,
+    /// Its limit of concurrent requests at each node, or `none` [default: that of --key-limits].
+    #[arg(long, requires = "name", value_name = "N")]
+    concurrent: Option<String>,
+    /// The same for requests per minute.
+    #[arg(long, requires = "name", value_name = "N")]
+    rpm: Option<String>,
+    /// The same for prompt and output tokens per minute.
+    #[arg(long, requires = "name", value_name = "N")]
+    tpm: Option<String>,
 }
 
 pub fn run(args: &Args) -> Result<()> {
+    if args.name.is_some() {
+        return add(args);
+    }
     for path in &args.files {
         ensure!(path.symlink_metadata().is_err(), "{} exists; remove it to replace the key", path.display());
     }
@@ -25,4 +56,28 @@ pub fn run(args: &Args) -> Result<()> {
         cluster_key::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     }
     Ok(())
+}
+
+fn add(Args { files, name, models, expires, group, concurrent, rpm, tpm }: &Args) -> Result<()> {
+    let [path] = &files[..] else { bail!("--name takes one file") };
+    let fields = ["name", "models", "expires", "group", "concurrent", "rpm", "tpm"];
+    let values = fields.into_iter().zip([name, models, expires, group, concurrent, rpm, tpm]);
+    let words = Vec::from_iter(values.filter_map(|(field, value)| Some(format!("{field}={}", value.as_ref()?))));
+    let key = cluster_key::random();
+    let line = key_line::write(&key, &words).map_err(anyhow::Error::msg)?;
+    append(path, &line).with_context(|| format!("cannot add a key to {}", path.display()))?;
+    outln!("{key}");
+    Ok(())
+}
+
+fn append(path: &Path, line: &str) -> Result<()> {
+    let (mut file, mut text) =
+        (OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?, String::new());
+    file.read_to_string(&mut text).context("save it as UTF-8")?;
+    for (earlier, number) in text.trim_start_matches('\u{feff}').lines().zip(1..) {
+        key_line::parse(earlier).map_err(|problem| anyhow::anyhow!("line {number}: {problem}"))?;
+    }
+    let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+    file.write_all(format!("{separator}{line}\n").as_bytes())?;
+    Ok(file.sync_all()?)
 }

@@ -23,7 +23,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use distkv_command::serve::{OptionsSource, Reread, ServeOptions};
 use distkv_support::error_line;
 use distkv_support::log::{self, LogFormat};
-use distkv_tools::{doctor, status};
+use distkv_tools::{doctor, status, usage};
 
 use self::vllm::{CommandLine, Line};
 
@@ -47,6 +47,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a node: an OpenAI-compatible HTTP server and a member of the cluster.
+    #[command(mut_args = only_in_long_help)]
     Serve(Box<ServeOptions>),
     /// Run a file of requests in OpenAI's batch format, and exit.
     Batch(Box<batch::Args>),
@@ -54,8 +55,10 @@ enum Command {
     Launch(launch::Args),
     /// Print the API key that your nodes accept by default.
     Key(key::Args),
-    /// Create key files for a cluster and its clients.
+    /// Create a key file, or add a client's key to one.
     Keygen(keygen::Args),
+    /// Sum the records of --usage-log by key, model and day.
+    Usage(usage::Args),
     /// Internal: run the ranks of one host for `launch`.
     #[command(hide = true)]
     LaunchHost(launch::HostArgs),
@@ -83,6 +86,12 @@ enum Command {
     Doctor(Box<doctor::Args>),
 }
 
+/// `-h` has the options that most nodes need, which are those without a heading.
+fn only_in_long_help(option: clap::Arg) -> clap::Arg {
+    let is_rare = option.get_help_heading().is_some();
+    option.hide_short_help(is_rare)
+}
+
 /// Reads the command line and translates vLLM's options. A refused option is reported like any usage error.
 pub fn read() -> Result<CommandLine, ExitCode> {
     secrets::hide_own().context("cannot take the keys off the command line").map_err(|error| fail(&error))?;
@@ -107,6 +116,7 @@ pub fn main(line: CommandLine) -> ExitCode {
     log::init(filter, cli.log_format);
     distkv_engine::node::host::raise_locked_memory_limit();
     if let Command::Serve(args) = &cli.command
+        && !args.check
         && let Some(result) = hosts::launch_ranks(args).transpose()
     {
         return result.unwrap_or_else(|error| fail(&error));
@@ -123,7 +133,10 @@ pub fn main(line: CommandLine) -> ExitCode {
                 Command::Serve(args) => *args,
                 _ => unreachable!("all models have the same subcommand"),
             };
-            let models = [*args].into_iter().chain(further.into_iter().map(of_model)).collect();
+            let models = Vec::from_iter([*args].into_iter().chain(further.into_iter().map(of_model)));
+            if models[0].check {
+                return check(models).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+            }
             return distkv_server::run(models).unwrap_or_else(|error| fail(&error));
         }
         Command::Batch(args) => return batch::run(*args).unwrap_or_else(|error| fail(&error)),
@@ -131,6 +144,7 @@ pub fn main(line: CommandLine) -> ExitCode {
         Command::CheckGpu => distkv_engine::self_test::child::run(),
         Command::Key(args) => key::run(&args),
         Command::Keygen(args) => keygen::run(&args),
+        Command::Usage(args) => usage::run(&args),
         Command::Bench(args) => bench::run(*args),
         Command::Model(args) => model::run(args),
         Command::Generate(args) => generate::run(*args),
@@ -148,6 +162,13 @@ pub fn main(line: CommandLine) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
+}
+
+fn check(models: Vec<ServeOptions>) -> anyhow::Result<()> {
+    let names = distkv_server::check(models)?;
+    let served = if names.is_empty() { "no model".into() } else { format!("`{}`", names.join("`, `")) };
+    log::status_line(format_args!("the configuration is valid, and serves {served}"));
+    Ok(())
 }
 
 /// Reads the arguments of `serve` for each model again.

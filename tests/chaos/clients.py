@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from accounting import Accounting
 from chats import ROUTE, Chats
 from faults import FAILED_LOAD_S, RECOVERY_S
 from plan import MAIN, Json, Plan
@@ -63,6 +64,7 @@ class Load:
         """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
         self.divisors = plan.divisors
         self.chats: Chats | None = None
+        self.accounting: Accounting | None = None
         self.updater: Updater | None = None
         self.engines, self.nodes, self.vocab, self.journal = engines, nodes, vocab, journal
         self.pool, self.reach = limits
@@ -137,7 +139,7 @@ class Load:
                 self.journal.count("through nodes without a model")
             self.open[number] = sent
             versions: dict[int, list[Json]] = {}
-            choices, error = complete(node, body, cancel_at, versions)
+            choices, error = complete(node, body, cancel_at, versions, accounting=self.accounting)
             del self.open[number]
             self.record(node, body, sent, choices, versions, error)
             if error is None and "messages" not in body:
@@ -280,12 +282,14 @@ def complete(
     versions: dict[int, list[Json]],
     before_reading: Callable[[], object] = lambda: None,
     on_event: Callable[[], object] = lambda: None,
+    accounting: Accounting | None = None,
 ) -> tuple[list[Scored], str | None]:
     """Returns the tokens and logprobs of each choice, and an error unless all choices were finished. Fills `versions`."""
     choices: list[Scored] = [[] for _ in range(body["n"])]
-    finished = 0
+    finished, usage, key = 0, None, accounting.key(body) if accounting else ""
+    body = body | {"stream_options": {"include_usage": True}} if body["stream"] else body
     try:
-        with node.request(ROUTE if "messages" in body else "/v1/completions", body) as response:
+        with node.request(ROUTE if "messages" in body else "/v1/completions", body, key) as response:
             if response.status != 200:
                 return choices, f"{response.status} {response.read().decode()}"
             before_reading()
@@ -296,6 +300,7 @@ def complete(
                 event = json.loads(line.removeprefix(b"data: "))
                 if "error" in event:
                     return choices, f"in the stream: {json.dumps(event)}"
+                usage = event.get("usage")
                 for choice in event["choices"]:
                     choices[choice["index"]] += scored(choice["logprobs"] or {"content": []})
                     finished += choice["finish_reason"] is not None
@@ -310,4 +315,6 @@ def complete(
         return choices, "hang"
     except (OSError, http.client.HTTPException) as error:
         return choices, f"closed: {error!r}"
+    if accounting and usage:
+        accounting.add(node, body, response.headers["x-request-id"], usage)
     return choices, None if finished == body["n"] else "closed before the end"

@@ -16,12 +16,13 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
 from harness import nodes
-from harness.client import Failure
+from harness.client import Client, Failure
 from harness.nodes import read_proc
 from plan import HANG_S, MAX_CONTEXT, Json, Plan
 
 # With these and KV in f32, two nodes differ only in the order of their sums.
 EXACT = ["--math", "exact", "--threads", "1", "--no-pin"]
+OPERATOR_KEY = "operator-secret"
 
 
 class Broken(Failure):
@@ -98,6 +99,8 @@ class Node:
         self.hurt_until = float("-inf")
         # Likewise for sleep, which excuses less: the node keeps its updates, and its memory is only away.
         self.asleep_until = float("-inf")
+        # When it was killed or frozen.
+        self.halted_at: list[float] = []
         # Held by the injector that is working on the node.
         self.in_fault = threading.Lock()
 
@@ -118,6 +121,11 @@ class Node:
                 *options, name=self.name, host=self.host, log=self.log, env=self.environment, timeout_s=self.hang_s
             )
         self.ranks = self.launched.pids()[1:]
+        self.launched.key = self.operator_key
+
+    @property
+    def operator_key(self) -> str:
+        return OPERATOR_KEY if OPERATOR_KEY in self.options else ""
 
     def exit_code(self) -> int | None:
         return self.server.process.poll()
@@ -128,14 +136,16 @@ class Node:
         return leader + [pid for pid in self.ranks if self.host in read_proc(pid, "cmdline")]
 
     def signal(self, number: signal.Signals, pids: list[int] | None = None) -> None:
+        self.halted_at += [time.monotonic()] * (number in (signal.SIGKILL, signal.SIGSTOP))
         self.server.signal(number, self.pids() if pids is None else pids)
 
     def kill(self) -> None:
         if self.launched:
+            self.halted_at.append(time.monotonic())
             self.launched.kill()
 
-    def request(self, path: str, body: Json | None = None) -> http.client.HTTPResponse:
-        connection = self.server.send(path, body)
+    def request(self, path: str, body: Json | None = None, key: str = "") -> http.client.HTTPResponse:
+        connection = Client(self.server.url, self.server.timeout_s, key or self.operator_key).send(path, body)
         try:
             replies = select.poll()
             replies.register(connection.sock, select.POLLIN)

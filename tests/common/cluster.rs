@@ -368,6 +368,7 @@ fn unique_name() -> String {
 
 pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> EngineRequest {
     EngineRequest {
+        label: Default::default(),
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),

@@ -30,6 +30,7 @@ impl Crowd {
         let prompt = [&prompt(number as u64, self.longest.div_ceil(number + 1)), generated].concat();
         let max_tokens = self.answer - generated.len();
         let request = EngineRequest {
+            label: Default::default(),
             adapter: None,
             inputs: Vec::new(),
             images: Vec::new(),

@@ -54,6 +54,7 @@ pub fn cpu_device(config: &ModelConfig, max_rows: usize) -> Result<CpuDevice, St
 pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> EngineRequest {
     let sampling = SamplingParams { temperature: 0.0, logprobs: Some(TOP_LOGPROBS as u32), ..Default::default() };
     EngineRequest {
+        label: Default::default(),
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),

@@ -107,6 +107,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
             _ => SamplingParams { repetition_penalty: 1.1, logprobs: Some(5), ..SamplingParams::default() },
         };
         let request = EngineRequest {
+            label: Default::default(),
             adapter: None,
             inputs: Vec::new(),
             images: Vec::new(),

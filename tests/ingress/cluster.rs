@@ -75,7 +75,8 @@ impl Node {
         command
             .args(["serve", "--listen", any, "--cluster", cluster])
             .env("DISTKV_FABRIC_LISTEN", any)
-            .args(["--no-pin", "--log", "info"])
+            .arg("--no-pin")
+            .env("DISTKV_LOG", "info")
             .env("DISTKV_THREADS", "1")
             .args(args)
             .stdout(Stdio::null())
@@ -104,7 +105,7 @@ impl Node {
             let Some(rest) = line.strip_prefix("distkv: instance ") else { continue };
             let word = |after: &str| rest.split(after).nth(1).unwrap().split([';', ' ']).next().unwrap().to_owned();
             node.instance = rest.split(' ').next().unwrap().to_owned();
-            node.http = word("http://");
+            node.http = word(if rest.contains("https://") { "https://" } else { "http://" });
             node.fabric = word("fabric tcp://");
         }
     }

@@ -9,6 +9,7 @@ mod lifecycle;
 mod models;
 mod moves;
 mod names;
+mod operating;
 mod peers;
 mod placement;
 mod scripted;

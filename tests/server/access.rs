@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Instant;
 
-use distkv_server::{ServerState, tls_acceptor};
+use distkv_server::{ServerState, TlsFiles};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream, crypto};
@@ -69,13 +69,13 @@ fn a_web_page_or_a_proxy_needs_a_key_although_it_connects_from_the_nodes_account
 #[expect(deprecated, reason = "the alternative to ring is a C library that would have to be built")]
 fn a_tls_server_rejects_plaintext_requests() {
     let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/server/tls").join(name);
-    assert!(tls_acceptor(&file("key.pem"), &file("key.pem")).is_err());
+    assert!(TlsFiles::open(&file("key.pem"), &file("key.pem")).is_err());
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| {
         let (text, saved) = (std::fs::read_to_string(file(name)).unwrap(), tempfile::NamedTempFile::new().unwrap());
         std::fs::write(&saved, format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
         saved
     });
-    let acceptor = tls_acceptor(certificate.path(), key.path()).unwrap();
+    let acceptor = TlsFiles::open(certificate.path(), key.path()).unwrap().acceptor().unwrap();
     let mut server = Server::with_tls(toy::state(Some(fixed_model("hello"))), acceptor);
 
     let mut roots = RootCertStore::empty();

@@ -1,6 +1,7 @@
 //! The HTTP server over real sockets, with a toy model and a scripted engine.
 
 mod access;
+mod accounts;
 mod agents;
 mod bench;
 mod cache;

@@ -108,12 +108,16 @@ pub fn for_child(secret: [u8; 32]) -> (&'static str, String) {
     (PARENT_VARIABLE, blake3::Hash::from(secret).to_string())
 }
 
+pub fn random() -> String {
+    // This generator is cryptographically secure, and seeded by the operating system.
+    blake3::Hash::from_bytes(rand::random()).to_string()
+}
+
 /// Writes a random key to a new file that only its owner can read. No reader sees a part of it, and of several writers
 /// all but the first fail with [`ErrorKind::AlreadyExists`].
 pub fn create(path: &Path) -> io::Result<()> {
     let mut file = tempfile::NamedTempFile::new_in(std::path::absolute(path)?.parent().unwrap_or(path))?;
-    // This generator is cryptographically secure, and seeded by the operating system.
-    writeln!(file, "{}", blake3::Hash::from_bytes(rand::random()))?;
+    writeln!(file, "{}", random())?;
     file.as_file().sync_all()?;
     file.persist_noclobber(path).map(drop).map_err(|failure| failure.error)
 }

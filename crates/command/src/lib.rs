@@ -4,10 +4,12 @@
 pub mod args;
 pub mod cluster_key;
 pub mod join;
+pub mod key_line;
 pub mod pmi;
 pub mod rendezvous;
 pub mod serve;
 pub mod signals;
+pub mod usage_files;
 
 use anyhow::anyhow;
 use distkv_engine::node::rank::{self, Rank};

@@ -4,11 +4,17 @@ use distkv_cluster::dispatch::Loss;
 use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_engine::engine::RequestError;
 
+use crate::accounts::allowance::Exceeded;
 use crate::peer::CallError;
 
 #[derive(Debug)]
 pub enum NodeError {
     Unauthorized,
+    /// The API key was valid, and this is what has become of it.
+    KeyEnded(&'static str),
+    /// The API key is not for the model with this name.
+    ModelNotAllowed(String),
+    RateLimited(Exceeded),
     Overloaded(String),
     NotReady(String),
     /// The request was still running at the end of the drain limit.

@@ -1,12 +1,18 @@
-//! A file with one API key per line, which is reloaded when it changes.
+//! A file with [one API key per line](distkv_command::key_line), which is reloaded when it changes.
 
+use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use distkv_command::key_line::{self, KeyGrant};
+use tokio::sync::watch;
+
 /// An editor or a deployment tool may remove the file for a moment while it replaces it.
 const MISSING_GRACE: Duration = Duration::from_secs(5);
+/// A key's requests end once it has been gone for this long. An editor may empty the file before it writes it.
+const REVOCATION_GRACE: Duration = Duration::from_secs(1);
 /// The grace begins when the file is first found missing, which must not depend on requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -16,32 +22,50 @@ type Stamp = (SystemTime, u64);
 pub struct KeyFile {
     path: PathBuf,
     keys: Mutex<Keys>,
+    /// The same keys, for those who must not wait for the file system.
+    current: watch::Sender<Vec<blake3::Hash>>,
 }
 
 #[derive(Default)]
 struct Keys {
     stamp: Option<Stamp>,
     /// Hashes compare in constant time.
-    hashes: Vec<blake3::Hash>,
+    entries: Vec<(blake3::Hash, Arc<KeyGrant>)>,
     missing_since: Option<Instant>,
     is_unreadable: bool,
 }
 
 impl KeyFile {
-    /// Fails if the file cannot be read or contains no key.
+    /// Fails if the file cannot be read, has a line that cannot be understood, or contains no key.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         let mut keys = Keys::default();
-        keys.load(&path)?;
-        if keys.hashes.is_empty() {
+        if let Some(problems) = keys.load(&path)?.filter(|problems| !problems.is_empty()) {
+            return Err(io::Error::other(problems.join("; ")));
+        }
+        if keys.entries.is_empty() {
             return Err(io::Error::other("the file contains no API key; write one key per line"));
         }
-        Ok(Self { path, keys: Mutex::new(keys) })
+        Ok(Self { path, current: watch::Sender::new(keys.hashes()), keys: Mutex::new(keys) })
     }
 
     /// Blocks on the file system.
-    pub fn contains(&self, given: blake3::Hash) -> bool {
+    pub fn find(&self, given: blake3::Hash) -> Option<Arc<KeyGrant>> {
+        let keys = self.refresh(Instant::now());
         // Without an early exit, so that timing does not reveal which key matched.
-        self.refresh(Instant::now()).hashes.iter().fold(false, |found, hash| found | (*hash == given))
+        keys.entries.iter().fold(None, |found, (hash, grant)| if *hash == given { Some(grant) } else { found }).cloned()
+    }
+
+    /// Resolves once the file lacks the key.
+    pub async fn revoked(&self, key: blake3::Hash) {
+        let mut current = self.current.subscribe();
+        loop {
+            // The sender outlives this call.
+            drop(current.wait_for(|keys| !keys.contains(&key)).await);
+            tokio::time::sleep(REVOCATION_GRACE).await;
+            if !current.borrow().contains(&key) {
+                return;
+            }
+        }
     }
 
     /// Runs for as long as anything else has the file.
@@ -60,12 +84,19 @@ impl KeyFile {
         let (file, missing_since) = (self.path.display(), keys.missing_since.take());
         let was_unreadable = std::mem::take(&mut keys.is_unreadable);
         match keys.load(&self.path) {
-            Ok(false) => {}
-            Ok(true) => tracing::info!(keys = keys.hashes.len(), "reloaded the API key file"),
+            Ok(None) => {}
+            Ok(Some(problems)) => {
+                problems
+                    .iter()
+                    .for_each(|problem| tracing::warn!(%file, problem, "ignoring a line of the API key file"));
+                self.current.send_replace(keys.hashes());
+                tracing::info!(keys = keys.entries.len(), "reloaded the API key file");
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let since = *keys.missing_since.insert(missing_since.unwrap_or(now));
                 if now.saturating_duration_since(since) >= MISSING_GRACE && keys.stamp.take().is_some() {
-                    keys.hashes.clear();
+                    keys.entries.clear();
+                    self.current.send_replace(Vec::new());
                     tracing::warn!(%file, "the API key file is missing, so its keys are revoked");
                 }
             }
@@ -81,17 +112,32 @@ impl KeyFile {
 }
 
 impl Keys {
-    /// Returns whether the file has changed.
-    fn load(&mut self, path: &Path) -> io::Result<bool> {
+    fn hashes(&self) -> Vec<blake3::Hash> {
+        self.entries.iter().map(|(hash, _)| *hash).collect()
+    }
+
+    /// If the file has changed, returns what is wrong with the lines that have been left out.
+    fn load(&mut self, path: &Path) -> io::Result<Option<Vec<String>>> {
         let meta = std::fs::metadata(path)?;
         let stamp = Some((meta.modified()?, meta.len()));
         if stamp == self.stamp {
-            return Ok(false);
+            return Ok(None);
         }
-        let text = distkv_support::text_file::read(path)?;
-        let keys = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        (self.stamp, self.hashes) = (stamp, keys.map(|key| blake3::hash(key.as_bytes())).collect());
-        Ok(true)
+        let (text, mut problems, mut first_lines) =
+            (distkv_support::text_file::read(path)?, Vec::new(), HashMap::new());
+        (self.stamp, self.entries) = (stamp, Vec::new());
+        for (line, number) in text.lines().zip(1..) {
+            match key_line::parse(line) {
+                Ok(None) => {}
+                Ok(Some((key, grant))) => match first_lines.entry(key).or_insert_with(|| (number, grant.clone())) {
+                    (first, _) if *first == number => self.entries.push((blake3::hash(key.as_bytes()), grant.into())),
+                    (_, same) if *same == grant => {}
+                    (first, _) => problems.push(format!("line {number}: line {first} has the same key")),
+                },
+                Err(problem) => problems.push(format!("line {number}: {problem}")),
+            }
+        }
+        Ok(Some(problems))
     }
 }
 
@@ -108,20 +154,23 @@ mod tests {
         assert!(KeyFile::open(path.clone()).is_err());
         fs::write(&path, "# nobody\n\n").unwrap();
         assert!(KeyFile::open(path.clone()).is_err());
+        fs::write(&path, "alpha\nalpha\nalice beta\nalpha rpm=1\n").unwrap();
+        let error = KeyFile::open(path.clone()).err().unwrap().to_string();
+        assert!(error.starts_with("line 3: ") && error.ends_with("line 4: line 1 has the same key"), "{error}");
         fs::write(&path, "# two\nalpha\n beta \n").unwrap();
         let file = KeyFile::open(path.clone()).unwrap();
         let has = |second, keys: &[&str]| {
             let wanted = Vec::from_iter(keys.iter().map(|key| blake3::hash(key.as_bytes())));
-            file.refresh(start + Duration::from_secs(second)).hashes == wanted
+            file.refresh(start + Duration::from_secs(second)).hashes() == wanted
         };
         fs::remove_file(&path).unwrap();
         assert!(has(10, &["alpha", "beta"]) && has(14, &["alpha", "beta"]));
-        fs::write(&path, "\u{feff}gamma delta\r\n").unwrap();
-        assert!(has(15, &["gamma delta"]));
+        fs::write(&path, "\u{feff}gamma # delta\r\nepsilon zeta\r\n").unwrap();
+        assert!(has(15, &["gamma"]));
         fs::write(&path, b"\xff").unwrap();
-        assert!(has(20, &["gamma delta"]) && has(30, &["gamma delta"]));
+        assert!(has(20, &["gamma"]) && has(30, &["gamma"]));
         fs::remove_file(&path).unwrap();
-        assert!(has(40, &["gamma delta"]) && has(44, &["gamma delta"]) && has(45, &[]));
+        assert!(has(40, &["gamma"]) && has(44, &["gamma"]) && has(45, &[]));
         fs::write(&path, "alpha").unwrap();
         assert!(has(50, &["alpha"]));
     }

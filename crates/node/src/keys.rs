@@ -3,10 +3,14 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use distkv_command::key_line::{KeyGrant, KeyLimits};
 use distkv_engine::engine::Flow;
 use distkv_kv::name::Salt;
 use serde::{Deserialize, Serialize};
 
+use crate::accounts::allowance::Limits;
+use crate::catalog::NameTarget;
+use crate::error::NodeError;
 use crate::key_file::KeyFile;
 
 /// The accepted API keys, as hashes, which compare in constant time. By default there are none, and only the node's own
@@ -22,6 +26,8 @@ pub struct ApiKeys {
     /// Anyone is an operator.
     pub is_open: bool,
     pub separation: CacheSeparation,
+    /// For the clients' keys, where their lines have none.
+    pub limits: KeyLimits,
 }
 
 /// Which API keys have a prefix cache of their own. Of the nodes that handle a request, the strictest decides.
@@ -89,26 +95,72 @@ impl ApiKeys {
         self.operator.is_none() && self.file.is_none() && !self.binds_owner
     }
 
-    /// `None` if a request with this key is not authorized.
-    pub fn caller(&self, key: Presented) -> Option<Caller> {
+    pub fn is_operators(&self, key: Presented) -> bool {
+        matches!(key, Presented::Key(hash) if self.operator == Some(hash.into()))
+    }
+
+    /// Fails unless a request with this key is authorized. Blocks on the file system.
+    pub fn holder(&self, key: Presented) -> Result<KeyHolder, NodeError> {
         let given = match key {
             Presented::Key(hash) if !self.is_open => blake3::Hash::from(hash),
-            Presented::Nothing if !self.is_open => return None,
-            _ => return Some(Caller::EXEMPT),
+            Presented::Nothing if !self.is_open => return Err(NodeError::Unauthorized),
+            _ => return Ok(KeyHolder::exempt(if self.is_open { "anonymous" } else { "owner" })),
         };
         let is_operator = self.operator == Some(given);
-        if !is_operator && self.default != Some(given) && !self.file.as_ref()?.contains(given) {
-            return None;
+        let (grant, unnamed) = match is_operator || self.default == Some(given) {
+            true => (Arc::default(), Some(if is_operator { "operator" } else { "default" })),
+            false => (self.file.as_ref().and_then(|file| file.find(given)).ok_or(NodeError::Unauthorized)?, None),
+        };
+        if grant.expires.is_some_and(|expiry| expiry <= SystemTime::now()) {
+            return Err(NodeError::KeyEnded("has expired"));
         }
         // Two derivations, so that no `cache_salt` sent to a node without separate caches yields a key's salt.
-        let salts = Salts {
-            shared: Salt::NONE,
-            of_key: Salt::NONE.with(b"API key").with(given.as_bytes()),
-            is_client_key: !is_operator,
+        let of_key = match &grant.group {
+            Some(group) => Salt::NONE.with(b"API key group").with(group.as_bytes()),
+            None => Salt::NONE.with(b"API key").with(given.as_bytes()),
         };
+        let salts = Salts { shared: Salt::NONE, of_key, is_client_key: !is_operator };
         let [tenant, ..]: [[u8; 8]; 4] = bytemuck::cast(blake3::derive_key("distkv tenant v1", given.as_bytes()));
-        let salts = Salts { shared: salts.of(self.separation), ..salts };
-        Some(Caller { key, salts, tenant: u64::from_le_bytes(tenant), is_operator })
+        let (salts, tenant) = (Salts { shared: salts.of(self.separation), ..salts }, u64::from_le_bytes(tenant));
+        Ok(KeyHolder {
+            caller: Caller { key, salts, tenant, is_operator },
+            name: grant.name.as_deref().or(unnamed).map_or_else(|| format!("key-{:08x}", tenant >> 32), Into::into),
+            limits: if is_operator { Limits::default() } else { grant.limits.or(self.limits).into() },
+            grant,
+        })
+    }
+
+    /// Resolves once a key that has been accepted is taken out of the file.
+    pub async fn revoked(&self, key: Presented) -> NodeError {
+        match (key, &self.file) {
+            (Presented::Key(hash), Some(file)) if ![self.operator, self.default].contains(&Some(hash.into())) => {
+                file.revoked(hash.into()).await
+            }
+            _ => std::future::pending().await,
+        }
+        NodeError::KeyEnded("has been revoked")
+    }
+}
+
+/// A caller with what only its ingress needs.
+pub struct KeyHolder {
+    pub caller: Caller,
+    /// In usage records and metrics.
+    pub name: String,
+    pub limits: Limits,
+    grant: Arc<KeyGrant>,
+}
+
+impl KeyHolder {
+    pub fn exempt(name: &str) -> Self {
+        Self { caller: Caller::EXEMPT, name: name.into(), limits: Limits::default(), grant: Arc::default() }
+    }
+
+    /// Any name of a model allows all of them, but none of its adapters.
+    pub fn may_use(&self, name: Option<&str>, target: &NameTarget) -> bool {
+        let Some(allowed) = &self.grant.models else { return true };
+        let names = target.adapter.as_ref().map_or(&target.site.names[..], |it| std::slice::from_ref(&it.name));
+        allowed.iter().any(|it| Some(it.as_str()) == name || names.contains(it))
     }
 }
 
@@ -144,13 +196,25 @@ mod tests {
         for (ingress, runner) in all.into_iter().flat_map(|ingress| all.map(|runner| (ingress, runner))) {
             keys.separation = ingress;
             for (key, own_from) in [("operator", all[2]), ("default", all[1]), ("listed", all[1])] {
-                let caller = keys.caller(Presented::Key(hash(key).into())).unwrap();
+                let caller = keys.holder(Presented::Key(hash(key).into())).unwrap().caller;
                 // The names of stored blocks depend on this derivation.
                 let own = Salt::NONE.with(b"API key").with(hash(key).as_bytes());
                 let expected = if ingress.max(runner) >= own_from { own } else { Salt::NONE };
                 assert_eq!((caller.salts.of(runner), caller.is_operator), (expected, key == "operator"));
             }
         }
-        assert!(keys.caller(Presented::Nothing).is_none() && keys.caller(Presented::Key([0; 32])).is_none());
+        assert!(keys.holder(Presented::Nothing).is_err() && keys.holder(Presented::Key([0; 32])).is_err());
+    }
+
+    #[test]
+    fn a_group_shares_its_cache_but_not_its_limits_or_responses() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "a group=g name=A\nb group=g\nc group=h\nd expires=2020-01-01").unwrap();
+        let keys = ApiKeys { file: Some(KeyFile::open(file.path().into()).unwrap().into()), ..ApiKeys::default() };
+        let holder = |key| keys.holder(Presented::of(Some(key)));
+        let [a, b, c] = ["a", "b", "c"].map(|key| holder(key).unwrap());
+        assert!(a.caller.salts == b.caller.salts && a.caller.salts != c.caller.salts);
+        assert!(a.caller.tenant != b.caller.tenant && a.name == "A" && b.name.starts_with("key-") && b.name != c.name);
+        assert!(matches!(holder("d"), Err(NodeError::KeyEnded("has expired"))));
     }
 }

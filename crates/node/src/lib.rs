@@ -4,6 +4,7 @@
 //! `setup` turns the options into a list of models. The `residence` says which of them are loaded, and the `host` has those.
 //! The `catalog` adds the models of other nodes, which are reached through `peer`.
 
+pub mod accounts;
 pub mod budget;
 pub mod catalog;
 pub mod description;

@@ -11,6 +11,7 @@ use distkv_model::adapter::Adapter;
 use futures_util::future::OptionFuture;
 use rand::seq::SliceRandom;
 
+use crate::accounts::RequestRecord;
 use crate::catalog::{self, Ask, ModelSite, NameTable, NameTarget};
 use crate::description::{MAX_PACKED_BYTES, ModelDescription, ModelSettings};
 use crate::error::NodeError;
@@ -43,6 +44,7 @@ pub struct Model {
     pub metrics: Weak<Metrics>,
     /// The strictest of this node and the model's.
     pub separation: CacheSeparation,
+    pub record: Arc<RequestRecord>,
     /// The request's choices fill it.
     pub provenances: Arc<Provenances>,
     /// This node has `--batch-invariant` for it, so only nodes with that option may run the request.
@@ -61,8 +63,15 @@ impl Deref for Model {
 
 impl Model {
     /// Without a name, it is the first model that this node lists.
-    pub async fn named(state: &Arc<Node>, name: Option<&str>) -> Result<Arc<Self>, NodeError> {
+    pub async fn named(
+        state: &Arc<Node>,
+        name: Option<&str>,
+        record: &Arc<RequestRecord>,
+    ) -> Result<Arc<Self>, NodeError> {
         let (table, target) = resolve(state, name).await?;
+        if !record.holder().may_use(name, &target) {
+            return Err(NodeError::ModelNotAllowed(name.unwrap_or(target.site.name()).into()));
+        }
         if let Some(paths) = table.ambiguity(&target) {
             return Err(ambiguous_model(name.unwrap_or(target.site.name()), paths));
         }
@@ -98,6 +107,7 @@ impl Model {
             None if table.stand_ins(&target.site).is_some() => target.site.root.clone(),
             None => target.site.name().to_owned(),
         };
+        record.set_model(&name);
         let mut own_sites = table.sites().take_while(|site| site.group.is_own);
         let is_batch_invariant = match target.site.group.is_own {
             true => target.site.is_batch_invariant,
@@ -113,6 +123,7 @@ impl Model {
             updates,
             metrics,
             separation,
+            record: record.clone(),
             provenances: Arc::default(),
             is_batch_invariant,
             _adapter: adapter,

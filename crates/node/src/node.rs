@@ -15,6 +15,7 @@ use prometheus_client::registry::Registry;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use crate::accounts::Accounts;
 use crate::budget::{self, RequestBudget};
 use crate::catalog::{self, ModelCatalog};
 use crate::description::{Library, PackedDescription};
@@ -24,7 +25,7 @@ use crate::error::NodeError;
 use crate::host::{ModelHost, OwnModel};
 use crate::instance::{Active, Activity, LoadedModel, Monitor, NOT_JOINED};
 use crate::key_file::KeyFile;
-use crate::keys::{ApiKeys, CacheSeparation, Caller, Presented};
+use crate::keys::{ApiKeys, CacheSeparation, Caller, KeyHolder, Presented};
 use crate::offload::blocking;
 use crate::peer::Membership;
 use crate::residence::{Residence, ResidenceModel};
@@ -49,6 +50,7 @@ pub struct Node {
     pub metrics: OnceLock<Registry>,
     ready: Arc<AtomicBool>,
     pub api_keys: ApiKeys,
+    pub accounts: Arc<Accounts>,
     pub budget: Arc<RequestBudget>,
     /// Its server stores responses, also for other nodes.
     pub(crate) stores_responses: bool,
@@ -82,6 +84,7 @@ impl Node {
             metrics: OnceLock::new(),
             ready,
             api_keys: ApiKeys::default(),
+            accounts: Arc::default(),
             budget: RequestBudget::new(budget::MIN_BYTES),
             stores_responses: true,
             clear_cache: None,
@@ -96,6 +99,7 @@ impl Node {
         self.metrics.get_or_init(|| {
             let mut registry = Registry::default();
             dispatch::register(self, &mut registry);
+            self.accounts.register(&mut registry);
             self.residence.register(self, &mut registry);
             registry
         });
@@ -287,13 +291,25 @@ impl Node {
 
     /// Fails unless a request with this key is authorized.
     pub async fn authorize(self: &Arc<Self>, key: Presented) -> Result<Caller, NodeError> {
+        self.key_holder(key).await.map(|holder| holder.caller)
+    }
+
+    pub async fn key_holder(self: &Arc<Self>, key: Presented) -> Result<KeyHolder, NodeError> {
         let state = self.clone();
-        let caller = match self.api_keys.file.is_some() {
+        match self.api_keys.file.is_some() {
             // A file system that hangs must not take the threads that serve `/health` and signals.
-            true => blocking(move || Ok(state.api_keys.caller(key))).await?,
-            false => self.api_keys.caller(key),
-        };
-        caller.ok_or(NodeError::Unauthorized)
+            true => blocking(move || state.api_keys.holder(key)).await,
+            false => self.api_keys.holder(key),
+        }
+    }
+
+    /// Runs a part of a request, or cancels it if its key is revoked.
+    pub async fn unless_revoked<T>(&self, key: Presented, work: impl Future<Output = T>) -> Result<T, NodeError> {
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            error = self.api_keys.revoked(key) => Err(error),
+        }
     }
 
     /// Admits a request, which counts as in flight until the guard is dropped.

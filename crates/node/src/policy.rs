@@ -13,6 +13,8 @@ pub struct RequestPolicy {
     pub max_logprobs: u32,
     /// The most choices of a request: its prompts times `n`.
     pub max_choices: usize,
+    /// The most tokens that a choice may generate.
+    pub max_output_tokens: Option<usize>,
     /// The clients are trainers, which expect vLLM's behavior where it differs from OpenAI's.
     pub is_for_training: bool,
     /// Set if replies have `routed_experts`.
@@ -21,6 +23,12 @@ pub struct RequestPolicy {
 
 impl Default for RequestPolicy {
     fn default() -> Self {
-        Self { max_logprobs: DEFAULT_MAX_LOGPROBS, max_choices: MIN_CHOICES, is_for_training: false, routing: None }
+        Self {
+            max_logprobs: DEFAULT_MAX_LOGPROBS,
+            max_choices: MIN_CHOICES,
+            max_output_tokens: None,
+            is_for_training: false,
+            routing: None,
+        }
     }
 }

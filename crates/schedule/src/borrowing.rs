@@ -44,7 +44,7 @@ fn request_next_replica(s: &mut Sequence, memory: &mut Memory) {
 pub(super) fn drop_replica(s: &mut Sequence, memory: &mut Memory) -> bool {
     let newest = s.blocks.full.loans().iter().rfind(|loan| matches!(loan.role, Role::Replica { .. }));
     let Some(key) = newest.map(HeldLoan::key) else { return false };
-    tracing::info!(seq = s.id, "gave up a replica for lack of KV memory");
+    tracing::info!(request_id = &*s.label, "gave up a replica for lack of KV memory");
     s.blocks.gave_up_replica = true;
     s.blocks.full.drop_loans(|loan| loan.key() == key).loans.iter().for_each(|loan| memory.repay(loan));
     true

@@ -163,7 +163,11 @@ pub(super) fn leave_slow_creditors(queue: &Queue, admitted: &mut [Sequence], mem
     }
     let leaving = admitted.iter_mut().zip(&demand.running).filter(|(_, held)| leaves(held, creditor));
     let preempt = |(s, _): (&mut Sequence, _)| {
-        tracing::info!(seq = s.id, tokens = s.progress.scheduled(), "preempted, because its creditor slows the batch");
+        tracing::info!(
+            request_id = &*s.label,
+            tokens = s.progress.scheduled(),
+            "preempted, because its creditor slows the batch"
+        );
         s.preempt();
     };
     leaving.map(preempt).count()
@@ -188,7 +192,11 @@ pub(super) fn yield_to_owner(admitted: &mut [Sequence], memory: &Memory) -> bool
     let pool = memory.blocks().saturating_sub(memory.pool.lent() as usize);
     let may_leave = |s: &&mut Sequence| s.is_steady() && s.footprint() < pool && recalled(s) > 0;
     let Some(s) = admitted.iter_mut().filter(may_leave).max_by_key(|s| s.params.flow.seniority()) else { return false };
-    tracing::info!(seq = s.id, tokens = s.progress.scheduled(), "preempted, because its creditor needs the memory");
+    tracing::info!(
+        request_id = &*s.label,
+        tokens = s.progress.scheduled(),
+        "preempted, because its creditor needs the memory"
+    );
     s.preempt();
     true
 }

@@ -45,7 +45,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
     }
     if dropped.loans.iter().any(|lost| lost.role != Role::Helper) {
         s.lose_memory(tokens > 0 && dropped.loans.iter().any(|lost| lost.pinned));
-        tracing::info!(seq = s.id, %creditor, lost = s.progress.gaps.tokens(), "loans were lost");
+        tracing::info!(request_id = &*s.label, %creditor, lost = s.progress.gaps.tokens(), "loans were lost");
     }
     undone || undone_in_flight || tokens > 0
 }

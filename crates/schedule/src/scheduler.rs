@@ -474,7 +474,11 @@ impl Scheduler {
                 && s.blocks.full.loans().is_empty()
         };
         if let Some(index) = self.queue.victim(&self.admitted, yields) {
-            tracing::debug!(seq = self.admitted[index].id, by = head.id, "preempted for a place in the batch");
+            tracing::debug!(
+                request_id = &*self.admitted[index].label,
+                by = &*head.label,
+                "preempted for a place in the batch"
+            );
             self.admitted[index].preempt();
             self.counters.preemptions += 1;
         }
@@ -510,7 +514,7 @@ impl Scheduler {
         let alone = self.admitted.len() == 1;
         let s = &mut self.admitted[index];
         if !alone {
-            tracing::info!(seq = s.id, tokens = s.progress.scheduled(), "preempted for lack of KV memory");
+            tracing::info!(request_id = &*s.label, tokens = s.progress.scheduled(), "preempted for lack of KV memory");
             self.requeue(index);
             self.block_admission();
             self.counters.preemptions += 1;

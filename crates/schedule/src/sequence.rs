@@ -1,6 +1,7 @@
 //! One sequence: its tokens, how far they are computed, and what it waits for.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_kv::groups::LocalGroups;
@@ -39,6 +40,8 @@ pub struct NewSequence {
     pub salt: Salt,
     pub variant: Variant,
     pub flow: Flow,
+    /// Its `request_id` in the log.
+    pub label: Arc<str>,
 }
 
 /// The part of a [`NewSequence`] that never changes.
@@ -133,6 +136,7 @@ struct Setback {
 pub struct Sequence {
     pub id: SeqId,
     pub params: Params,
+    pub label: Arc<str>,
     /// Prompt and generated tokens. The last may be a [`CHOSEN`] placeholder.
     pub tokens: SequenceTokens,
     pub images: Images,
@@ -151,7 +155,9 @@ pub struct Sequence {
 impl Sequence {
     /// `chain` is empty, and has the images of `new`.
     pub(super) fn new(new: NewSequence, chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
-        let NewSequence { id, mut prompt, images, generated, limit, prompt_logprobs, flow, salt, variant, .. } = new;
+        let NewSequence {
+            id, mut prompt, images, generated, limit, prompt_logprobs, flow, salt, variant, label, ..
+        } = new;
         let prompt_len = prompt.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
         let mut chain = prompt.name(chain).clone();
@@ -163,6 +169,7 @@ impl Sequence {
         Self {
             id,
             params: Params { flow, prompt_len, limit, prompt_logprobs, salt, variant },
+            label,
             tokens,
             images,
             chain,

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use distkv_node::keys::{Caller, Presented};
+use distkv_node::accounts::RequestRecord;
+use distkv_node::keys::{KeyHolder, Presented};
 
 use super::account::LocalClient;
 use super::cors;
@@ -19,20 +20,30 @@ const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 
 pub(super) async fn authorize(
     State(state): State<Arc<ServerState>>,
+    Extension(record): Extension<Arc<RequestRecord>>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let (head, client) = (request.headers().clone(), request.extensions().get::<LocalClient>().cloned());
-    let caller = match state.authorize(presented(&head)).await {
-        Err(_) if state.api_keys.admits_owner() => admit_owner(&head, client, &state.origins).await?,
-        caller => caller?,
-    };
+    let holder = holder(&state, request.headers(), request.extensions().get::<LocalClient>().cloned()).await?;
+    let caller = holder.caller;
+    record.set_holder(holder);
     request.extensions_mut().insert(caller);
-    Ok(next.run(request).await)
+    Ok(state.unless_revoked(caller.key, next.run(request)).await?)
+}
+
+pub(super) async fn holder(
+    state: &ServerState,
+    head: &HeaderMap,
+    client: Option<LocalClient>,
+) -> Result<KeyHolder, ApiError> {
+    match state.key_holder(presented(head)).await {
+        Err(_) if state.api_keys.admits_owner() => admit_owner(head, client, &state.origins).await,
+        holder => Ok(holder?),
+    }
 }
 
 /// For a request without a valid key. It may have any other, because most clients insist on sending one.
-async fn admit_owner(head: &HeaderMap, client: Option<LocalClient>, origins: &[String]) -> Result<Caller, ApiError> {
+async fn admit_owner(head: &HeaderMap, client: Option<LocalClient>, origins: &[String]) -> Result<KeyHolder, ApiError> {
     let refuse = |cause: &str| {
         let advice = "send the key that `distkv key` prints for the node's owner, as `Authorization: Bearer KEY`";
         Err(ApiError { message: format!("missing or invalid API key, {cause}; {advice}"), ..ApiError::unauthorized() })
@@ -49,10 +60,14 @@ async fn admit_owner(head: &HeaderMap, client: Option<LocalClient>, origins: &[S
     if !head.get_all(header::ORIGIN).iter().all(|origin| cors::allows(origins, origin)) {
         return refuse("which a web page needs unless it is local or --allow-origin names it");
     }
-    if client.is_owner().await { Ok(Caller::EXEMPT) } else { refuse("which other accounts than the node's need") }
+    if client.is_owner().await {
+        Ok(KeyHolder::exempt("owner"))
+    } else {
+        refuse("which other accounts than the node's need")
+    }
 }
 
-fn presented(headers: &HeaderMap) -> Presented {
+pub(super) fn presented(headers: &HeaderMap) -> Presented {
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
         let (scheme, key) = value.split_once(' ')?;
         scheme.eq_ignore_ascii_case("bearer").then_some(key)

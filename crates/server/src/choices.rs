@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use distkv_node::accounts::{RequestRecord, TokenCounts};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -23,13 +24,20 @@ pub(super) struct Choices<'a> {
     pub choice_usage: TokenUsage,
     /// The tokens of the prompts, each counted once, and of the choices that have ended.
     pub usage: TokenUsage,
+    /// It counts the same tokens, as they come.
+    pub record: &'a RequestRecord,
 }
 
 impl<'a> Choices<'a> {
-    pub fn new(generations: impl Iterator<Item = Generation<'a>>, n: usize, prompt_tokens: usize) -> Self {
+    pub fn new(
+        generations: impl Iterator<Item = Generation<'a>>,
+        n: usize,
+        prompt_tokens: usize,
+        record: &'a RequestRecord,
+    ) -> Self {
         let pending = generations.enumerate().map(|(index, it)| next_event(index, it.into())).collect();
         let usage = TokenUsage { prompt_tokens, ..TokenUsage::default() };
-        Self { pending, n, version: None, choice_usage: TokenUsage::default(), usage }
+        Self { pending, n, version: None, choice_usage: TokenUsage::default(), usage, record }
     }
 
     /// The choices that have not ended.
@@ -47,6 +55,7 @@ impl<'a> Choices<'a> {
                 details.add_routing(index, &generation.routing, generation.prompt_tokens + generation.generated);
             }
         }
+        self.record.count(TokenCounts { output: generation.new_tokens.len(), ..TokenCounts::default() });
         generation.new_tokens.clear();
         if let Some((version, _)) = generation.versions.last() {
             self.version = Some(version.clone());
@@ -60,6 +69,11 @@ impl<'a> Choices<'a> {
         // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
         if matches!(event, ChoiceEvent::Started { .. }) && index.is_multiple_of(self.n) {
             self.usage.cached_tokens += generation.cached_tokens;
+            self.record.count(TokenCounts {
+                prompt: generation.prompt_tokens,
+                cached: generation.cached_tokens,
+                output: 0,
+            });
         }
         if matches!(event, ChoiceEvent::Finished(_) | ChoiceEvent::Failed(_)) {
             self.usage.completion_tokens += generation.generated;

@@ -63,7 +63,7 @@ pub(super) fn beyond(limit: usize, app: Router) -> Router {
     let refusing = Router::new()
         .fallback(refuse)
         .layer(middleware::from_fn(messages::envelope))
-        .layer(middleware::from_fn(access_log::log));
+        .layer(middleware::from_fn_with_state(None, access_log::log));
     let routes =
         paths.into_iter().fold(refusing, |routes, path| routes.route(path, axum::routing::any_service(app.clone())));
     routes.layer(middleware::map_response(close))

@@ -7,6 +7,7 @@ use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_engine::engine::{Rejected, RequestError};
 use distkv_error::model::ModelError;
 use distkv_node::NodeError;
+use distkv_node::accounts::allowance::Exceeded;
 use distkv_node::peer::CallError;
 use serde_json::{Value, json};
 
@@ -228,6 +229,16 @@ impl From<NodeError> for ApiError {
     fn from(error: NodeError) -> Self {
         match error {
             NodeError::Unauthorized => Self::unauthorized(),
+            NodeError::KeyEnded(fate) => Self { message: format!("the API key {fate}"), ..Self::unauthorized() },
+            NodeError::ModelNotAllowed(name) => {
+                let error = Self::forbidden(&format!("this API key may not use the model `{name}`; see /v1/models"));
+                Self { code: "model_not_allowed", param: Some("model".into()), ..error }
+            }
+            NodeError::RateLimited(Exceeded { limit, unit, wait }) => {
+                let seconds = (wait.as_secs_f64().ceil() as u32).max(1);
+                let message = format!("this API key has reached its limit of {limit} {unit}; try again in {seconds} s");
+                Self { code: "rate_limit_exceeded", retry_after: Some(seconds), ..Self::overloaded(message) }
+            }
             NodeError::Overloaded(message) => Self::overloaded(message),
             NodeError::NotReady(cause) => Self::not_ready(&cause),
             NodeError::CutOff => Self::cut_off(),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use distkv_node::accounts::RequestRecord;
 use distkv_node::budget::Reservation;
 use serde_json::{Map, Value};
 
@@ -30,6 +31,7 @@ pub(super) struct Fields {
     bytes: usize,
     values: usize,
     reservation: Arc<Reservation>,
+    pub record: Arc<RequestRecord>,
 }
 
 impl Fields {
@@ -44,10 +46,10 @@ impl Fields {
 
     /// Large bodies are parsed on the blocking pool.
     async fn parse(
-        BodyUpload { bytes: body, reservation }: BodyUpload,
+        BodyUpload { bytes: body, reservation, record }: BodyUpload,
         field: Option<TokenField>,
     ) -> Result<Self, ApiError> {
-        let mut fields = Self::new(Map::new(), reservation);
+        let mut fields = Self::new(Map::new(), reservation, record);
         fields.body_bytes = body.len();
         fields.include(body.len(), 0).await?;
         let is_small = body.len() <= MAX_INLINE_BYTES;
@@ -56,14 +58,21 @@ impl Fields {
         fields.include(0, body.values).await?;
         let parse = move || {
             fields.map = body.parse()?;
+            fields.user().into_iter().for_each(|user| fields.record.set_user(user));
             fields.tokens = field.map(TokenField::name).zip(body.tokens);
             Ok(fields)
         };
         if is_small { parse() } else { for_client(|_| parse()).await }
     }
 
-    fn new(map: Map<String, Value>, reservation: Arc<Reservation>) -> Self {
-        Self { map, tokens: None, body_bytes: 0, bytes: 0, values: 0, reservation }
+    fn new(map: Map<String, Value>, reservation: Arc<Reservation>, record: Arc<RequestRecord>) -> Self {
+        Self { map, tokens: None, body_bytes: 0, bytes: 0, values: 0, reservation, record }
+    }
+
+    /// The end user, under OpenAI's two names or Anthropic's.
+    fn user(&self) -> Option<&str> {
+        let of_anthropic = || self.get("metadata")?.get("user_id");
+        self.get("user").or_else(|| self.get("safety_identifier")).or_else(of_anthropic)?.as_str()
     }
 
     /// Counts `bytes` and JSON `values` that the request refers to as part of its body.
@@ -88,7 +97,7 @@ impl Fields {
 
     /// The translation of this request to another API.
     pub(super) fn translated(&self, map: Map<String, Value>) -> Self {
-        Self { map, tokens: None, reservation: self.reservation(), ..*self }
+        Self { map, tokens: None, reservation: self.reservation(), record: self.record.clone(), ..*self }
     }
 
     pub(super) fn body_bytes(&self) -> usize {
@@ -238,6 +247,10 @@ fn unknown_token(field: &str, id: usize, vocab: usize) -> ApiError {
 
 impl From<Map<String, Value>> for Fields {
     fn from(map: Map<String, Value>) -> Self {
-        Self::new(map, distkv_node::budget::RequestBudget::new(distkv_node::budget::MIN_BYTES).open())
+        Self::new(
+            map,
+            distkv_node::budget::RequestBudget::new(distkv_node::budget::MIN_BYTES).open(),
+            RequestRecord::local(),
+        )
     }
 }

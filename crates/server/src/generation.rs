@@ -318,7 +318,7 @@ impl<'a> Generation<'a> {
     }
 
     fn fail(&mut self, error: ApiError) {
-        tracing::warn!(error = %error.message, tokens = self.generated, "request failed");
+        tracing::warn!(error = %error.message, tokens = self.generated, request_id = self.source.request_id(), "request failed");
         self.timings.failed();
         self.queued.push_back(ChoiceEvent::Failed(error));
     }

@@ -10,6 +10,7 @@ use axum::{Extension, Json};
 use distkv_cluster::dispatch::message::OfferRefusal;
 use distkv_engine::engine::EngineStats;
 use distkv_engine::watchdog;
+use distkv_node::accounts::RequestRecord;
 use distkv_node::catalog;
 use distkv_node::dispatch::RequestStats;
 use distkv_node::instance::{LoadedModel, Monitor};
@@ -19,6 +20,7 @@ use prometheus_client::encoding;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use super::account::LocalClient;
 use super::body::TokenField;
 use super::conversation::Conversation;
 use super::error::ApiError;
@@ -26,11 +28,12 @@ use super::fields::Fields;
 use super::reply::{self, LazyArray};
 use super::state::ServerState;
 use super::upload::BodyUpload;
-use super::{cache, prometheus, unsupported};
+use super::{access, cache, prometheus, unsupported};
 use crate::error::tokenize_error;
 use crate::offload::{ClientWatch, aside, for_client};
 
 type Shared = State<Arc<ServerState>>;
+type Recorded = Extension<Arc<RequestRecord>>;
 
 /// Liveness probe: fails only if a restart would help. A draining node ends by itself, and must not be cut short.
 pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError> {
@@ -72,8 +75,16 @@ pub(super) async fn version() -> Json<Value> {
 }
 
 /// Serves OpenMetrics if the `Accept` header names it, else the Prometheus text format.
-pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<Response, ApiError> {
-    let text = encode_metrics(&state).map_err(|_| ApiError::internal("cannot encode the metrics"))?;
+pub(super) async fn metrics(
+    State(state): Shared,
+    client: Option<Extension<LocalClient>>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    // A scrape without a key must not wait for the key file.
+    let may_be_operator = state.api_keys.file.is_none() || state.api_keys.is_operators(access::presented(&headers));
+    let holder = async { access::holder(&state, &headers, client.map(|it| it.0)).await };
+    let is_operator = may_be_operator && holder.await.is_ok_and(|holder| holder.caller.is_operator);
+    let text = encode_metrics(&state, is_operator).map_err(|_| ApiError::internal("cannot encode the metrics"))?;
     let accepts =
         |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains("application/openmetrics-text"));
     if headers.get_all(header::ACCEPT).iter().any(accepts) {
@@ -85,15 +96,15 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
 }
 
 /// On a node that can hold several models at once, the series of each instance have its model's name.
-fn encode_metrics(state: &ServerState) -> Result<String, std::fmt::Error> {
+fn encode_metrics(state: &ServerState, is_operator: bool) -> Result<String, std::fmt::Error> {
     let residents = if state.residence.can_hold_several() { state.host.residents() } else { Vec::new() };
     let of_resident = |it: &Arc<LoadedModel>| Ok((Some(state.residence.name(it.model)), it.monitor.metrics.encode()?));
     let mut parts = residents.iter().map(of_resident).collect::<Result<Vec<_>, std::fmt::Error>>()?;
     if parts.is_empty() {
         parts.push((None, state.monitor().metrics.encode()?));
     }
-    let mut of_node = String::new();
-    state.metrics.get().iter().try_for_each(|registry| encoding::text::encode(&mut of_node, registry))?;
+    let (mut of_node, private) = (String::new(), is_operator.then(|| state.accounts.private_metrics()));
+    state.metrics.get().into_iter().chain(&private).try_for_each(|it| encoding::text::encode(&mut of_node, it))?;
     parts.push((None, of_node));
     Ok(prometheus::join(&parts))
 }
@@ -117,11 +128,12 @@ fn resident_json(state: &ServerState, instance: &LoadedModel) -> Value {
 }
 
 /// This node's view of the cluster, plus its own latency percentiles.
-pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
+pub(super) async fn cluster(State(state): Shared, Extension(caller): Extension<Caller>) -> Json<Value> {
     let Monitor { cluster, metrics, .. } = state.monitor();
     let mut cluster = cluster();
     if let Value::Object(map) = &mut cluster {
         map.insert("requests".into(), RequestStats::json(&state));
+        map.insert("in_flight".into(), state.accounts.in_flight(caller).into());
         map.insert("latency".into(), metrics.latencies());
         let residents = state.host.residents();
         map.extend(residents.iter().find_map(|it| Some(("updates".into(), it.updates.as_ref()?.status()))));
@@ -148,12 +160,16 @@ fn append(cluster: &mut Map<String, Value>, list: &str, further: &Value) {
     entries.extend(Vec::from_iter(new.cloned()));
 }
 
-pub(super) async fn models(State(state): Shared) -> Json<Value> {
-    Json(json!({"object": "list", "data": catalog::entries(&state).await}))
+pub(super) async fn models(State(state): Shared, Extension(record): Recorded) -> Json<Value> {
+    Json(json!({"object": "list", "data": catalog::entries(&state, record.holder()).await}))
 }
 
-pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
-    let found = catalog::entries(&state).await.into_iter().find(|entry| entry["id"] == id.as_str());
+pub(super) async fn model(
+    State(state): Shared,
+    Extension(record): Recorded,
+    Path(id): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    let found = catalog::entries(&state, record.holder()).await.into_iter().find(|entry| entry["id"] == id.as_str());
     found.map(Json).ok_or_else(|| unknown_model(&state.catalog.table(), &id).into())
 }
 
@@ -210,10 +226,11 @@ struct Tokenized<'a, S> {
 pub(super) async fn tokenizer_info(
     State(state): Shared,
     Extension(caller): Extension<Caller>,
+    Extension(record): Recorded,
     Query(query): Query<HashMap<String, String>>,
 ) -> Result<Response, ApiError> {
     const BYTES_PER_TOKEN: usize = 96;
-    let model = Model::named(&state, query.get("model").map(String::as_str)).await?;
+    let model = Model::named(&state, query.get("model").map(String::as_str), &record).await?;
     model.check_key(&state, caller).await?;
     let [bos, eos] = model.text.bos_eos();
     let mut info = json!({

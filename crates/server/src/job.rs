@@ -153,6 +153,7 @@ impl PreparedRequest {
         reservation.shrink(bytes);
         reservation.grow(bytes).await?;
         let (n, stream, prompt_tokens) = (options.n, options.stream, prompts.iter().map(|(it, _)| it.len()).sum());
+        model.record.charge(prompt_tokens)?;
         let specs = aside((sizes.choices - sizes.output) / COPIES, || {
             let mut specs = Vec::new();
             for (prompt, max_tokens) in prompts {
@@ -186,14 +187,17 @@ impl PreparedRequest {
                 };
                 writer.send_all(start(accepted, &model, n, prompt_tokens)).await
             };
+            let send = async { state.unless_revoked(model.record.holder().caller.key, send).await? };
             let sent = tokio::select! {
                 biased;
                 // The client has disconnected, and dropping the choices cancels them.
                 () = closed => return,
                 sent = state.unless_cut_off(send) => sent.unwrap_or_else(|cut_off| Err(cut_off.into())),
             };
+            let record = model.record.clone();
             drop(model);
             if let Err(error) = sent {
+                record.end(error.status.as_u16(), Some(error.code));
                 writer.fail(&error).await;
             }
         });
@@ -234,7 +238,7 @@ async fn submit(
 
 fn start(accepted: Vec<Accepted>, model: &Model, n: usize, prompt_tokens: usize) -> Choices<'_> {
     let start = |(choice, params, timings)| Generation::new(choice, &*model.text, params, timings);
-    Choices::new(accepted.into_iter().map(start), n, prompt_tokens)
+    Choices::new(accepted.into_iter().map(start), n, prompt_tokens, &model.record)
 }
 
 /// Collects every choice, and has `unread` cover what exceeds the `sizes`. Dropping the future cancels the choices.

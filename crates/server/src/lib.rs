@@ -81,9 +81,9 @@ pub use local::{LocalApi, LocalReply};
 pub use peer::ApiCall;
 pub use phases::{HttpServer, serve};
 pub use responses::StoreReply;
-pub use serving::{ServingNode, run};
+pub use serving::{ServingNode, check, run};
 pub use state::ServerState;
-pub use tls::acceptor as tls_acceptor;
+pub use tls::TlsFiles;
 use tower_http::decompression::RequestDecompressionLayer;
 
 /// The routes that need the API key.
@@ -134,7 +134,7 @@ fn router(state: Arc<ServerState>) -> Router {
         .layer(RequestDecompressionLayer::new())
         .layer(middleware::from_fn(messages::envelope))
         .layer(cors::layer(state.origins.clone()))
-        .layer(middleware::from_fn(access_log::log))
+        .layer(middleware::from_fn_with_state(Some(state.accounts.clone()), access_log::log))
         .with_state(state)
 }
 
@@ -147,7 +147,7 @@ pub fn local_router(state: Arc<ServerState>) -> Router {
     guarded_routes(&state)
         .layer(middleware::map_request(as_operator))
         .layer(middleware::from_fn(messages::envelope))
-        .layer(middleware::from_fn(access_log::log))
+        .layer(middleware::from_fn_with_state(Some(state.accounts.clone()), access_log::log))
         .with_state(state)
 }
 
@@ -164,7 +164,7 @@ fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
 fn peer_router(state: Arc<ServerState>, refusal: &'static str) -> Router {
     peer_routes(&state)
         .fallback(async move || ApiError::invalid(refusal))
-        .layer(middleware::from_fn(access_log::log))
+        .layer(middleware::from_fn_with_state(Some(state.accounts.clone()), access_log::log))
         .with_state(state)
 }
 

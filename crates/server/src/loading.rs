@@ -22,7 +22,7 @@ pub(super) fn router(progress: Arc<LoadProgress>, origins: Vec<String>) -> Route
         .fallback(unavailable)
         .layer(middleware::from_fn(messages::envelope))
         .layer(cors::layer(origins))
-        .layer(middleware::from_fn(access_log::log))
+        .layer(middleware::from_fn_with_state(None, access_log::log))
         .with_state(progress)
 }
 

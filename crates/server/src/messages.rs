@@ -78,7 +78,7 @@ pub(super) async fn envelope(request: Request, next: Next) -> Response {
     let id = request.headers().get(REQUEST_ID).filter(|_| request.uri().path().starts_with("/v1/messages")).cloned();
     let mut response = next.run(request).await;
     let Some(id) = id else { return response };
-    if let Some(error) = response.extensions_mut().remove::<ApiError>() {
+    if let Some(error) = response.extensions().get::<ApiError>().cloned() {
         let mut body = error_body(&error);
         body["request_id"] = id.to_str().ok().into();
         response.headers_mut().remove(header::CONTENT_LENGTH);
@@ -91,6 +91,7 @@ pub(super) async fn envelope(request: Request, next: Next) -> Response {
 pub(super) fn error_body(error: &ApiError) -> Value {
     let kind = match error.status.as_u16() {
         401 => "authentication_error",
+        403 => "permission_error",
         404 => "not_found_error",
         413 => "request_too_large",
         429 => "rate_limit_error",

@@ -11,7 +11,7 @@ use crate::fields::Fields;
 use crate::state::ServerState;
 
 pub(crate) async fn of(state: &ServerState, fields: &Fields) -> Result<Arc<Model>, ApiError> {
-    let model = Model::named(state, fields.string("model")?).await?;
+    let model = Model::named(state, fields.string("model")?, &fields.record).await?;
     // The upload may have had the limit of another model, which takes images.
     match model.text.images().is_none() && fields.body_bytes() > state.max_body_bytes {
         true => Err(ApiError::too_large(state.max_body_bytes)),

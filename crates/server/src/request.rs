@@ -219,13 +219,13 @@ impl GenerationOptions {
         if prompt >= limit {
             return Err(prompt_too_long(field, prompt, limit));
         }
-        let left = limit - prompt;
+        let cap = model.policy.max_output_tokens.unwrap_or(usize::MAX);
+        let left = (limit - prompt).min(cap);
         match self.max_tokens {
-            MaxTokens::Tokens(requested) if requested > left => {
+            MaxTokens::Tokens(requested) if requested.min(cap) > left => {
                 Err(output_too_long(self.max_tokens_field, prompt, requested, limit))
             }
-            MaxTokens::Tokens(requested) => Ok(requested),
-            MaxTokens::AtMost(requested) => Ok(requested.min(left)),
+            MaxTokens::Tokens(requested) | MaxTokens::AtMost(requested) => Ok(requested.min(left)),
             MaxTokens::Unset => Ok(default.unwrap_or(left).min(left)),
         }
     }
@@ -306,6 +306,7 @@ impl GenerationOptions {
 pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Result<TokenizedRequest, ApiError> {
     Ok(TokenizedRequest {
         vocabulary: model.target.site.outline.vocabulary,
+        request_id: model.record.id.to_string(),
         key: caller.key,
         salts: cache::salts(fields, caller)?,
         adapter: model.target.adapter.as_ref().map(|adapter| adapter.name.clone()),

@@ -11,11 +11,13 @@ use distkv_command::join::Endpoint;
 use distkv_command::serve::{HttpAddress, ServeOptions};
 use distkv_engine::node::host;
 use distkv_node::Node;
+use distkv_node::accounts::UsageLog;
 use distkv_node::lifecycle::{self, Duty, Entrance, ProcessRole, RunningNode};
 use distkv_support::log::status_line;
 use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{HttpServer, ImageReader, ServerState, listen, media, tls};
+use crate::{HttpServer, ImageReader, ServerState, TlsFiles, listen, media};
 
 /// The most requests that are tokenized or have their images fetched at once. Each thread has a stack.
 const BLOCKING_THREADS: usize = 128;
@@ -62,17 +64,20 @@ impl ServingNode {
         // Bind before loading the model: a port in use fails at once, and probes see the progress.
         let given = if is_for_peers { Some(&any) } else { options.http.address.as_ref() };
         let (mut listener, mut url) = runtime.block_on(listen::listen(given, rank))?;
-        if let (Some(certificate), Some(key)) = (&options.clients.tls_cert, &options.clients.tls_key) {
-            listener = listener.with_tls(tls::acceptor(certificate, key).context("--tls-cert, --tls-key")?);
+        if let Some(files) = tls_files(options)? {
+            tokio::spawn(files.clone().follow(signal(SignalKind::hangup()).context("cannot handle SIGHUP")?));
+            listener = listener.with_tls(files.acceptor()?);
             url = url.replacen("http://", "https://", 1);
         }
         // All ranks have the same options, so one speaks for them.
         let (address, speaks) = (listener.address(), !is_for_peers && rank.is_none_or(|rank| rank.rank == 0));
         let notes = if speaks { access_notes(options, address)? } else { Vec::new() };
+        let usage_log = usage_log(options, address)?;
         let server = HttpServer::loading(listener, entrance.progress.clone(), options.access.allow_origin.clone());
         tracing::info!(address = address.map(tracing::field::display), "accepting connections");
 
         let running = RunningNode::start(models, runtime, role, entrance, (address, url))?;
+        usage_log.into_iter().for_each(|log| _ = running.node.accounts.log.set(log));
         let state = Arc::new(configure(options, running.node.clone()));
         if is_for_peers {
             server.open_to_peers(&state)
@@ -86,8 +91,31 @@ impl ServingNode {
     /// See [`RunningNode::stop`]. The node stays in the cluster until `linger` has resolved too.
     pub fn stop(self, runtime: &Runtime, linger: impl Future<Output = ()>) -> Result<()> {
         let Self { running, state, server } = self;
-        running.stop(runtime, async { tokio::join!(server.drain(&state), linger).0.context("the HTTP server failed") })
+        let drained = async { tokio::join!(server.drain(&state), linger).0.context("the HTTP server failed") };
+        let stopped = running.stop(runtime, drained);
+        state.accounts.flush();
+        stopped
     }
+}
+
+/// Fails if a node with these options would not start, as far as that shows without weights, devices, ports and peers.
+/// Returns the names of its models.
+pub fn check(models: Vec<ServeOptions>) -> Result<Vec<String>> {
+    let models = ServeOptions::of_one_node(models);
+    tls_files(&models[0])?;
+    lifecycle::check(&models)
+}
+
+fn tls_files(options: &ServeOptions) -> Result<Option<Arc<TlsFiles>>> {
+    let paths = options.clients.tls_cert.as_ref().zip(options.clients.tls_key.as_ref());
+    paths.map(|(certificate, key)| TlsFiles::open(certificate, key)).transpose().context("--tls-cert, --tls-key")
+}
+
+/// A node keeps its file when it restarts.
+fn usage_log(options: &ServeOptions, http: Option<SocketAddr>) -> Result<Option<UsageLog>> {
+    let Some(dir) = &options.access.usage_log else { return Ok(None) };
+    let node = format!("{}-{}", host::name(), http.map_or("unix".into(), |http| http.port().to_string()));
+    UsageLog::open(dir, &node).map(Some).with_context(|| format!("--usage-log {}", dir.display()))
 }
 
 /// What to tell the user that the clients of a server at `http`, or else on a Unix socket, need. Fails if it can have none.

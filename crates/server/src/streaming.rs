@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::OptionFuture;
 use futures_util::{FutureExt, StreamExt};
@@ -108,6 +108,7 @@ impl StreamWriter {
         last.version = choices.version.take();
         aside(self.repeated_bytes, || self.formatter.on_done(&choices.usage, &mut last));
         OptionFuture::from(self.formatter.storing()).await;
+        choices.record.end(StatusCode::OK.as_u16(), None);
         self.events = last;
         self.send().await;
         Ok(())

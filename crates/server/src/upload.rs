@@ -1,10 +1,11 @@
-//! Reads the body of a request: within its limit, the [budget](distkv_node::budget) and a deadline.
+//! Reads the body of a request: within its limit, its key's limits, the [budget](distkv_node::budget) and a deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
+use distkv_node::accounts::RequestRecord;
 use distkv_node::budget::Reservation;
 use futures_util::StreamExt;
 use tokio::time::{Instant, timeout_at};
@@ -19,23 +20,29 @@ const MIN_BYTES_PER_SECOND: f64 = 16384.0;
 pub(super) struct BodyUpload {
     pub bytes: Vec<u8>,
     pub reservation: Arc<Reservation>,
+    pub record: Arc<RequestRecord>,
 }
 
 impl FromRequest<Arc<ServerState>> for BodyUpload {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &Arc<ServerState>) -> Result<Self, ApiError> {
-        Self::read(request.into_body(), state.max_upload_bytes(), state).await
+        let record = request.extensions().get().cloned().unwrap_or_else(RequestRecord::local);
+        Self::read(request.into_body(), record, state).await
     }
 }
 
 impl BodyUpload {
-    async fn read(body: Body, limit: usize, state: &ServerState) -> Result<Self, ApiError> {
+    async fn read(body: Body, record: Arc<RequestRecord>, state: &ServerState) -> Result<Self, ApiError> {
+        let (limit, begun) = (state.max_upload_bytes(), record.begin());
         // It is 0 for a body that is compressed or sent in chunks.
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         let mut parts = Parts { stream: body.into_data_stream(), started: Instant::now(), received: 0 };
-        let mut upload = Self { bytes: Vec::new(), reservation: state.budget.open() };
-        let mut room = upload.make_room(announced, limit).await;
+        let mut upload = Self { bytes: Vec::new(), reservation: state.budget.open(), record };
+        let mut room = match begun {
+            Ok(()) => upload.make_room(announced, limit).await,
+            Err(limited) => Err(limited.into()),
+        };
         parts.started = Instant::now();
         while let Ok(()) = room {
             let Some(part) = parts.next().await? else { return Ok(upload) };

@@ -256,7 +256,8 @@ impl Control {
                 self.events.push(EngineEvent::Action(output));
             }
             ControlAction::Note(note) => {
-                self.actions.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(SimAction::MemberDown));
+                self.actions
+                    .extend(matches!(note, Note::Down(..) | Note::Rejoined(_)).then_some(SimAction::MemberDown));
                 self.actions.push(SimAction::Log(format!("{note:?}")));
                 if let Note::CreditorAvoided { time, reason, .. } = note {
                     self.actions.push(SimAction::Avoided { time, reason });

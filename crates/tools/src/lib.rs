@@ -5,3 +5,5 @@ pub mod batch;
 pub mod bench;
 pub mod doctor;
 pub mod status;
+mod table;
+pub mod usage;

@@ -8,6 +8,8 @@ use distkv_support::web::{Trust, hint};
 use distkv_support::{Bytes, terminal};
 use serde_json::Value;
 
+use crate::table::{clean, table};
+
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of planned migrations to show, newest first.
 const DECISIONS: usize = 8;
@@ -112,16 +114,16 @@ fn updates(updates: &Value) -> String {
     format!("\n{pause}weights: {}; adapters: {names}{progress}\n", text(&updates["weight_version"]))
 }
 
-/// Formats `/cluster` as a summary line and one table per list.
+/// Formats `/cluster` as a line for each node, a summary, and one table per list.
 fn render(cluster: &Value) -> String {
     let list = |name: &str| cluster[name].as_array().map(Vec::as_slice).unwrap_or_default();
     let instances = list("instances");
     let name = |id: &Value| instance_name(instances, id);
-    let mut out = summary(cluster, instances);
+    let mut out = nodes(instances) + "\n" + &summary(cluster, instances);
     out += &table(
         &[
-            "INSTANCE", "RANK", "MODEL", "HTTP", "STATE", "BLOCKS", "FREE", "CACHED", "LENT", "BORROWED", "TOKENS",
-            "RUNNING", "WAITING", "TOK/S", "ROW AGE", "HOST", "DEVICE",
+            "INSTANCE", "HOST", "DEVICE", "RANK", "MODEL", "BLOCKS", "FREE", "CACHED", "LENT", "BORROWED", "TOKENS",
+            "ROW AGE",
         ],
         by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
@@ -130,6 +132,7 @@ fn render(cluster: &Value) -> String {
     out += &name_conflicts(list("name_conflicts"));
     out += &memory_by_model(instances);
     out += &updates(&cluster["updates"]);
+    out += &in_flight(list("in_flight"));
     out += &waits(list("waits"));
     out += &creditors(list("creditors"), instances);
     out += &layouts(instances);
@@ -231,6 +234,16 @@ fn resident(models: &[Value]) -> String {
         [text(&model["name"]), text(&model["instance"])].into_iter().chain(sizes).collect()
     };
     section(&["RESIDENT HERE", "INSTANCE", "WEIGHTS", "KV POOL", "IN USE", "LENT", "BORROWED"], models.iter().map(row))
+}
+
+/// Table of the oldest requests of the queried node's clients; empty if there are none.
+fn in_flight(requests: &[Value]) -> String {
+    let row = |request: &Value| {
+        let age = request["age_ms"].as_f64().map_or("-".into(), |ms| format!("{:.1} s", ms / 1e3));
+        let cells = ["request_id", "key", "stage", "output_tokens"].map(|name| text(&request[name]));
+        cells.into_iter().chain([age, text(&request["runner"])]).collect()
+    };
+    section(&["REQUEST", "KEY", "STAGE", "OUTPUT", "AGE", "RUNNER"], requests.iter().take(WAITERS).map(row))
 }
 
 /// Table of the queried instance's waiting requests; empty if there are none. A long queue is summarized.
@@ -345,7 +358,7 @@ pub(super) fn paths(paths: &[Value], instances: &[Value]) -> String {
     section(&heads, paths.iter().map(row))
 }
 
-/// One line with the cluster's total instances, memory and load.
+/// The cluster's total instances, memory and load.
 fn summary(cluster: &Value, instances: &[Value]) -> String {
     let sum = |name: &str| instances.iter().filter_map(|instance| instance[name].as_u64()).sum::<u64>();
     let tokens = |name: &str| {
@@ -354,7 +367,7 @@ fn summary(cluster: &Value, instances: &[Value]) -> String {
     };
     let plural = if instances.len() == 1 { "" } else { "s" };
     let memory = format!(
-        "{} rBlocks ({} tokens), {} free ({} tokens), {} lent; ",
+        "{} rBlocks ({} tokens), {} free ({} tokens), {} lent\n",
         sum("blocks_total"),
         tokens("blocks_total"),
         sum("blocks_free"),
@@ -362,12 +375,12 @@ fn summary(cluster: &Value, instances: &[Value]) -> String {
         sum("blocks_lent"),
     );
     format!(
-        "{} instance{plural} as seen by {}: {}{} running, {} waiting\n\n",
+        "{} instance{plural} as seen by {}: {} running, {} waiting\n{}\n",
         instances.len(),
         text(&cluster["self"]),
-        if is_mixed(instances) { "" } else { &memory },
         sum("running"),
         sum("waiting"),
+        if is_mixed(instances) { "" } else { &memory },
     )
 }
 
@@ -409,6 +422,38 @@ fn instance_name(instances: &[Value], id: &Value) -> String {
     }
 }
 
+fn model_of(instance: &Value) -> String {
+    let is_lender = instance["model"].is_null() && instance["state"] != "asleep" && instance["state"] != "empty";
+    if is_lender { "(lender)".into() } else { text(&instance["model"]) }
+}
+
+/// Table of the nodes, each with all its instances.
+fn nodes(instances: &[Value]) -> String {
+    let mut nodes = BTreeMap::<_, Vec<&Value>>::new();
+    for instance in instances {
+        let node = text(instance.get("node").unwrap_or(&instance["id"]));
+        nodes.entry((text(&instance["host_name"]), instance["rank"].as_u64(), node)).or_default().push(instance);
+    }
+    let row = |instances: Vec<&Value>| {
+        let sum = |name: &str| instances.iter().filter_map(|it| it[name].as_u64()).fold(0, u64::saturating_add);
+        let all = |of: fn(&Value) -> String| {
+            Vec::from_iter(BTreeSet::from_iter(instances.iter().map(|it| of(it)))).join(", ")
+        };
+        let used = |it: &&Value| {
+            let (free, total) =
+                (it["blocks_free"].as_f64()?, it["blocks_total"].as_f64().filter(|total| *total > 0.0)?);
+            Some(100.0 * (1.0 - free / total))
+        };
+        let fullest =
+            instances.iter().filter_map(used).reduce(f64::max).map_or("-".into(), |used| format!("{used:.0}%"));
+        let address = instances.iter().map(|it| &it["http"]).find(|http| http.is_string()).unwrap_or(&Value::Null);
+        let names = [all(|it| text(&it["host_name"])), text(address), all(|it| text(&it["state"])), all(model_of)];
+        let loads = ["running", "waiting", "tokens_s"].map(|name| sum(name).to_string());
+        names.into_iter().chain(loads).chain([fullest]).collect()
+    };
+    table(&["NODE", "HTTP", "STATE", "MODEL", "RUNNING", "WAITING", "TOK/S", "KV"], nodes.into_values().map(row))
+}
+
 fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
     let cell = |name: &str| text(&instance[name]);
     let own = !instance["id"].is_null() && instance["id"] == cluster["self"];
@@ -427,26 +472,19 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
         (Some(0), Some(bytes @ 1..)) => Bytes(bytes as usize).to_string(),
         _ => cell("blocks_total"),
     };
-    let is_lender = instance["model"].is_null() && instance["state"] != "asleep" && instance["state"] != "empty";
-    let model = if is_lender { "(lender)".into() } else { cell("model") };
     vec![
         format!("{}{}", cell("id"), if own { "*" } else { "" }),
+        cell("host_name"),
+        cell("device"),
         cell("rank"),
-        model,
-        cell("http"),
-        cell("state"),
+        model_of(instance),
         blocks,
         cell("blocks_free"),
         cell("blocks_cached"),
         cell("blocks_lent"),
         cell("blocks_borrowed"),
         tokens,
-        cell("running"),
-        cell("waiting"),
-        cell("tokens_s"),
         age,
-        cell("host_name"),
-        cell("device"),
     ]
 }
 
@@ -469,49 +507,10 @@ fn size(value: &Value) -> String {
     value.as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string())
 }
 
-/// A node's text for a cell of a table. It is escaped here, so that the column gets the right width.
-fn clean(text: &str) -> String {
-    if text.is_empty() { "-".into() } else { terminal::printable(text).replace(['\n', '\t'], " ") }
-}
-
 /// A blank line and a table; empty if there are no rows.
 fn section(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut rows = rows.peekable();
     if rows.peek().is_none() { String::new() } else { format!("\n{}", table(head, rows)) }
-}
-
-/// Formats an aligned table; numeric columns are right-aligned.
-fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let rows: Vec<Vec<String>> = rows.collect();
-    let figure =
-        |cell: &str| cell == "-" || cell.starts_with(|c: char| c.is_ascii_digit()) && !cell.contains([':', '.']);
-    let measured = |cell: &str| [" ms", " us", " s", "B/s", "iB"].iter().any(|unit| cell.ends_with(unit));
-    let columns: Vec<(usize, bool)> = (0..head.len())
-        .map(|column| {
-            let cells = || rows.iter().filter_map(move |row| row.get(column));
-            let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0).max(head[column].len());
-            let mut any = cells().peekable();
-            (width, any.peek().is_some() && any.all(|cell| figure(cell) || measured(cell) || cell == "self"))
-        })
-        .collect();
-    let mut out = String::new();
-    let mut line = |cells: &mut dyn Iterator<Item = &str>| {
-        let mut line = String::new();
-        for (cell, &(width, right)) in cells.zip(&columns) {
-            if right {
-                line += &format!("{cell:>width$}  ");
-            } else {
-                line += &format!("{cell:<width$}  ");
-            }
-        }
-        out.push_str(line.trim_end());
-        out.push('\n');
-    };
-    line(&mut head.iter().copied());
-    for row in &rows {
-        line(&mut row.iter().map(String::as_str));
-    }
-    out
 }
 
 #[cfg(test)]

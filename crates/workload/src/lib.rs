@@ -3,6 +3,7 @@
 
 pub mod sessions;
 pub mod trace;
+pub mod usage;
 
 use std::time::Duration;
 

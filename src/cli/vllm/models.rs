@@ -10,7 +10,7 @@ use super::words::{self, Given};
 use super::yaml::YamlNode;
 
 /// The options that may differ between the models of a node. All others belong to the node.
-pub(super) const PER_MODEL: [&str; 50] = [
+pub(super) const PER_MODEL: [&str; 51] = [
     "--always-speculate",
     "--assistant-model",
     "--batch-invariant",
@@ -42,6 +42,7 @@ pub(super) const PER_MODEL: [&str; 50] = [
     "--max-lora-rank",
     "--max-loras",
     "--max-model-len",
+    "--max-output-tokens",
     "--max-sequences",
     "--media-io-kwargs",
     "--mm-processor-kwargs",

@@ -98,7 +98,7 @@ fn refusals_give_their_reason() {
         ("--kv-cache-dtype fp8_e5m2", "--kv-cache-dtype: `fp8_e5m2` is not implemented"),
         ("--tool-call-parser hunyuan_a13b", "this parser is not implemented"),
         ("--reasoning-parser step3p5", "this parser is not implemented"),
-        (r#"--override-generation-config {"max_new_tokens":1}"#, "unknown field `max_new_tokens`"),
+        (r#"--override-generation-config {"num_beams":1}"#, "unknown field `num_beams`"),
         ("--max-model-len 1.5K", "is not a number"),
         ("--max-model-len 99999999999T", "is not a number"),
         ("--swap-space --port 0", "--swap-space: this option takes one value"),

@@ -439,13 +439,14 @@ impl Controller {
                     self.caching.advertiser.reset(member.node);
                     // The new member does not have this instance's ledger row yet.
                     self.publish_soon();
-                    Some(Note::Up(member.node))
+                    Some(Note::Up(member.node, member.address))
                 }
                 Change::Down(member) => {
                     let row = self.peers.gossip.ledger().node(member.node);
                     let note = if row.is_some_and(Row::is_leaving) { Note::Left } else { Note::Down };
+                    let host = row.map_or(member.address.to_string(), |row| row.profile.location.host_name.clone());
                     self.peers.members.remove(member.node).into_iter().for_each(|member| self.down(now, member));
-                    Some(note(member.node))
+                    Some(note(member.node, host))
                 }
                 Change::Replaced(member) => {
                     let seats = Vec::from_iter(self.peers.members.seats_of(member.node));

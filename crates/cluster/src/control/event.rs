@@ -229,15 +229,15 @@ pub enum ControlAction {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
     /// A member joined.
-    Up(NodeId),
-    /// A member went down unannounced.
-    Down(NodeId),
+    Up(NodeId, SocketAddr),
+    /// A member went down unannounced. The ledger has forgotten it, so this has its host's name, or else its address.
+    Down(NodeId, String),
     /// A member runs the same model with rBlocks of another shape, and it or this instance has several ranks.
     OtherShape(InstanceId),
     /// A member runs the same model, but its stages end at other layers, so at least one cannot lend to the other.
     OtherStages(InstanceId),
     /// A member left after draining.
-    Left(NodeId),
+    Left(NodeId, String),
     /// This instance was wrongly declared dead and rejoined with the given incarnation.
     Rejoined(u32),
     /// Datagrams from a host are being rejected.

@@ -91,6 +91,11 @@ impl Ledger {
         self.rows.get(&node).map(Arc::as_ref)
     }
 
+    /// A node for a person: its host, as long as that is known, and its ID.
+    pub fn name_of(&self, node: NodeId) -> String {
+        self.node(node).map_or(node.to_string(), |row| format!("{} ({node})", row.profile.location.host_name))
+    }
+
     /// `None` once the instance has ended, even if its node is still there.
     pub fn get(&self, instance: InstanceId) -> Option<&Row> {
         self.node(instance.node()).filter(|row| row.instance == instance)

@@ -129,7 +129,15 @@ impl Ingress {
         let (dispatcher, nodes) =
             (Dispatcher::new(directory), Nodes { holders: vec![(A, Some(1))], ..Nodes::default() });
         let mut ingress = Self { dispatcher, nodes, now: Duration::ZERO, queues: BTreeMap::new() };
-        let job = DispatchJob { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+        let job = DispatchJob {
+            request: Text,
+            tenant: 0,
+            max_tokens: 3,
+            bytes: 0,
+            pin: None,
+            pins_early: false,
+            is_further_choice: false,
+        };
         assert_eq!(offers(ingress.feed(DispatchEvent::Submit(ID, job)))[0].0, A);
         ingress.nodes.holders.push((B, weights_of_b));
         ingress
@@ -216,7 +224,15 @@ fn a_request_stays_where_moving_gains_nothing() {
 fn a_node_that_was_late_with_a_request_that_is_too_long_is_not_avoided() {
     let mut ingress = Ingress::new(Some(1));
     ingress.nodes.holders.pop();
-    let job = || DispatchJob { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+    let job = || DispatchJob {
+        request: Text,
+        tenant: 0,
+        max_tokens: 3,
+        bytes: 0,
+        pin: None,
+        pins_early: false,
+        is_further_choice: false,
+    };
     // A second request keeps the link busy, and its client gives up when the node is long overdue.
     ingress.feed(DispatchEvent::Submit(ID + 1, job()));
     for _ in 0..20 {
@@ -239,7 +255,7 @@ fn a_request_resumes_with_its_tokens_when_its_runner_is_silent() {
     assert_eq!((&offer.resume[..], offer.pin), (&[5, 6][..], Some(source(1))));
     let actions = ingress.reply(B, 2, [OfferReply::Accepted(source(1).into()), started(2), token(2, 7)]);
     let token = DispatchAction::Deliver(ID, RunnerOutput::Token { id: 7, detail: None });
-    assert_eq!(actions, [DispatchAction::Note(DispatchNote::Forwarded(B)), token], "the client sees one start");
+    assert_eq!(actions, [DispatchAction::Note(1, DispatchNote::Forwarded(B)), token], "the client sees one start");
 }
 
 #[test]
@@ -249,7 +265,7 @@ fn a_request_that_has_lost_its_runner_waits_for_the_models_of_a_node_that_has_ju
         let mut ingress = Ingress::running(Some(1), &[5]);
         ingress.nodes = Nodes { holders: vec![(A, Some(1))], is_incomplete: true, ..Nodes::default() };
         let actions = ingress.reply(A, 1, [OfferReply::Leaving(draining.clone())]);
-        assert!(matches!(actions[..], [DispatchAction::Note(DispatchNote::Interrupted(A, ..))]), "{actions:?}");
+        assert!(matches!(actions[..], [DispatchAction::Note(_, DispatchNote::Interrupted(A, ..))]), "{actions:?}");
         assert_eq!(ingress.wait(10 * TICK), []);
         ingress
     };
@@ -416,7 +432,15 @@ fn a_request_that_fits_no_other_node_ends_with_length_only_if_nothing_has_failed
 fn a_queue_is_no_longer_taken_to_be_full_once_a_request_has_left_it() {
     let mut ingress = Ingress::new(Some(1));
     ingress.nodes.holders.pop();
-    let job = || DispatchJob { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+    let job = || DispatchJob {
+        request: Text,
+        tenant: 0,
+        max_tokens: 3,
+        bytes: 0,
+        pin: None,
+        pins_early: false,
+        is_further_choice: false,
+    };
     ingress.feed(DispatchEvent::Submit(ID + 1, job()));
     let replies = vec![(OfferId { request: ID + 1, attempt: 1 }, OfferReply::Refused(OfferRefusal::LoadQueueFull))];
     ingress.feed(DispatchEvent::Frame(A, RunnerFrame { received: 2, status: None, replies }));

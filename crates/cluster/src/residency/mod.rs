@@ -170,6 +170,8 @@ pub struct Residency {
     first: Vec<usize>,
     /// The initial models whose first load has not ended.
     starting: Vec<usize>,
+    /// Unlike `starting`, it keeps the models whose files are slow to open.
+    unloaded_first: Vec<usize>,
     /// The first load has ended. It has no deadline, because it waits for the cluster too.
     has_started: bool,
     /// See [`without_load_deadline`](Self::without_load_deadline).
@@ -200,6 +202,7 @@ impl Residency {
             latest: Vec::new(),
             first: Vec::new(),
             starting: Vec::new(),
+            unloaded_first: Vec::new(),
             has_started: false,
             has_load_deadline: true,
             swapping: None,
@@ -292,6 +295,11 @@ impl Residency {
         (!self.has_started || !self.starting.is_empty())
             && !self.list.is_empty()
             && self.models.iter().all(|model| model.failure.is_none())
+    }
+
+    /// The models that the node loads at its start, and that are neither loaded nor have failed.
+    pub fn unloaded_first_models(&self) -> &[usize] {
+        &self.unloaded_first
     }
 
     pub fn is_half_awake(&self) -> bool {
@@ -392,6 +400,7 @@ impl Residency {
         let mut starting = std::mem::take(&mut self.starting);
         starting.retain(|it| self.turns.iter().any(|turn| turn.model == *it) && self.slow_opening(now, *it).is_none());
         self.starting = starting;
+        self.unloaded_first.retain(|it| self.turns.iter().any(|turn| turn.model == *it));
     }
 
     /// Assigns the models to the nodes round-robin, always-resident ones first. A node loads as many of its own as fit.
@@ -401,7 +410,7 @@ impl Residency {
         let (mut group, first) = (self.group(), node.checked_rem(order.len()).unwrap_or(0));
         let hand = order.into_iter().skip(first).step_by(nodes.max(1));
         self.first = hand.filter(|model| group.try_add(*model)).collect();
-        self.starting = self.latest();
+        (self.starting, self.unloaded_first) = (self.latest(), self.latest());
         self.latest().into_iter().for_each(|model| self.preload(now, model));
     }
 

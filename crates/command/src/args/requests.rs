@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use clap::ValueEnum;
 use distkv_support::text_file;
-use distkv_workload::Job;
 use distkv_workload::trace::{self, Format};
+use distkv_workload::{Job, usage};
+
+use crate::usage_files;
 
 /// Parses a number of tokens such as `0`, `4000`, `4K` or `2M`.
 pub fn token_count(text: &str) -> Result<u32, String> {
@@ -52,6 +54,20 @@ pub enum TraceFormat {
 /// Reads up to `limit` requests from the trace at `path` and divides their arrival times by `speed`.
 pub fn read_trace(path: &Path, format: Option<TraceFormat>, limit: usize, speed: f64) -> anyhow::Result<Vec<Job>> {
     let shown = path.display();
+    let mut jobs = if format.is_none() && usage_files::has_records(path) {
+        let mut records = Vec::new();
+        usage_files::read(&[path.into()], |record| records.push(record)).context("--trace")?;
+        usage::jobs(records, limit)
+    } else {
+        read_table(path, format, limit)?
+    };
+    ensure!(!jobs.is_empty(), "--trace {shown}: no request has generated tokens");
+    jobs.iter_mut().for_each(|job| job.at = job.at.div_f64(speed));
+    Ok(jobs)
+}
+
+fn read_table(path: &Path, format: Option<TraceFormat>, limit: usize) -> anyhow::Result<Vec<Job>> {
+    let shown = path.display();
     let text = text_file::read(path).with_context(|| format!("--trace {shown}"))?;
     let format = match format {
         Some(TraceFormat::Azure) => Format::Azure,
@@ -60,9 +76,7 @@ pub fn read_trace(path: &Path, format: Option<TraceFormat>, limit: usize, speed:
         None => Format::of(&text)
             .ok_or_else(|| anyhow!("--trace {shown}: cannot detect the format from the first line; set --format"))?,
     };
-    let mut jobs = trace::read(format, &text, limit).map_err(|error| anyhow!("--trace {shown}: {error}"))?;
-    jobs.iter_mut().for_each(|job| job.at = job.at.div_f64(speed));
-    Ok(jobs)
+    trace::read(format, &text, limit).map_err(|error| anyhow!("--trace {shown}: {error}"))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use clap::builder::BoolishValueParser;
 use distkv_engine::node::Access;
 
 use crate::cluster_key::{ClusterKey, DEFAULT_KEY_PREFIX, Origin};
+use crate::key_line::KeyLimits;
 
 #[derive(clap::Args, Clone)]
 pub struct AccessOptions {
@@ -15,9 +16,16 @@ pub struct AccessOptions {
     /// for your own account at a node that listens only on this host.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true, display_order = 5)]
     pub api_key: Option<String>,
-    /// File of additional API keys, one per line; reloaded when it changes. Each has its own prefix cache.
+    /// File of additional API keys, one per line, each with an optional name and limits (`distkv keygen --name`); reloaded
+    /// when it changes. Each has its own prefix cache.
     #[arg(long, env = "DISTKV_API_KEY_FILE", value_name = "FILE", help_heading = "Requests")]
     pub api_key_file: Option<PathBuf>,
+    /// Limits of each client's key at this node, unless its line has others, e.g. concurrent=4,rpm=60,tpm=200K.
+    #[arg(long, env = "DISTKV_KEY_LIMITS", value_name = "LIMITS", help_heading = "Requests")]
+    pub key_limits: Option<KeyLimits>,
+    /// Write a record of each request to this node's file in DIR; `distkv usage` sums them.
+    #[arg(long, env = "DISTKV_USAGE_LOG", value_name = "DIR", help_heading = "Requests")]
+    pub usage_log: Option<PathBuf>,
     /// Let anyone who reaches the node use all its routes, unless it is given API keys.
     #[arg(long, env = "DISTKV_NO_AUTH", value_parser = BoolishValueParser::new(), help_heading = "Requests")]
     pub no_auth: bool,
@@ -60,6 +68,11 @@ impl AccessOptions {
         );
         let has_keys = self.api_key.is_some() || self.api_key_file.is_some();
         ensure!(has_keys || !self.cache_per_api_key, "--cache-per-api-key needs --api-key or --api-key-file");
+        let has_clients = self.api_key_file.is_some() || self.access() == Access::Account;
+        ensure!(
+            has_clients || self.key_limits.is_none(),
+            "--key-limits needs --api-key-file; the operator has no limits"
+        );
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! HTTP server options for stored responses, TLS and chat templates.
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
@@ -21,7 +22,10 @@ pub struct ClientOptions {
         help_heading = "Requests"
     )]
     pub response_store: Bytes,
-    /// TLS certificate chain (PEM); enables HTTPS.
+    /// The most tokens that a choice may generate, whatever its request asks for.
+    #[arg(long, env = "DISTKV_MAX_OUTPUT_TOKENS", value_name = "N", help_heading = "Requests")]
+    pub max_output_tokens: Option<NonZeroUsize>,
+    /// TLS certificate chain (PEM); enables HTTPS. SIGHUP makes the node read it and its key again.
     #[arg(long, env = "DISTKV_TLS_CERT", value_name = "FILE", requires = "tls_key", help_heading = "Requests")]
     pub tls_cert: Option<PathBuf>,
     /// TLS private key (PEM).

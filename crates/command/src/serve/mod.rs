@@ -122,6 +122,9 @@ pub struct ServeOptions {
     pub vllm: VllmOptions,
     #[command(flatten)]
     pub residency: ResidencyOptions,
+    /// Check the options, the models' configurations and the files of keys and certificates, and exit.
+    #[arg(long, display_order = 80)]
+    pub check: bool,
     /// The node knows further models.
     #[arg(skip)]
     pub is_one_of_several: bool,
@@ -152,6 +155,11 @@ impl ServeOptions {
     /// The requests for the node's own models run only here.
     pub fn places_locally(&self) -> bool {
         self.place == RequestPlacement::Local
+    }
+
+    /// The lower of the two options that cap a choice's output.
+    pub fn max_output_tokens(&self) -> Option<usize> {
+        self.clients.max_output_tokens.into_iter().chain(self.vllm.max_new_tokens()).min().map(Into::into)
     }
 
     pub fn drain_limit(&self) -> Duration {

@@ -1,6 +1,8 @@
 //! vLLM-compatible options with no native equivalent. Each is either honored or rejected with advice. Most are hidden
 //! from `--help`, and described in `docs/vllm.md`.
 
+use std::num::NonZeroUsize;
+
 use anyhow::{bail, ensure};
 use clap::ValueEnum;
 use distkv_compute::device::tensor::DType;
@@ -72,6 +74,7 @@ struct SamplingOverrides {
     top_k: Option<i32>,
     min_p: Option<f32>,
     repetition_penalty: Option<f32>,
+    max_new_tokens: Option<NonZeroUsize>,
 }
 
 fn overrides(text: &str) -> Result<SamplingOverrides, serde_json::Error> {
@@ -91,6 +94,10 @@ impl VllmOptions {
             bail!("--gpu-memory-utilization requires a GPU (--device cuda:0); on the CPU, use --kv-memory");
         };
         Ok(spare(driver::describe(ordinal)?.memory, fraction))
+    }
+
+    pub(super) fn max_new_tokens(&self) -> Option<NonZeroUsize> {
+        self.override_generation_config?.max_new_tokens
     }
 
     pub fn parsers(&self) -> Parsers {

@@ -184,6 +184,7 @@ mod tests {
             resume: Vec::new(),
             salt: Default::default(),
             flow: Default::default(),
+            label: Default::default(),
             adapter: None,
         };
         let ((commands, inbox), (control, _actions)) = (channel(), channel());

@@ -42,6 +42,8 @@ pub struct EngineRequest {
     pub salt: Salt,
     /// Whose share of the engine the request uses, and its priority.
     pub flow: Flow,
+    /// Its `request_id` in the log.
+    pub label: Arc<str>,
     /// The request keeps it to its end, whatever becomes of the adapter's name.
     pub adapter: Option<Arc<Adapter>>,
 }

@@ -144,6 +144,7 @@ mod tests {
                 resume: Vec::new(),
                 salt: Default::default(),
                 flow: Flow { tenant, ..Flow::default() },
+                label: Default::default(),
                 adapter: None,
             };
             let (submission, stream) = Submission::new(request);

@@ -28,6 +28,7 @@ pub type LogitTap = Box<dyn FnMut(SeqId, usize, &[f32]) + Send>;
 pub(super) struct Client {
     outputs: mpsc::UnboundedSender<EngineOutput>,
     cancelled: Arc<AtomicBool>,
+    label: Arc<str>,
     sampler: Sampler,
     /// The allowed next tokens, if the output is constrained by a grammar.
     masks: Option<SequenceMasks>,
@@ -126,6 +127,7 @@ impl Clients {
         let client = Client {
             outputs,
             cancelled,
+            label: request.label.clone(),
             sampler: Sampler::resumed(sampling, prompt, resume, rand::random()).suppress_eos(stop_tokens),
             masks: constraint.map(|constraint| SequenceMasks::begin(constraint, resume.clone(), &mut self.masks)),
             ahead: Vec::new(),
@@ -205,7 +207,7 @@ impl Clients {
         } else if has_lost_memory {
             self.fail(seq, RequestError::memory_lost());
         } else {
-            tracing::info!(seq, %error, "a completion ends because the KV memory is exhausted");
+            tracing::info!(request_id = &*self.by_seq[&seq].label, %error, "a completion ends because the KV memory is exhausted");
             self.finish(seq, FinishReason::Length);
         }
     }

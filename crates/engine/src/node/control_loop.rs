@@ -369,8 +369,10 @@ impl ControlLoop {
                     Some(_) => tracing::error!("cannot clear the disk tier: the thread for that has panicked"),
                 }
             }
-            ControlAction::Note(Note::Down(_)) if self.is_transient => {}
-            ControlAction::Note(note) => log(&note),
+            ControlAction::Note(Note::Down(..)) if self.is_transient => {}
+            ControlAction::Note(note) => {
+                log(&note, |instance| self.view.read(|_, ledger| ledger.name_of(instance.node())))
+            }
         }
     }
 
@@ -442,38 +444,43 @@ impl State {
     }
 }
 
-fn log(note: &Note) {
+fn log(note: &Note, name: impl Fn(&InstanceId) -> String) {
     match note {
-        Note::Up(node) => tracing::info!(instance = %node, "a member joined"),
-        Note::Down(node) => tracing::warn!(instance = %node, "a member is down"),
+        Note::Up(node, address) => tracing::info!(instance = %node, %address, "a member joined"),
+        Note::Down(node, host) => tracing::warn!(instance = %node, host, "a member is down"),
         Note::OtherShape(instance) => tracing::warn!(
-            %instance,
+            member = name(instance),
             "this member and this instance share no cached KV, and one with several ranks lends nothing to the other, \
              because its rBlocks have another shape; compare --tensor-parallel-size, \
              --decode-context-parallel-size and --block-tokens"
         ),
         Note::OtherStages(instance) => tracing::warn!(
-            %instance,
+            member = name(instance),
             "this member and this instance cannot both lend to each other, because a debtor's stage must not \
              span several of the creditor's; compare --pipeline-parallel-size"
         ),
-        Note::Left(node) => tracing::info!(instance = %node, "a member has left"),
+        Note::Left(node, host) => tracing::info!(instance = %node, host, "a member has left"),
         Note::Rejoined(incarnation) => tracing::warn!(incarnation, "this node was declared dead and has rejoined"),
         Note::DatagramsRejected { from, reason } => {
             tracing::warn!(%from, reason, "ignoring datagrams from another node")
         }
         Note::Dropped { conn, reason } => tracing::warn!(conn, reason, "closed a control connection"),
         Note::ClearRefused(instance) => tracing::warn!(
-            %instance,
+            member = name(instance),
             "this node keeps its cache although that member has cleared its own, and the two share no cached KV until \
              their caches are cleared together; give both the same --api-key or --no-auth"
         ),
         Note::CreditorRefused(instance, reason) => tracing::debug!(%instance, ?reason, "a creditor refused a loan"),
         Note::CreditorAvoided { creditor, time, reason } => {
-            tracing::warn!(%creditor, reason, seconds = time.as_secs(), "avoiding a creditor that does not work");
+            tracing::warn!(
+                creditor = name(creditor),
+                reason,
+                seconds = time.as_secs(),
+                "avoiding a creditor that does not work"
+            );
         }
         Note::Lapsed { debtor, loan, blocks } => {
-            tracing::warn!(%debtor, loan = loan.0, blocks, "a loan expired without being repaid");
+            tracing::warn!(debtor = name(debtor), loan = loan.0, blocks, "a loan expired without being repaid");
         }
     }
 }

@@ -44,6 +44,11 @@ pub fn set_build(name: &'static str) {
     BUILD.get_or_init(|| name);
 }
 
+/// The release and, if the program has [set](set_build) it, its commit.
+pub fn build() -> &'static str {
+    BUILD.get().unwrap_or(&env!("CARGO_PKG_VERSION"))
+}
+
 impl Cache {
     /// `more` is anything else that the verdicts depend on.
     pub fn open(gpu: &Properties, subject: &Subject, more: &str) -> distkv_compute::device::Result<Self> {

@@ -26,7 +26,7 @@ use self::protocol::Task;
 pub use self::nccl::check_nccl;
 pub use self::rules::{KERNEL_FEATURES, SOLO_FEATURES, reserved_sms};
 pub use self::subject::Subject;
-pub use cache::set_build;
+pub use cache::{build, set_build};
 
 pub const DEFAULT_TIME_LIMIT_SECONDS: u32 = 60;
 

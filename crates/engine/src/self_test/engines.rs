@@ -72,6 +72,7 @@ pub fn generate(
 ) -> Result<Vec<TokenLogprobs>> {
     let (logit_bias, logprobs) = (vec![(prompt[0], 100.0)], Some(TOP_LOGPROBS as _));
     let request = EngineRequest {
+        label: Default::default(),
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),

@@ -7,12 +7,15 @@ use std::time::Duration;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::residency_row::{ResidencyRow, Stage};
 use distkv_cluster::updates::state::Hash;
+use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::{InstanceId, NodeId};
+use distkv_schedule::capacity::Capacity;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::names::Conflict;
 use super::{Ask, ListedAdapter, ModelSite, NameKind, NameTable, current, is_loaded, refresh};
+use crate::keys::KeyHolder;
 use crate::node::Node;
 use crate::provenance::Provenance;
 
@@ -58,8 +61,29 @@ fn entry(site: &ModelSite, name: &str, adapter: Option<&ListedAdapter>, is_loade
     entry
 }
 
-/// The entries of `/v1/models`. Each model is followed by the aliases and the adapters that resolve to it.
-pub async fn entries(state: &Arc<Node>) -> Vec<Value> {
+/// The longest context for which one of the instances of `site` has the memory, with what it could borrow. `None` unless
+/// one is known.
+fn reach(state: &Node, site: &ModelSite, rows: &BTreeMap<NodeId, ResidencyRow>) -> Option<usize> {
+    if site.group.is_own {
+        let instance = state.host.resident(state.host.index_of(site.id)?)?;
+        return Some(instance.engine.stats().reach_tokens).filter(|tokens| *tokens > 0);
+    }
+    let ledger = &state.member.directory.read().ledger;
+    let of_node = |node: &NodeId| {
+        let seat = rows.get(node).map_or(Some(None), |row| row.resident(site.id).map(|it| it.seat))?;
+        let row = ledger.node(seat.unwrap_or(*node)).filter(|row| row.profile.role == Role::Engine)?;
+        let (shape, local) = (row.shape?, row.total() as usize);
+        let lendable = Some(ledger.pools_for(row.instance).map(|pool| pool.capacity(&shape) as usize).sum());
+        let groups =
+            row.index_span.map_or_else(Default::default, |span| LocalGroups::Index { span: span.get().into() });
+        Some(Capacity { local, lendable, groups, block_tokens: shape.block_tokens as usize }.tokens())
+    };
+    site.group.nodes.iter().filter_map(of_node).max()
+}
+
+/// The entries of `/v1/models` that `holder` may use. Each model is followed by the aliases and the adapters that resolve
+/// to it.
+pub async fn entries(state: &Arc<Node>, holder: &KeyHolder) -> Vec<Value> {
     let (table, mut loaded, mut aliases) = (refresh(state, Ask::Adapters).await, BTreeSet::new(), Vec::new());
     for site in table.sites() {
         loaded.extend(site.group.nodes.iter().any(|node| is_loaded(state, &site, *node)).then_some(site.id));
@@ -86,7 +110,18 @@ pub async fn entries(state: &Arc<Node>) -> Vec<Value> {
         };
         own.into_iter().chain(further.remove(&site.id).unwrap_or_default())
     };
-    table.models().flat_map(entries).collect()
+    let rows = residency_rows(state);
+    let for_holder = |mut entry: Value| {
+        let name = entry["id"].as_str();
+        let target = table.resolve(name).filter(|target| holder.may_use(name, target))?;
+        let reach =
+            table.holders(&target).filter_map(|site| Some(reach(state, site, &rows)?.min(site.outline.max_len)));
+        if let Some(tokens) = reach.max() {
+            entry["max_model_len"] = tokens.into();
+        }
+        Some(entry)
+    };
+    table.models().flat_map(entries).filter_map(for_holder).collect()
 }
 
 fn conflicts<'a>(state: &Node, table: &'a NameTable) -> BTreeMap<&'a str, Conflict> {

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use super::task::{DispatchedWork, PromptBlocks};
 use super::work::{Detail, TokenizedRequest};
+use crate::accounts::RequestRecord;
 use crate::budget::Reservation;
 use crate::error::NodeError;
 use crate::model::{Model, unknown_model};
@@ -49,8 +50,9 @@ impl Choice {
             // The embeddings of one request are submitted in several parts.
             let pins_early = pin.is_none() && (count > 1 || max_tokens == 0);
             // If a choice is refused, the earlier ones are dropped, which cancels them.
-            let mut choice =
-                Choice::new(state, DispatchJob { request: task, tenant, max_tokens, bytes, pin, pins_early }, limit);
+            let job =
+                DispatchJob { request: task, tenant, max_tokens, bytes, pin, pins_early, is_further_choice: index > 0 };
+            let mut choice = Choice::new(state, job, limit);
             if pins_early {
                 pin = Some(choice.accepted().await?);
             }
@@ -110,6 +112,9 @@ impl Buffer {
 pub struct ChoiceClient {
     deliveries: mpsc::UnboundedSender<Delivery>,
     buffer: Arc<Buffer>,
+    pub record: Arc<RequestRecord>,
+    /// The record has its present runner.
+    pub knows_runner: bool,
 }
 
 impl ChoiceClient {
@@ -150,9 +155,19 @@ impl Choice {
         let buffer =
             Arc::new(Buffer { bytes: AtomicUsize::new(0), limit, is_full: AtomicBool::new(false), reservation });
         let is_pinned = job.pin.is_some();
-        let id = super::submit(state, job, ChoiceClient { deliveries: sender, buffer: buffer.clone() });
+        let client = ChoiceClient {
+            deliveries: sender,
+            buffer: buffer.clone(),
+            record: model.record.clone(),
+            knows_runner: false,
+        };
+        let id = super::submit(state, job, client);
         let ending = Some(FinishReason::Abort);
         Self { state: state.clone(), id, model, deliveries, buffer, source: None, is_pinned, prompt_logprobs, ending }
+    }
+
+    pub fn request_id(&self) -> &str {
+        &self.model.record.id
     }
 
     /// For a choice that its handler ends, as at a stop string.

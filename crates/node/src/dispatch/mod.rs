@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 pub use choice::{Choice, MIN_BUFFER_BYTES};
 use choice::{ChoiceClient, Delivery};
-use distkv_cluster::dispatch::message::IngressMessage;
+use distkv_cluster::dispatch::message::{IngressMessage, RunnerOutput};
 use distkv_cluster::dispatch::{DispatchAction, DispatchEvent, DispatchJob, Dispatcher, RequestId};
 use distkv_kv::rblock::NodeId;
 pub use link::serve_link;
@@ -151,11 +151,14 @@ impl Inner {
                     }
                     continue;
                 }
-                DispatchAction::Note(note) => {
-                    state.requests.note(note);
+                DispatchAction::Note(id, note) => {
+                    let client = self.clients.get_mut(&id);
+                    state.requests.note(client.as_ref().map_or("", |it| &it.record.id), note, &state.member);
+                    client.into_iter().for_each(|client| client.knows_runner = false);
                     continue;
                 }
             };
+            self.record(state, id, &delivery);
             let is_last = delivery.is_last();
             if self.clients.get(&id).is_some_and(|client| client.fills_with(delivery)) {
                 self.dispatcher.handle(now, DispatchEvent::Full(id), &**state);
@@ -167,6 +170,21 @@ impl Inner {
         if self.dispatcher.poll_timeout().is_some_and(|due| self.timeout.is_none_or(|expected| due < expected)) {
             self.timeout = self.dispatcher.poll_timeout();
             state.ingress.sooner.notify_one();
+        }
+    }
+
+    fn record(&mut self, state: &Node, id: RequestId, delivery: &Delivery) {
+        let Some(client) = self.clients.get_mut(&id) else { return };
+        if let Delivery::Output(RunnerOutput::Started { .. }) = delivery {
+            client.record.started();
+            // It may have moved since it was accepted.
+            client.knows_runner = false;
+        }
+        if !client.knows_runner
+            && let Some((node, _)) = self.dispatcher.offer_of(id)
+        {
+            client.record.set_runner(state.member.name_of(node));
+            client.knows_runner = true;
         }
     }
 

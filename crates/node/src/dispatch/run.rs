@@ -135,6 +135,7 @@ impl Run<'_> {
         let request = self.request(&instance, adapter.clone(), reservation).await?;
         let stream = Self::submit(&instance, request, has_place).await.map_err(OfferRefusal::Engine)?;
         self.report(RunProgress::Accepted(source));
+        tracing::debug!(request_id = work.request_id, instance = %instance.id, "accepted a request");
         state.requests.taken_in.inc_by((!self.is_local).into());
         Ok(Accepted { stream, instance, adapter, _active })
     }
@@ -194,6 +195,7 @@ impl Run<'_> {
             resume: resume.clone(),
             salt: if reuses_prefixes { salt } else { salt.with(&rand::random::<[u8; 16]>()) },
             flow: work.flow,
+            label: work.request_id.as_str().into(),
             adapter,
         })
     }
@@ -281,7 +283,10 @@ impl Run<'_> {
         let ended = match self.is_local {
             true => run.await,
             false => {
-                self.state.activity.unless_stopped(run).await.unwrap_or(Err(OfferRefusal::Engine(Rejected::Draining)))
+                let run = async { self.state.unless_revoked(offer.request.key, run).await };
+                let ended =
+                    self.state.activity.unless_stopped(run).await.ok_or(OfferRefusal::Engine(Rejected::Draining));
+                ended.and_then(|ended| ended.unwrap_or(Err(OfferRefusal::Unauthorized)))
             }
         };
         if let Err(cause) = ended {

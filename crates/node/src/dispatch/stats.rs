@@ -14,6 +14,7 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
 use crate::node::Node;
+use crate::peer::Membership;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Reason {
@@ -51,15 +52,15 @@ pub struct RequestStats {
 }
 
 impl RequestStats {
-    pub fn note(&self, note: DispatchNote) {
+    pub fn note(&self, request_id: &str, note: DispatchNote, member: &Membership) {
         match note {
             DispatchNote::Forwarded(node) => {
                 self.placed.inc();
-                tracing::debug!(%node, "forwarded a request");
+                tracing::debug!(request_id, node = member.name_of(node), "forwarded a request");
             }
             DispatchNote::Declined(node, failure) => {
                 self.declined.inc();
-                tracing::info!(%node, ?failure, "a node has not accepted a request");
+                tracing::info!(request_id, node = member.name_of(node), ?failure, "a node has not accepted a request");
             }
             DispatchNote::Withdrawn(node, cause) => {
                 self.moved.count(match cause {
@@ -67,16 +68,32 @@ impl RequestStats {
                     MoveCause::Load => "load",
                     MoveCause::SlowClient => "slow_client",
                 });
-                tracing::debug!(%node, ?cause, "withdrew a request");
+                tracing::debug!(request_id, node = member.name_of(node), ?cause, "withdrew a request");
             }
             DispatchNote::Interrupted(node, failure, sent) => {
                 self.continued.count(failure.name());
                 if failure == DispatchFailure::Exhausted {
-                    tracing::info!(%node, sent, "a forwarded request has exhausted the KV memory that its runner can reach");
+                    tracing::info!(
+                        request_id,
+                        node = member.name_of(node),
+                        sent,
+                        "a forwarded request has exhausted the KV memory that its runner can reach"
+                    );
                 } else if failure.is_memory_away() {
-                    tracing::info!(%node, sent, "a forwarded request needs KV memory that is away");
+                    tracing::info!(
+                        request_id,
+                        node = member.name_of(node),
+                        sent,
+                        "a forwarded request needs KV memory that is away"
+                    );
                 } else {
-                    tracing::warn!(%node, ?failure, sent, "lost the runner of a request; resuming from the tokens already sent");
+                    tracing::warn!(
+                        request_id,
+                        node = member.name_of(node),
+                        ?failure,
+                        sent,
+                        "lost the runner of a request; resuming from the tokens already sent"
+                    );
                 }
             }
             DispatchNote::Abandoned => _ = self.lost.inc(),

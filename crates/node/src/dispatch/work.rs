@@ -20,12 +20,15 @@ pub const MAX_ELEMENTS: usize = 32 << 10;
 /// The most images that a request may have, whether it comes from a client or from a peer.
 pub const MAX_IMAGES: usize = 1000;
 const MAX_VERSION_BYTES: usize = 4096;
+pub const MAX_REQUEST_ID_BYTES: usize = 128;
 
 /// A tokenized request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenizedRequest {
     /// See [`Outline::vocabulary`](crate::Outline::vocabulary).
     pub vocabulary: Hash,
+    /// For the log.
+    pub request_id: String,
     pub key: Presented,
     pub salts: Salts,
     /// The adapter that has this name when the request is accepted, unless the request is pinned to another.
@@ -124,7 +127,8 @@ pub fn decode_message(bytes: &[u8]) -> Result<IngressMessage<TokenizedRequest>> 
     let message: IngressMessage<TokenizedRequest> = distkv_codec::decode(bytes)?;
     message.check()?;
     if let IngressMessage::Offer(offer) = &message {
-        let TokenizedRequest { prompt, inputs, sampling, .. } = &offer.request;
+        let TokenizedRequest { request_id, prompt, inputs, sampling, .. } = &offer.request;
+        ensure(request_id.len() <= MAX_REQUEST_ID_BYTES, "the request's ID is too long")?;
         let grammar = sampling.constraint.as_ref().map_or(0, |constraint| constraint.grammar().len());
         ensure(grammar <= MAX_GRAMMAR, "the grammar is too long")?;
         ensure(sampling.validate().is_ok(), "the sampling parameters are out of range")?;

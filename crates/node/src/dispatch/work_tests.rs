@@ -11,6 +11,7 @@ const ID: OfferId = OfferId { request: 1, attempt: 2 };
 
 fn offer() -> RequestOffer<TokenizedRequest> {
     let work = TokenizedRequest {
+        request_id: "req_1".into(),
         vocabulary: [1; 32],
         key: Presented::Key([2; 32]),
         salts: Salts::default().with(b"secret"),

@@ -11,6 +11,7 @@ use distkv_support::log::status_line;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::threads::{on_thread, outcome};
+use crate::key_file::KeyFile;
 use crate::setup::memory::ModelSizes;
 use crate::setup::{self, entries};
 use crate::{Node, OwnModel, PackedDescription, ResidenceModel};
@@ -46,6 +47,20 @@ pub fn describe(models: &[ServeOptions]) -> Result<(Vec<ModelEntry>, Option<Mode
     }
     let describe = |files| Ok((vec![entries::entry(options, &files, setup::images(&files))?], Some(files)));
     setup::open(options).and_then(describe).map_err(|error| options.blame(error))
+}
+
+/// Checks a node's options, its keys and the descriptions of its `models`, and returns their names. Unlike a start, it
+/// fails if any model would be left out.
+pub fn check(models: &[ServeOptions]) -> Result<Vec<String>> {
+    models.iter().try_for_each(|options| setup::check(options).map_err(|error| options.blame(error)))?;
+    let options = &models[0];
+    options.fabric.key()?;
+    if let Some(path) = &options.access.api_key_file {
+        KeyFile::open(path.clone()).with_context(|| format!("--api-key-file {}", path.display()))?;
+    }
+    let entries = if options.no_model { Vec::new() } else { entries::check(models, &[])? };
+    anyhow::ensure!(options.no_model || entries.len() == models.len(), "the node would not serve all its models");
+    Ok(entries.into_iter().map(|entry| entry.known.name).collect())
 }
 
 /// Call it in a runtime. From then on SIGHUP does not end a process that has a list of models.

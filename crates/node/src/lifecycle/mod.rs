@@ -25,6 +25,7 @@ mod threads;
 pub use drain::request_drain_limit;
 pub use entrance::{Duty, Entrance};
 pub(crate) use list::ModelEntry;
+pub use list::check;
 pub use private::PrivateCluster;
 pub use role::ProcessRole;
 pub use running::{Interrupt, RunningNode};

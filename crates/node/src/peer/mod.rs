@@ -47,6 +47,10 @@ impl Default for Membership {
 }
 
 impl Membership {
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.directory.read().ledger.name_of(node)
+    }
+
     pub fn id(&self) -> NodeId {
         self.directory.read().own.node()
     }

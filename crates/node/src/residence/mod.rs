@@ -280,11 +280,12 @@ impl Residence {
         self.lock().residency.is_starting()
     }
 
-    /// Resolves once the node is no longer [starting](Self::is_starting).
+    /// Resolves once all the models that the node loads at its start are loaded, or have failed.
     pub async fn started(&self) {
         let mut changed = self.changed.subscribe();
+        let is_loading = || self.is_starting() || !self.lock().residency.unloaded_first_models().is_empty();
         // The sender lives as long as `self`, so this cannot fail.
-        while self.is_starting() && changed.changed().await.is_ok() {}
+        while is_loading() && changed.changed().await.is_ok() {}
     }
 
     pub fn is_asleep(&self) -> bool {

@@ -48,6 +48,7 @@ pub(crate) fn admission(options: &ServeOptions, mut node: Node) -> Result<Node> 
         _ => CacheSeparation::ClientKeys,
     };
     node.stores_responses = options.clients.response_store.0 > 0;
+    node.api_keys.limits = access.key_limits.unwrap_or_default();
     let node = node
         .with_request_memory(memory)
         .with_description_memory(memory)

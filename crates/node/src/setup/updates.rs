@@ -25,6 +25,7 @@ pub fn policy(args: &ServeOptions, config: &ModelConfig) -> RequestPolicy {
     RequestPolicy {
         max_logprobs: options.max_logprobs.try_into().unwrap_or(MAX_LOGPROBS),
         max_choices: args.engine.max_waiting.max(MIN_CHOICES),
+        max_output_tokens: args.max_output_tokens(),
         is_for_training: options.enable_training_api,
         routing: RoutingShape::of(config).filter(|_| options.enable_return_routed_experts),
     }

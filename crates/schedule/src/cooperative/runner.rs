@@ -277,7 +277,7 @@ impl RingCoordinator {
             s.wait(State::AwaitingHelpers);
             return Some(ring);
         }
-        tracing::info!(seq = s.id, from = s.progress.scored(), "a long prompt's helpers sent no logprobs");
+        tracing::info!(request_id = &*s.label, from = s.progress.scored(), "a long prompt's helpers sent no logprobs");
         self.declined.extend(ring.team.helpers.iter().map(|&helper| (helper, now + DECLINE_PENALTY)));
         ring.end(false, memory);
         None
@@ -322,7 +322,7 @@ impl RingCoordinator {
         if !ring.failed && chunk.len() <= max_rows && memory.assign_turn(s, chunk, spare) {
             return Some(ring);
         }
-        tracing::info!(seq = s.id, at = s.progress.scheduled(), "a long prompt's helpers were interrupted");
+        tracing::info!(request_id = &*s.label, at = s.progress.scheduled(), "a long prompt's helpers were interrupted");
         self.failures = if s.progress.scheduled() > start { 0 } else { self.failures + 1 };
         self.next_search = now + SEARCH_INTERVAL * ((1 << self.failures.min(MAX_DOUBLINGS)) - 1);
         self.former = Some(FormerRing { seq: ring.seq, helpers: ring.team.helpers.clone(), ended_as_planned: false });

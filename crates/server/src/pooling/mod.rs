@@ -12,6 +12,7 @@ use axum::response::Response;
 use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_engine::engine::InputSpan;
 use distkv_model::encoder::Input;
+use distkv_node::accounts::TokenCounts;
 use distkv_node::budget::Reservation;
 use distkv_node::dispatch::Choice;
 use distkv_node::dispatch::work::{Detail, MAX_ELEMENTS, TokenizedRequest};
@@ -118,6 +119,7 @@ pub(crate) async fn compute(
     kept_bytes: usize,
 ) -> Result<Pooled, ApiError> {
     let (width, tokens): (_, usize) = (model.hidden, inputs.iter().map(|input| input.tokens.len()).sum());
+    model.record.charge(tokens)?;
     // The tokens are here and in the engine, and the vectors in their choices and in `values`.
     let (reservation, bytes) = (state.budget.open(), 3 * size_of::<u32>() * tokens);
     reservation.grow(bytes + 2 * size_of::<f32>() * inputs.len() * width + kept_bytes).await?;
@@ -129,17 +131,19 @@ pub(crate) async fn compute(
     loop {
         if running.len() <= window / 2 && packs.len() > 0 {
             let choices = Vec::from_iter(packs.by_ref().take(window - running.len()).map(|work| (work, 0)));
-            let lengths = Vec::from_iter(choices.iter().map(|(work, _)| work.inputs.len().max(1) * width));
+            let lengths = |(work, _): &(TokenizedRequest, _)| (work.prompt.len(), work.inputs.len().max(1) * width);
+            let lengths = Vec::from_iter(choices.iter().map(lengths));
             let (choices, source) = Choice::submit_all(state, model, (choices, 1), false, pin).await?;
             running.extend(choices.into_iter().zip(lengths));
             pin = source;
         }
-        let Some((choice, length)) = running.pop_front() else { break };
+        let Some((choice, (prompt, length))) = running.pop_front() else { break };
         let vectors = result(choice, &mut version).await?;
         if vectors.len() != length {
             let problem = format!("the model has returned {} numbers instead of {length}", vectors.len());
             return Err(ApiError::internal(problem));
         }
+        model.record.count(TokenCounts { prompt, ..TokenCounts::default() });
         values.extend(vectors);
     }
     let usage = Usage { prompt_tokens: tokens, total_tokens: tokens };

@@ -86,6 +86,7 @@ impl Instance {
         let unscored = prompt[1..].iter().copied().enumerate().take_while(|_| is_scored).collect();
         let recorded_from = (features.scores_prompts && request % 4 == 1).then_some(prompt.len() / 2);
         self.steps.iteration.scheduler.add(NewSequence {
+            label: Default::default(),
             images: features.images(&prompt),
             variant,
             id: seq,

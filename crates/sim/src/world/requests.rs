@@ -96,6 +96,7 @@ impl World {
         let (id, job) = (self.sent.len() as u64, &self.config.jobs[index]);
         let ingress = self.nodes[slot].instance.as_ref().expect("the node is responsive").id.node();
         let job = DispatchJob {
+            is_further_choice: false,
             request: path::LinkRequest { index, ingress, names },
             tenant: job.tenant,
             max_tokens: job.output as usize,
@@ -159,7 +160,7 @@ impl World {
         match action {
             DispatchAction::Deliver(id, output) => return self.deliver(is_current(self, id)?, output),
             DispatchAction::Fail(id, failure) => return self.failed(is_current(self, id)?, &failure),
-            DispatchAction::Note(note) => {
+            DispatchAction::Note(_, note) => {
                 match &note {
                     DispatchNote::Forwarded(_) => self.report.forwarded += 1,
                     DispatchNote::Withdrawn(_, MoveCause::SlowClient) => self.report.held += 1,

@@ -172,6 +172,7 @@ impl Driver<'_> {
             }
         };
         self.plan.output.append(&origin.record(None, Err((code, &message))))?;
+        self.plan.progress.report_error(origin.number, &message);
         self.plan.progress.count(true, None);
         Ok(())
     }
@@ -248,6 +249,7 @@ impl Driver<'_> {
             self.plan.provenances.add(&task.provenance)?;
         }
         self.plan.output.append(&task.origin.record(Some(response), error.map_or(Ok(&task.provenance), Err)))?;
+        error.iter().for_each(|(_, message)| self.plan.progress.report_error(task.origin.number, message));
         self.plan.progress.count(error.is_some(), Some(Tokens::from_usage(&body.usage)));
         Ok(())
     }

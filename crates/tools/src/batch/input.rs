@@ -125,6 +125,14 @@ impl Line {
         };
         let mut custom_id = None;
         let request = object.and_then(|mut fields| {
+            if let Some(url) = plain_route(&fields) {
+                let id = fields.shift_remove("custom_id").unwrap_or_else(|| format!("line-{}", span.number).into());
+                fields = Map::from_iter([
+                    ("custom_id".into(), id),
+                    ("url".into(), url.into()),
+                    ("body".into(), fields.into()),
+                ]);
+            }
             custom_id = match fields.swap_remove("custom_id") {
                 Some(Value::String(id)) if !id.is_empty() => Some(id),
                 _ => return invalid("invalid_custom_id", "`custom_id` must be a non-empty string".into()),
@@ -138,6 +146,15 @@ impl Line {
             Err(_) => digest(&[&span.number.to_le_bytes(), content(bytes)]),
         };
         Self { custom_id, unusable_id, digest, request }
+    }
+}
+
+/// The route of a line that is only a request's body.
+fn plain_route(fields: &Map<String, Value>) -> Option<&'static str> {
+    match ["url", "body", "messages", "prompt"].map(|name| fields.contains_key(name)) {
+        [false, false, true, false] => Some("/v1/chat/completions"),
+        [false, false, false, true] => Some("/v1/completions"),
+        _ => None,
     }
 }
 

@@ -46,13 +46,14 @@ impl BatchPlan {
         let Self { mut output, progress, .. } = self;
         let synced = output.sync();
         drop(output);
-        let missing = progress.remaining();
+        let (missing, have_all_failed) = (progress.remaining(), progress.have_all_failed());
         progress.summarize();
         let ending = ending?;
         synced?;
         match ending {
             Ending::Finished => {
                 ensure!(missing == 0, "{missing} requests have no result; run the same command again to retry them");
+                ensure!(!have_all_failed, "every request has failed; --retry-failed runs them again");
                 Ok(ExitCode::SUCCESS)
             }
             Ending::Signal(signal) => Ok(interrupted(signal)),

@@ -23,6 +23,7 @@ pub struct Progress {
     started: Instant,
     logged: Instant,
     bar: ProgressBar,
+    has_reported_error: bool,
 }
 
 /// Token counts of responses.
@@ -52,11 +53,33 @@ impl Tokens {
 impl Progress {
     pub fn new(total: u64, done: u64, failed: u64) -> Self {
         let (now, tokens, bar) = (Instant::now(), Tokens::default(), ProgressBar::hidden());
-        Self { total, done, failed, resumed: done, responses: 0, tokens, started: now, logged: now, bar }
+        Self {
+            total,
+            done,
+            failed,
+            resumed: done,
+            responses: 0,
+            tokens,
+            started: now,
+            logged: now,
+            bar,
+            has_reported_error: false,
+        }
     }
 
     pub fn remaining(&self) -> u64 {
         self.total - self.done
+    }
+
+    pub fn have_all_failed(&self) -> bool {
+        self.total > 0 && self.failed == self.total
+    }
+
+    /// Prints the run's first error. The others are only in their records.
+    pub fn report_error(&mut self, line: u64, message: &str) {
+        if !std::mem::replace(&mut self.has_reported_error, true) {
+            self.note(format_args!("the first error is in line {line}: {message}"));
+        }
     }
 
     /// Starts the clock.

@@ -49,6 +49,8 @@ pub struct Report {
     figures: Vec<Figure>,
     notes: Vec<String>,
     points: Vec<CurvePoint>,
+    /// If there are any, they are printed instead of the latencies and the figures.
+    rows: Vec<Vec<(&'static str, Option<String>)>>,
 }
 
 /// A distribution of durations in nanoseconds.
@@ -77,7 +79,8 @@ const PERCENTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99)
 
 impl Report {
     pub fn new(title: impl Into<String>) -> Self {
-        Self { title: title.into(), latencies: Vec::new(), figures: Vec::new(), notes: Vec::new(), points: Vec::new() }
+        let (latencies, figures, notes, points, rows) = Default::default();
+        Self { title: title.into(), latencies, figures, notes, points, rows }
     }
 
     /// Adds a distribution of durations in ns.
@@ -98,6 +101,11 @@ impl Report {
     /// Adds a measurement of sessions. The plot then shows those.
     pub fn point(&mut self, point: CurvePoint) {
         self.points.push(point);
+    }
+
+    /// Adds the cells that sum up one measurement, each with its heading. A column without any value is left out.
+    pub fn row(&mut self, cells: Vec<(&'static str, Option<String>)>) {
+        self.rows.push(cells);
     }
 
     /// Adds a free-text remark, printed below the table.
@@ -131,7 +139,15 @@ impl Report {
     pub fn table(&self) -> String {
         let mut text = format!("{}\n", self.title);
         let max_width = |names: &mut dyn Iterator<Item = &String>| names.map(|n| n.chars().count()).max().unwrap_or(0);
-        if !self.latencies.is_empty() {
+        if let Some(first) = self.rows.first() {
+            let shown = Vec::from_iter((0..first.len()).filter(|at| self.rows.iter().any(|row| row[*at].1.is_some())));
+            let cells = |row: &Vec<(_, Option<String>)>| {
+                shown.iter().map(|at| row[*at].1.clone().unwrap_or("-".into())).collect()
+            };
+            let head = Vec::from_iter(shown.iter().map(|at| first[*at].0));
+            text.extend(["\n", &crate::table::table(&head, self.rows.iter().map(cells))]);
+            text.push_str("\nTimes are in milliseconds. --json has all figures.\n");
+        } else if !self.latencies.is_empty() {
             let head = "latency, µs";
             let name = max_width(&mut self.latencies.iter().map(|l| &l.name)).max(head.chars().count());
             let with_bytes = self.latencies.iter().any(|l| l.bytes.is_some());
@@ -154,7 +170,7 @@ impl Report {
                 text.push('\n');
             }
         }
-        if !self.figures.is_empty() {
+        if !self.figures.is_empty() && self.rows.is_empty() {
             let name = max_width(&mut self.figures.iter().map(|f| &f.name));
             text.push('\n');
             for Figure { name: what, value, unit } in &self.figures {

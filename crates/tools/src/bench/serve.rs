@@ -95,6 +95,9 @@ pub struct Args {
     /// Output length in tokens, e.g. 128 or 50-500.
     #[arg(long, value_name = "A-B", default_value = "128", conflicts_with = "trace", help_heading = "Requests")]
     answer: Tokens,
+    /// Texts per request for embeddings or reranking, each as long as --prompt.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=2048), help_heading = "Requests")]
+    texts: u16,
     /// Length in tokens of a prefix shared by all prompts, to exercise prefix caching.
     #[arg(long, value_name = "TOKENS", conflicts_with_all = ["trace", "sessions"], help_heading = "Requests")]
     shared_prefix: Option<u32>,
@@ -155,6 +158,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         .try_for_each(|(name, value)| positive(name, value))?;
     ensure!(args.clients.iter().all(|clients| (1..=65_536).contains(clients)), "--clients must be 1 to 65536");
     ensure!(args.requests != Some(0), "--requests must be at least 1");
+    let is_generated = args.trace.is_none() && args.agents.sessions.is_none();
+    ensure!(args.route.generates() || is_generated, "embeddings and reranking take neither --trace nor --sessions");
+    ensure!(!args.route.generates() || args.texts == 1, "--texts needs --route embeddings or --route rerank");
     let loads = loads(&args)?;
     // One thread is enough: the client mostly waits and takes timestamps.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start tokio")?;
@@ -198,6 +204,9 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
         let (prompt, answer) = ((args.prompt.0, args.prompt.1), (args.answer.0, args.answer.1));
         let synthetic = Synthetic { requests: count, rate, prompt, output: answer, long_share: 0.0, long: prompt };
         let mut jobs = synthetic.jobs(args.seed);
+        for job in jobs.iter_mut().filter(|_| !args.route.generates()) {
+            (job.prompt, job.output) = (job.prompt.saturating_mul(args.texts.into()), 0);
+        }
         if let Some(tokens) = args.shared_prefix {
             jobs.iter_mut().for_each(|job| (job.shared, job.shared_tokens) = (vec![0], tokens));
         }
@@ -241,14 +250,15 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<
     }
     let extra = args.fields.clone().unwrap_or_default();
     let model = args.model.as_deref();
-    let template = RequestTemplate::probe(&clients[0], args.route, model, extra, args.natural_end).await?;
+    let template =
+        RequestTemplate::probe(&clients[0], (args.route, args.texts.into()), model, extra, args.natural_end).await?;
     for client in &clients[1..] {
         if let Err(error) = template.send(client, prompts::Prompt::Text("word".into()), 1).await {
             bail!("probe request to {} failed: {error}", client.url(args.route.path()));
         }
     }
     let mut notes = Vec::new();
-    if !args.natural_end && !template.optional.ignore_eos {
+    if args.route.generates() && !args.natural_end && !template.optional.ignore_eos {
         notes.push("the server accepts neither ignore_eos nor min_tokens: responses may end early");
     }
     if let Some(path) = &args.prompts {
@@ -257,7 +267,7 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<
     }
     let mut lengths: Vec<_> = loads.iter().flat_map(|load| &load.jobs).map(|job| job.prompt).collect();
     lengths.sort_unstable();
-    let median = lengths.get(lengths.len() / 2).copied().unwrap_or(1);
+    let median = lengths.get(lengths.len() / 2).copied().unwrap_or(1) / u32::from(args.texts);
     let scale = template.scale(&clients[0], median).await?;
     if scale.is_none() {
         notes.push("the server does not report prompt tokens: assuming one token per word");

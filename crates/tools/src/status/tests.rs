@@ -21,6 +21,7 @@ fn the_cluster_renders_as_tables() {
              "blocks_free": 930, "blocks_lent": 70, "blocks_borrowed": 0, "block_tokens": 16, "running": 0,
              "waiting": 0, "row_age_ms": 12},
         ],
+        "in_flight": [{"request_id": "=a\"b", "key": "alice", "stage": "decode", "output_tokens": 17, "age_ms": 2500, "runner": "n1 (a)"}],
         "loans": [{"id": 7, "debtor": "a", "creditor": "b", "request": 3, "blocks": 70, "epoch": 1}],
         "debts": [{"debtor": "a", "creditor": "b", "blocks": 70}],
         "links": [{"from": "a", "to": "b", "transport": "shm", "rtt_us": 8.25}],
@@ -37,11 +38,19 @@ fn the_cluster_renders_as_tables() {
         "requests": {"placed_elsewhere": 3, "continued": 1},
     });
     let expected = "\
-2 instances as seen by a: 1128 rBlocks (18048 tokens), 934 free (14944 tokens), 70 lent; 1 running, 0 waiting
+NODE  HTTP            STATE  MODEL     RUNNING  WAITING  TOK/S   KV
+n1    127.0.0.1:8000  ready  toy             1        0      0  97%
+n2    127.0.0.1:8001  ready  (lender)        0        0      0   7%
 
-INSTANCE  RANK  MODEL     HTTP            STATE  BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  RUNNING  WAITING  TOK/S  ROW AGE  HOST  DEVICE
-a*           0  toy       127.0.0.1:8000  ready     128     4       9     0        70    2048        1        0      -     self  n1    cuda:3
-b            1  (lender)  127.0.0.1:8001  ready    1000   930       -    70         0   16000        0        0      -    12 ms  n2    cpu
+2 instances as seen by a: 1 running, 0 waiting
+1128 rBlocks (18048 tokens), 934 free (14944 tokens), 70 lent
+
+INSTANCE  HOST  DEVICE  RANK  MODEL     BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  ROW AGE
+a*        n1    cuda:3     0  toy          128     4       9     0        70    2048     self
+b         n2    cpu        1  (lender)    1000   930       -    70         0   16000    12 ms
+
+REQUEST  KEY    STAGE   OUTPUT    AGE  RUNNER
+=a\"b     alice  decode      17  2.5 s  n1 (a)
 
 LOAN  DEBTOR             CREDITOR    REQUEST  BLOCKS  EPOCH
    7  a (n1 cuda:3)  ->  b (n2 cpu)        3      70      1

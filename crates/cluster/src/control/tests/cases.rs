@@ -209,7 +209,7 @@ fn restarted_node_replaces_its_predecessor() {
     world.nodes[1].alive = false;
     let second = world.start(known);
     world.run_for(ms(1500));
-    assert!(world.nodes[0].notes.contains(&Note::Down(first.node())));
+    assert!(world.nodes[0].notes.iter().any(|note| matches!(note, Note::Down(node, _) if *node == first.node())));
     assert!(world.up(0, second) && !world.up(0, 1));
     assert_eq!(world.nodes[0].control.rmanager().lent(), 0, "a replaced process's loans end immediately");
     world.check_quiet();
@@ -635,8 +635,8 @@ fn draining_node_refuses_loans_and_reports_when_drained() {
     assert_eq!(world.nodes[0].control.members(), 0);
     let gone = world.nodes[1].instance;
     assert!(
-        world.nodes[0].notes.contains(&Note::Left(gone.node()))
-            && !world.nodes[0].notes.contains(&Note::Down(gone.node()))
+        world.nodes[0].notes.iter().any(|note| matches!(note, Note::Left(node, _) if *node == gone.node()))
+            && !world.nodes[0].notes.iter().any(|note| matches!(note, Note::Down(node, _) if *node == gone.node()))
     );
 }
 

@@ -22,7 +22,7 @@ fn reported_down(world: &World, node: usize) -> Vec<usize> {
     world.nodes[node]
         .notes
         .iter()
-        .filter_map(|note| if let Note::Down(id) = note { Some(index_of(id)) } else { None })
+        .filter_map(|note| if let Note::Down(id, _) = note { Some(index_of(id)) } else { None })
         .collect()
 }
 

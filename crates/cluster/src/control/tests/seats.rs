@@ -63,7 +63,7 @@ fn seats_go_down_with_their_node_and_return_with_it() {
         world.cut = (1..7).collect();
         world.run_for(ms(2000));
         assert_eq!(rows(&world), [1, 6, 6, 6, 6, 6, 6], "seed {seed}");
-        let downs = world.nodes[0].notes.iter().filter(|note| matches!(note, Note::Down(_)));
+        let downs = world.nodes[0].notes.iter().filter(|note| matches!(note, Note::Down(..)));
         assert_eq!(downs.count(), 1, "seed {seed}");
         world.cut.clear();
         world.run_for(ms(6000));

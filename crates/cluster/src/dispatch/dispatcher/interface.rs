@@ -58,6 +58,9 @@ pub struct DispatchJob<R> {
     pub pin: Option<WeightsSource>,
     /// It is pinned as soon as an engine accepts it, so that further choices can be given the same source.
     pub pins_early: bool,
+    /// No limit of a queue refuses it, because the request's first choice has to pass those. Otherwise a request with more
+    /// choices than a queue takes could never run.
+    pub is_further_choice: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -86,7 +89,7 @@ pub enum DispatchAction<R: Payload> {
     /// For the client. `Started` comes once, and `Finished` ends the request. `Failed` does not occur.
     Deliver(RequestId, RunnerOutput<R::Detail>),
     Fail(RequestId, DispatchFailure),
-    Note(DispatchNote),
+    Note(RequestId, DispatchNote),
 }
 
 /// How a runner was lost.

@@ -154,12 +154,12 @@ impl<R: Payload> Dispatcher<R> {
         match event {
             DispatchEvent::Submit(id, job) => {
                 let request = Request {
+                    has_place: job.is_further_choice,
                     job,
                     arrived: now,
                     stage: Stage::Unplaced(Wait::Retry),
                     attempt: 0,
                     tokens: Vec::new(),
-                    has_place: false,
                     is_accepted: false,
                     is_started: false,
                     is_forwarded: false,
@@ -349,7 +349,7 @@ impl<R: Payload> Dispatcher<R> {
             OfferReply::Withdrawn => {
                 let Stage::Withdrawing { cause, .. } = request.stage else { return Err("a request was dropped") };
                 let Binding { node, next, .. } = self.unbind(id).expect("the request has an offer");
-                self.actions.push_back(DispatchAction::Note(DispatchNote::Withdrawn(node, cause)));
+                self.actions.push_back(DispatchAction::Note(id, DispatchNote::Withdrawn(node, cause)));
                 self.place(now, id, next.filter(|_| cause != MoveCause::SlowClient), cluster);
                 return Ok(());
             }
@@ -384,7 +384,7 @@ impl<R: Payload> Dispatcher<R> {
         }
         self.router.accepted(binding.ticket);
         if binding.node != self.own && !std::mem::replace(&mut request.is_forwarded, true) {
-            self.actions.push_back(DispatchAction::Note(DispatchNote::Forwarded(binding.node)));
+            self.actions.push_back(DispatchAction::Note(id, DispatchNote::Forwarded(binding.node)));
         }
         self.actions.extend((!request.is_accepted).then_some(DispatchAction::Accepted(id, source)));
         (request.has_place, request.is_accepted) = (true, true);
@@ -479,7 +479,7 @@ impl<R: Payload> Dispatcher<R> {
             Some(_) => DispatchNote::Interrupted(node, failure.clone(), request.tokens.len()),
             None => DispatchNote::Declined(node, failure.clone()),
         };
-        self.actions.extend((!is_local).then_some(DispatchAction::Note(note)));
+        self.actions.extend((!is_local).then_some(DispatchAction::Note(id, note)));
         request.is_forwarded &= source.is_none();
         request.search.failed(node, failure, source.is_some());
     }
@@ -546,7 +546,7 @@ impl<R: Payload> Dispatcher<R> {
             failure = DispatchFailure::Failed(RequestError::memory_lost());
         }
         let was_interrupted = request.search.was_interrupted() || !request.tokens.is_empty();
-        self.actions.extend(was_interrupted.then_some(DispatchAction::Note(DispatchNote::Abandoned)));
+        self.actions.extend(was_interrupted.then_some(DispatchAction::Note(id, DispatchNote::Abandoned)));
         self.actions.push_back(DispatchAction::Fail(id, failure));
     }
 }

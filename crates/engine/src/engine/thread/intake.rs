@@ -115,7 +115,7 @@ impl<B: Backend> Engine<B> {
         if !request.inputs.is_empty() {
             return Err(RequestError::Internal("only an encoder takes several inputs in one request".into()));
         }
-        let EngineRequest { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
+        let EngineRequest { prompt, resume: generated, max_tokens, salt, flow, label, .. } = request;
         let vocab = self.worker.backend.own().model.config().input_vocab();
         if let Some(bad) = generated.iter().chain([&prompt.largest()]).find(|&&token| token as usize >= vocab) {
             return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));
@@ -140,7 +140,19 @@ impl<B: Backend> Engine<B> {
                 distkv_schedule::images::Images::new(spans, images.vision.is_bidirectional())
             }
         };
-        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logprobs, recorded_from, salt, variant, flow })
+        Ok(NewSequence {
+            id,
+            prompt,
+            images,
+            generated,
+            limit,
+            prompt_logprobs,
+            recorded_from,
+            salt,
+            variant,
+            flow,
+            label,
+        })
     }
 
     /// Gives the scheduler the held requests that can run now.

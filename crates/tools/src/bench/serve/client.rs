@@ -96,6 +96,22 @@ impl Client {
         .await
     }
 
+    /// Posts a request whose response is one JSON object.
+    pub async fn post(&self, path: &str, request: Bytes) -> Result<Completion, RequestError> {
+        #[derive(serde::Deserialize)]
+        struct Reply {
+            usage: Option<Usage>,
+        }
+        self.with_timeout(async {
+            let (mut response, connection) = self.send(Method::POST, path, request).await?;
+            let (body, end) = (read_body(response.body_mut()).await?, Instant::now());
+            self.keep(connection);
+            let Reply { usage } = serde_json::from_slice(&body).map_err(|error| RequestError::new("no JSON", error))?;
+            Ok(Completion { chunk_times: Vec::new(), end, usage })
+        })
+        .await
+    }
+
     /// Posts a request and reads the streamed response.
     pub async fn stream(&self, path: &str, request: Bytes) -> Result<Completion, RequestError> {
         self.with_timeout(async {

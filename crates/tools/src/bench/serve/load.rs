@@ -182,7 +182,7 @@ async fn open_loop(
 async fn send(requester: &Requester, request: DueRequest, outcomes: &Outcomes) {
     let due = request.due.unwrap_or_else(Instant::now);
     let client = &requester.clients[request.number as usize % requester.clients.len()];
-    let completion = client.stream(requester.template.route.path(), request.body.expect("a body")).await;
+    let completion = requester.template.post(client, request.body.expect("a body")).await;
     // The receiver is gone if the measurement was stopped.
     let _ = outcomes.send(Outcome { due, max_tokens: request.job.output, completion });
 }
@@ -204,7 +204,8 @@ mod tests {
     async fn requester(respond: impl Fn(&Value) -> String + Send + Sync + 'static) -> (Arc<Requester>, Seen) {
         let (client, seen) = server(respond).await;
         let optional = OptionalFields { ignore_eos: false, min_tokens: false, usage: true };
-        let template = RequestTemplate { route: Route::Completions, model: "toy".into(), extra: Map::new(), optional };
+        let template =
+            RequestTemplate { route: Route::Completions, model: "toy".into(), extra: Map::new(), optional, texts: 1 };
         let source = PromptSource::File(vec![Prompt::Text("a".into()).into()]);
         (Arc::new(Requester { clients: vec![client], template, source }), seen)
     }

@@ -188,6 +188,7 @@ impl ServerMetrics {
         let rate = |count: u64| if count == 0 { 0.0 } else { count as f64 / seconds.max(1e-9) };
         let lag = Duration::from_nanos(self.lag.value_at_quantile(0.99));
         self.notes(load, lag, report);
+        report.row(self.row(load, rate));
         report.figure(name("requests answered"), self.completed as f64, "");
         for (kind, (count, _)) in &self.errors {
             report.figure(name(&format!("failed, {kind}")), *count as f64, "");
@@ -212,6 +213,31 @@ impl ServerMetrics {
         report.latency(name("time between tokens"), self.itl);
         report.latency(name("time per output token"), self.tpot);
         report.latency(name("end to end"), self.e2e);
+    }
+
+    fn row(&self, load: &str, rate: impl Fn(u64) -> f64) -> Vec<(&'static str, Option<String>)> {
+        let ms = |of: &Histogram<u64>, quantile| {
+            (!of.is_empty()).then(|| format!("{:.1}", of.value_at_quantile(quantile) as f64 / 1e6))
+        };
+        let per_second = |count: u64| (count > 0).then(|| format!("{:.1}", rate(count)));
+        let cached = || format!("{}%", 100 * self.cached_tokens / self.prompt_tokens.max(1));
+        vec![
+            ("LOAD", Some(load.strip_suffix(": ").unwrap_or("all").into())),
+            ("REQUESTS", Some(self.completed.to_string())),
+            ("FAILED", (self.failed() > 0).then(|| self.failed().to_string())),
+            ("REQ/S", Some(format!("{:.2}", rate(self.completed)))),
+            ("GOOD/S", (self.limits != Limits::default()).then(|| format!("{:.2}", rate(self.good)))),
+            ("IN TOK/S", per_second(self.prompt_tokens)),
+            ("CACHED", (self.cached_tokens > 0).then(cached)),
+            ("OUT TOK/S", self.window_tokens_s().map(|it| format!("{it:.1}")).or(per_second(self.output_tokens))),
+            ("TTFT P50", ms(&self.ttft, 0.5)),
+            ("TTFT P99", ms(&self.ttft, 0.99)),
+            ("TPOT P50", ms(&self.tpot, 0.5)),
+            ("TPOT P99", ms(&self.tpot, 0.99)),
+            ("ITL P99", ms(&self.itl, 0.99)),
+            ("E2E P50", ms(&self.e2e, 0.5)),
+            ("E2E P99", ms(&self.e2e, 0.99)),
+        ]
     }
 
     fn notes(&self, load: &str, lag: Duration, report: &mut Report) {

@@ -17,7 +17,14 @@ pub enum Route {
     Chat,
     /// /v1/completions
     Completions,
+    /// /v1/embeddings, with --texts inputs
+    Embeddings,
+    /// /v1/rerank, with a short query and --texts documents
+    Rerank,
 }
+
+/// The words of a query for reranking.
+const QUERY_WORDS: usize = 8;
 
 /// A request without its prompt.
 #[derive(Clone, Debug)]
@@ -27,6 +34,8 @@ pub struct RequestTemplate {
     /// Fields from `--fields`, which override the generated ones.
     pub extra: Map<String, Value>,
     pub optional: OptionalFields,
+    /// For a route that generates nothing: the texts into which a prompt is divided.
+    pub texts: usize,
 }
 
 /// Request fields that only some servers accept.
@@ -56,7 +65,7 @@ impl RequestTemplate {
     /// Probes which optional fields the server accepts. With `natural`, responses may stop at EOS.
     pub async fn probe(
         client: &Client,
-        route: Route,
+        (route, texts): (Route, usize),
         model: Option<&str>,
         extra: Map<String, Value>,
         natural: bool,
@@ -65,8 +74,14 @@ impl RequestTemplate {
             Some(model) => model.to_owned(),
             None => first_model(client).await?,
         };
-        let mut template = Self { route, model, extra, optional: OptionalFields::NONE };
-        let fallbacks = &OptionalFields::FALLBACKS[if natural { 2 } else { 0 }..];
+        let mut template = Self { route, model, extra, optional: OptionalFields::NONE, texts };
+        let fallbacks = &OptionalFields::FALLBACKS[if !route.generates() {
+            3
+        } else if natural {
+            2
+        } else {
+            0
+        }..];
         for optional in fallbacks {
             template.optional = *optional;
             match template.send(client, Prompt::Text("word".into()), 1).await {
@@ -79,13 +94,33 @@ impl RequestTemplate {
     }
 
     pub async fn send(&self, client: &Client, prompt: Prompt, max_tokens: u32) -> Result<Completion, RequestError> {
-        client.stream(self.route.path(), self.body(prompt.into(), max_tokens)).await
+        self.post(client, self.body(prompt.into(), max_tokens)).await
+    }
+
+    pub async fn post(&self, client: &Client, body: Bytes) -> Result<Completion, RequestError> {
+        match self.route.generates() {
+            true => client.stream(self.route.path(), body).await,
+            false => client.post(self.route.path(), body).await,
+        }
+    }
+
+    /// Divides the words of `prompt` among the texts.
+    fn pooling_body(&self, prompt: &str) -> Value {
+        let words = Vec::from_iter(prompt.split_whitespace());
+        let texts = Vec::from_iter(words.chunks(words.len().div_ceil(self.texts).max(1)).map(|words| words.join(" ")));
+        match self.route {
+            Route::Rerank => {
+                json!({"model": self.model, "query": text((0..QUERY_WORDS).map(|_| rand::random())), "documents": texts})
+            }
+            _ => json!({"model": self.model, "input": texts, "encoding_format": "base64"}),
+        }
     }
 
     pub fn body(&self, input: RequestInput, max_tokens: u32) -> Bytes {
         let mut body = json!({"model": self.model, "stream": true, "max_tokens": max_tokens});
         match (self.route, input.prompt) {
             (Route::Completions, Prompt::Text(text)) => body["prompt"] = text.into(),
+            (Route::Embeddings | Route::Rerank, Prompt::Text(text)) => body = self.pooling_body(&text),
             (_, prompt) => body["messages"] = prompt.messages(),
         }
         if self.optional.ignore_eos {
@@ -105,9 +140,10 @@ impl RequestTemplate {
 
     /// Measures tokens per word for prompts of about `tokens` tokens. Returns `None` if the server reports no usage.
     pub async fn scale(&self, client: &Client, tokens: u32) -> anyhow::Result<Option<Scale>> {
+        let single = Self { texts: 1, ..self.clone() };
         let count = async |words: usize| {
             let prompt = text((0..words).map(|_| rand::random()));
-            let completion = self.send(client, Prompt::Text(prompt), 1).await;
+            let completion = single.send(client, Prompt::Text(prompt), 1).await;
             completion.map(|answer| (words, answer.usage.map_or(0, |usage| usage.prompt_tokens)))
         };
         let refused = |error: RequestError| anyhow!("request to {} failed: {error}", client.url(self.route.path()));
@@ -126,7 +162,13 @@ impl Route {
         match self {
             Self::Chat => "chat/completions",
             Self::Completions => "completions",
+            Self::Embeddings => "embeddings",
+            Self::Rerank => "rerank",
         }
+    }
+
+    pub fn generates(self) -> bool {
+        matches!(self, Self::Chat | Self::Completions)
     }
 }
 
@@ -152,7 +194,7 @@ mod tests {
             None => stream(&["a"]),
         })
         .await;
-        RequestTemplate::probe(&client, Route::Chat, None, Map::new(), false).await
+        RequestTemplate::probe(&client, (Route::Chat, 1), None, Map::new(), false).await
     }
 
     #[tokio::test]
@@ -179,6 +221,7 @@ mod tests {
             model: "toy".into(),
             extra: extra.clone(),
             optional: OptionalFields::FALLBACKS[0],
+            texts: 1,
         };
         let body = |route| serde_json::from_slice::<Value>(&template(route).body(input.clone(), 9)).unwrap();
         let shared = json!({"model": "toy", "stream": true, "max_tokens": 3, "temperature": 2, "ignore_eos": true,
@@ -201,6 +244,7 @@ mod tests {
             model: "toy".into(),
             extra: Map::new(),
             optional: OptionalFields::USAGE_ONLY,
+            texts: 1,
         };
         let scale = template.scale(&client, 1000).await.unwrap().unwrap();
         assert_eq!((scale.each, scale.fixed, scale.words(1000)), (5.0, 19.0, 196));

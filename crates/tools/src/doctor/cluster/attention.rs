@@ -218,6 +218,7 @@ fn why_through_host(node: &Instance, lane: LaneEntry) -> Option<String> {
 /// A fixed prompt. The bias fixes the output too, so that a near-tie cannot make two runs diverge.
 fn request() -> EngineRequest {
     EngineRequest {
+        label: Default::default(),
         adapter: None,
         inputs: Vec::new(),
         images: Vec::new(),

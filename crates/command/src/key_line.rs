@@ -1,0 +1,164 @@
+//! A line of `--api-key-file`: a key, followed by `FIELD=VALUE` words in a shell's quoting, and a comment.
+//!
+//! A misplaced word may be a secret, so no error quotes the line.
+
+use std::str::FromStr;
+use std::time::{Duration, SystemTime};
+
+use crate::args::requests::token_count;
+
+const FIELDS: [&str; 7] = ["name", "models", "expires", "group", "concurrent", "rpm", "tpm"];
+const LIMITS: &str = "concurrent, rpm and tpm";
+const MAX_NAME_BYTES: usize = 128;
+
+/// What a key's line says of it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct KeyGrant {
+    pub name: Option<String>,
+    /// `None` allows all.
+    pub models: Option<Vec<String>>,
+    pub expires: Option<SystemTime>,
+    /// The keys of a group share a prefix cache.
+    pub group: Option<String>,
+    pub limits: KeyLimits,
+}
+
+/// A limit is `None` if it has not been given, and `Some(None)` if it is given as `none`.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct KeyLimits {
+    pub concurrent: Option<Option<u32>>,
+    /// Requests and tokens per minute.
+    pub rpm: Option<Option<u32>>,
+    pub tpm: Option<Option<u32>>,
+}
+
+impl KeyLimits {
+    pub fn or(self, other: Self) -> Self {
+        let Self { concurrent, rpm, tpm } = self;
+        Self { concurrent: concurrent.or(other.concurrent), rpm: rpm.or(other.rpm), tpm: tpm.or(other.tpm) }
+    }
+
+    fn set(&mut self, field: &str, value: &str) -> Result<(), String> {
+        let limit = match field {
+            "concurrent" => &mut self.concurrent,
+            "rpm" => &mut self.rpm,
+            "tpm" => &mut self.tpm,
+            _ => return Err(format!("the limits are {LIMITS}")),
+        };
+        *limit = Some(match token_count(value) {
+            Ok(count @ 1..) => Some(count),
+            _ if value == "none" => None,
+            _ => return Err(format!("`{field}` must be a positive number such as 60 or 200K, or `none`")),
+        });
+        Ok(())
+    }
+}
+
+impl FromStr for KeyLimits {
+    type Err = String;
+
+    /// As in `concurrent=4,rpm=60`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut limits = Self::default();
+        for word in text.split([',', ' ']).filter(|word| !word.is_empty()) {
+            let (field, value) = word.split_once('=').ok_or("write the limits as in concurrent=4,rpm=60,tpm=200K")?;
+            limits.set(field, value)?;
+        }
+        Ok(limits)
+    }
+}
+
+impl KeyGrant {
+    pub fn of_words(words: &[String]) -> Result<Self, String> {
+        let (mut grant, mut seen) = (Self::default(), Vec::new());
+        for word in words {
+            let Some((field, value)) = word.split_once('=').filter(|(field, _)| FIELDS.contains(field)) else {
+                let fields = FIELDS.join(", ");
+                return Err(format!("only words such as name=alice may follow the key; the fields are {fields}"));
+            };
+            if value.is_empty() || seen.contains(&field) {
+                return Err(format!("`{field}` must have one value"));
+            }
+            seen.push(field);
+            match field {
+                "name" if value.len() > MAX_NAME_BYTES => return Err(format!("`name` exceeds {MAX_NAME_BYTES} bytes")),
+                "name" => grant.name = Some(value.into()),
+                "group" => grant.group = Some(value.into()),
+                "models" => grant.models = Some(value.split(',').map(|name| name.trim().into()).collect()),
+                "expires" => grant.expires = Some(expiry(value)?),
+                _ => grant.limits.set(field, value)?,
+            }
+        }
+        Ok(grant)
+    }
+}
+
+/// A date includes its whole day.
+fn expiry(text: &str) -> Result<SystemTime, String> {
+    let end_of_day = humantime::parse_rfc3339(&format!("{text}T00:00:00Z")).map(|day| day + Duration::from_hours(24));
+    let time = end_of_day.or_else(|_| humantime::parse_rfc3339(text));
+    time.map_err(|_| "`expires` must be a date or a time in UTC, such as 2027-06-30 or 2027-06-30T12:00:00Z".into())
+}
+
+/// `None` for a line without a key.
+pub fn parse(line: &str) -> Result<Option<(&str, KeyGrant)>, String> {
+    let line = line.trim();
+    let (key, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+    if key.is_empty() || key.starts_with('#') {
+        return Ok(None);
+    }
+    if key.split_once('=').is_some_and(|(field, _)| FIELDS.contains(&field)) {
+        return Err("the key must come first".into());
+    }
+    let words = shlex::split(rest).ok_or("a quotation mark is not closed")?;
+    KeyGrant::of_words(&words).map(|grant| Some((key, grant)))
+}
+
+/// The line that [`parse`] reads as `key` with these `FIELD=VALUE` words.
+pub fn write(key: &str, words: &[String]) -> Result<String, String> {
+    KeyGrant::of_words(words)?;
+    let mut line = key.to_owned();
+    for (field, value) in words.iter().filter_map(|word| word.split_once('=')) {
+        let quoted = shlex::try_quote(value).ok().filter(|_| !value.contains(char::is_control));
+        line += &format!(" {field}={}", quoted.ok_or(format!("`{field}` has a control character"))?);
+    }
+    Ok(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_has_a_key_with_optional_fields_and_a_comment() {
+        for line in ["k#'=", " k#'=\t# Alice's, until June"] {
+            assert_eq!(parse(line), Ok(Some(("k#'=", KeyGrant::default()))));
+        }
+        assert_eq!([parse(" # k"), parse("")], [Ok(None), Ok(None)]);
+        let line = r#"k name="A. O'Neil" models=a,b/c expires=1970-01-02 group=lab rpm=2K tpm=none # x"#;
+        let (_, KeyGrant { name, models, expires, group, limits }) = parse(line).unwrap().unwrap();
+        assert_eq!((name.unwrap(), group.unwrap()), ("A. O'Neil".into(), "lab".into()));
+        assert_eq!(models.unwrap(), ["a", "b/c"]);
+        assert_eq!(expires, Some(SystemTime::UNIX_EPOCH + Duration::from_hours(48)));
+        let limits = limits.or("concurrent=4,rpm=1,tpm=1".parse().unwrap());
+        assert_eq!([limits.concurrent, limits.rpm, limits.tpm].map(Option::flatten), [Some(4), Some(2000), None]);
+    }
+
+    #[test]
+    fn an_error_never_quotes_the_line() {
+        let lines =
+            ["alice SECRET", "name=a SECRET", "k SECRET=", "k rpm=SECRET", "k expires=SECRET", "k name='SECRET"];
+        for line in lines.into_iter().chain(["SECRET rpm=0", "SECRET name=a name=b", "SECRET name="]) {
+            assert!(parse(line).is_err_and(|error| !error.contains("SECRET")), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_written_name_is_read_back() {
+        for name in ["a", "=1+1", r#"a "b" 'c' \ #d"#, "Zoë"] {
+            let line = write("k", &[format!("name={name}")]).unwrap();
+            assert_eq!(parse(&line).unwrap().unwrap().1.name.unwrap(), name, "{line}");
+        }
+        assert!(write("k", &["name=a\nb".into()]).is_err());
+    }
+}

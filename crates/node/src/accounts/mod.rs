@@ -1,0 +1,117 @@
+//! Who uses a node's API, and how much: the limits of keys, the requests in flight, their records and their metrics.
+//!
+//! Each ingress counts for itself.
+
+pub mod allowance;
+mod record;
+mod usage_log;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use allowance::Allowance;
+use distkv_workload::usage::UsageRecord;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+pub use record::{CLIENT_LEFT, RequestOrigin, RequestRecord, TokenCounts};
+use serde_json::Value;
+pub use usage_log::UsageLog;
+
+use crate::keys::{Caller, KeyHolder};
+
+/// The most requests that `/cluster` lists.
+const LISTED: usize = 32;
+/// How long a node that ends waits for its usage log.
+const FLUSH_LIMIT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ResponseLabels {
+    route: String,
+    status: u16,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct KeyLabels {
+    key: String,
+    kind: &'static str,
+}
+
+pub struct Accounts {
+    start: Instant,
+    /// By tenant, for the keys that have had limits.
+    allowances: Mutex<HashMap<u64, Allowance>>,
+    /// By the time of arrival, and an address that tells equal times apart.
+    in_flight: Mutex<BTreeMap<(Instant, usize), Weak<RequestRecord>>>,
+    pub log: OnceLock<UsageLog>,
+    responses: Family<ResponseLabels, Counter>,
+    key_tokens: Family<KeyLabels, Counter>,
+    lost_records: Counter,
+}
+
+impl Default for Accounts {
+    fn default() -> Self {
+        let (allowances, in_flight, log, responses, key_tokens, lost_records) = Default::default();
+        Self { start: Instant::now(), allowances, in_flight, log, responses, key_tokens, lost_records }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Accounts {
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register("http_responses", "Responses, by route and status", self.responses.clone());
+        registry.register(
+            "usage_records_lost",
+            "Records that the usage log had no room for",
+            self.lost_records.clone(),
+        );
+        let build = Family::<[(&str, &str); 1], Gauge>::default();
+        build.get_or_create(&[("version", distkv_engine::qualify::build())]).set(1);
+        registry.register("build_info", "The release and its commit", build);
+    }
+
+    /// The metrics that name keys, which are only for the operator.
+    pub fn private_metrics(&self) -> Registry {
+        let mut registry = Registry::default();
+        registry.register("key_tokens", "Tokens of ended requests, by key and kind", self.key_tokens.clone());
+        registry
+    }
+
+    /// The oldest requests in flight that `caller` may see: its own, or all if it is the operator.
+    pub fn in_flight(&self, caller: Caller) -> Vec<Value> {
+        let records = Vec::from_iter(lock(&self.in_flight).values().filter_map(Weak::upgrade));
+        let may_see = |it: &&Arc<RequestRecord>| caller.is_operator || it.holder().caller.tenant == caller.tenant;
+        records.iter().filter(may_see).take(LISTED).map(|record| record.json()).collect()
+    }
+
+    pub fn flush(&self) {
+        if self.log.get().is_some_and(|log| !log.flush(FLUSH_LIMIT)) {
+            tracing::error!("the last records have not reached the usage log");
+        }
+    }
+
+    fn with_allowance<T>(&self, holder: &KeyHolder, work: impl FnOnce(&mut Allowance) -> T) -> T {
+        let mut allowances = lock(&self.allowances);
+        work(allowances.entry(holder.caller.tenant).or_default().advance(self.start.elapsed(), holder.limits))
+    }
+
+    fn count_response(&self, route: &str, status: u16) {
+        self.responses.get_or_create(&ResponseLabels { route: route.into(), status }).inc();
+    }
+
+    fn add(&self, record: UsageRecord) {
+        let UsageRecord { prompt_tokens, cached_tokens, output_tokens, .. } = record;
+        for (kind, tokens) in [("prompt", prompt_tokens), ("cached", cached_tokens), ("output", output_tokens)] {
+            self.key_tokens.get_or_create(&KeyLabels { key: record.key.clone(), kind }).inc_by(tokens);
+        }
+        if self.log.get().is_some_and(|log| !log.add(record)) && self.lost_records.inc() == 0 {
+            tracing::error!("the usage log has fallen behind, and records are lost; see usage_records_lost_total");
+        }
+    }
+}
