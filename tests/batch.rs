@@ -89,6 +89,28 @@ fn a_run_resumes_only_with_the_same_weights() {
 }
 
 #[test]
+fn plain_lines_run_and_a_file_of_errors_fails() {
+    let case = Case::new();
+    let (model, input) = (case.model("a", 1), case.0.path().join("in.jsonl"));
+    fs::write(&input, "{\"prompt\": [1], \"max_tokens\": 1, \"temperature\": -1}\n{\"text\": \"a\"}\n").unwrap();
+    let (has_succeeded, log) = case.run(&[&model]);
+    assert!(!has_succeeded && log.contains("every request has failed"), "{log}");
+    assert_eq!(log.matches("the first error is in line").count(), 1, "{log}");
+
+    fs::remove_file(case.0.path().join("out.jsonl")).unwrap();
+    let lines = [
+        json!({"prompt": "a", "max_tokens": 1}),
+        json!({"custom_id": "own", "messages": [{"role": "user", "content": "a"}], "max_tokens": 1}),
+    ];
+    fs::write(&input, lines.map(|line| format!("{line}\n")).concat()).unwrap();
+    case.succeeds(&[&model, "--chat-template", "{{ messages[0].content }}"]);
+    let kind = |record: &Value| format!("{} {}", record["custom_id"], record["response"]["body"]["object"]);
+    let mut kinds = Vec::from_iter(case.records().iter().map(kind));
+    kinds.sort();
+    assert_eq!(kinds, [r#""line-1" "text_completion""#, r#""own" "chat.completion""#]);
+}
+
+#[test]
 fn a_run_at_a_url_follows_the_weights_that_a_trainer_loads() {
     let case = Case::new();
     let (old, new) = (case.model("old", 1), case.model("new", 2));

@@ -139,9 +139,8 @@ fn ctrl_c_stops_a_benchmark_and_reports_partial_results() {
     let mut stdout = String::new();
     bench.0.stdout.take().unwrap().read_to_string(&mut stdout).unwrap();
     assert!(bench.0.wait().unwrap().success(), "{stdout}");
-    let answered =
-        stdout.lines().find(|line| line.starts_with("requests answered")).unwrap_or_else(|| panic!("{stdout}"));
-    assert!(answered.trim_end().ends_with(" 3") && stdout.contains("stopped by Ctrl-C"), "{stdout}");
+    let answered = stdout.lines().find_map(|line| line.strip_prefix("all ")?.split_whitespace().next());
+    assert!(answered == Some("3") && stdout.contains("stopped by Ctrl-C"), "{stdout}");
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl Cluster {
     }
 }
 
-fn disturbed(what: &str, disturb: impl FnOnce(&mut Node)) {
+fn disturbed(what: &str, disturb: impl FnOnce(&mut Node)) -> Cluster {
     let mut cluster = Cluster::start();
     let expected: Vec<_> = cluster.streams().iter().map(Client::finish).collect();
     assert_eq!(cluster.ingress.requests("placed_elsewhere"), 4);
@@ -83,6 +83,7 @@ fn disturbed(what: &str, disturb: impl FnOnce(&mut Node)) {
     assert_eq!((continued, lost), (ran, 0));
     let metrics = cluster.ingress.get("/metrics");
     assert!(metrics.lines().any(|line| line.starts_with("requests_continued_total{reason=")), "{metrics}");
+    cluster
 }
 
 #[test]
@@ -95,10 +96,13 @@ fn requests_survive_sigkill_of_the_runner() {
 
 #[test]
 fn a_draining_runner_hands_over_its_requests_and_exits() {
-    disturbed("SIGTERM", |victim| {
+    let cluster = disturbed("SIGTERM", |victim| {
         victim.signal(Signal::TERM);
         assert!(victim.wait_for_exit().success(), "{}", victim.log());
     });
+    for log in cluster.runners.iter().chain([&cluster.ingress]).map(Node::log) {
+        assert!(!log.contains(" WARN "), "{log}");
+    }
 }
 
 #[test]

@@ -28,6 +28,7 @@ fn a_check_finds_the_bad_line_of_a_key_file_without_showing_it() {
     let check = |more: &[&str]| distkv(&[&["serve", path, "--check", "--api-key-file", &keys], more].concat());
     assert!(check(&[]).status.success());
     assert!(text(check(&["--tls-cert", &keys, "--tls-key", &keys]).stderr).contains("no certificate"));
+    assert!(text(check(&["--usage-log", &format!("{keys}/log")]).stderr).contains("--usage-log"));
     fs::write(&keys, format!("# keys\n{key}bob SECRET\n")).unwrap();
     for Output { status, stderr, .. } in [check(&[]), distkv(&["keygen", &keys, "--name", "c"])] {
         let error = text(stderr);
@@ -44,7 +45,7 @@ fn a_request_keeps_its_id_at_its_runner_and_a_restart_is_quiet() {
         Node::serve(&cluster, None, &["--no-model", "--kv-memory", "1MiB", "--usage-log", log.to_str().unwrap()]);
     let start = || Node::start(dir.path(), &cluster, 256, Some(&ingress), &["--log", "info,distkv_node=debug"]);
     let mut runner = start();
-    ingress.wait_for_peers(2);
+    ingress.wait_for_peers(1);
     let (body, mut socket) =
         (json!({"prompt": [1, 2], "max_tokens": 3}).to_string(), TcpStream::connect(&ingress.http).unwrap());
     write!(
@@ -65,7 +66,7 @@ fn a_request_keeps_its_id_at_its_runner_and_a_restart_is_quiet() {
     assert!(runner.wait_for_exit().success());
     until("the departure", || ingress.log().lines().any(|line| line.contains("has left") && line.contains(host)));
     let again = start();
-    ingress.wait_for_peers(2);
+    ingress.wait_for_peers(1);
     assert_eq!(ingress.post(&json!({"prompt": [1, 2], "max_tokens": 3})).0, 200);
     for log in [&ingress, &runner, &again].map(Node::log) {
         assert!(!log.contains(" WARN ") && !log.contains(" ERROR "), "{log}");
@@ -86,8 +87,10 @@ fn a_node_states_the_context_that_it_can_hold_and_caps_the_output() {
     let (status, reply) = node.post(&json!({"prompt": [1, 2], "max_tokens": 100_000, "ignore_eos": true, "n": 40}));
     assert_eq!((status, &reply["usage"]["completion_tokens"]), (200, &json!(120)), "{reply}");
     assert_eq!(reply["choices"][39]["finish_reason"], "length");
-    let lender = Node::serve(&cluster, Some(&node), &["--no-model", "--kv-memory", "256MiB"]);
+    let lender =
+        Node::serve(&cluster, Some(&node), &["--no-model", "--kv-memory", "256MiB", "--max-output-tokens", "2"]);
     until("the lender's memory", || context(&node) == 4096 && context(&lender) == 4096);
+    assert_eq!(lender.post(&json!({"prompt": [1, 2], "ignore_eos": true})).1["usage"]["completion_tokens"], 2);
 }
 
 #[test]

@@ -46,6 +46,22 @@ fn replicas_share_a_large_request_and_replace_one_that_hangs() {
 }
 
 #[test]
+fn bench_loads_embeddings_and_reranking_and_prints_a_row_for_each_level() {
+    for (route, labels) in [("embeddings", &[][..]), ("rerank", &["relevant"])] {
+        let (node, _folder) = serve_bert(labels, &[]);
+        let mut bench = Command::new(env!("CARGO_BIN_EXE_distkv"));
+        bench.args(["bench", "serve", &node.http, "--route", route]);
+        let output = bench.args("--texts 3 --prompt 10 --clients 1,2 --requests 6".split(' ')).output().unwrap();
+        let (table, log) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success(), "{route}: {log}");
+        let rows = table.lines().skip_while(|line| !line.contains("LOAD")).take_while(|line| !line.is_empty());
+        assert_eq!(rows.count(), 3, "{table}");
+        assert!(table.contains("E2E P99") && !table.contains("TPOT") && !table.contains("FAILED"), "{table}");
+        assert!(computed_tokens(&node) >= 2 * 6 * 3 * 5, "{table}");
+    }
+}
+
+#[test]
 fn a_list_has_a_chat_model_and_encoders_for_any_node_and_for_batch_files() {
     let (folder, cluster) = (tempfile::tempdir().unwrap(), name());
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();

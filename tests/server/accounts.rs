@@ -125,8 +125,15 @@ fn a_failed_stream_and_a_client_that_leaves_have_records() {
     assert_eq!(HttpResponse::read(socket).status, 200);
     let (socket, _request) = begin();
     drop(socket);
-    let ends = service.records(2).into_iter().map(|it| json!([it["status"], it["output_tokens"]]));
-    assert_eq!(Value::from_iter(ends), json!([[500, 2], [499, 2]]));
+    service.records(2);
+    // This one leaves during the prefill, before it has seen any event.
+    let socket = service.open("a", "/v1/completions", &json!({"prompt": "abc", "prompt_logprobs": 0}));
+    let request = submitted.recv_timeout(TIMEOUT).unwrap();
+    request.started(0);
+    until("the prompt", || service.get("a", "/cluster").json()["in_flight"][0]["prompt_tokens"] == 4);
+    drop(socket);
+    let ends = service.records(3).into_iter().map(|it| json!([it["status"], it["prompt_tokens"], it["output_tokens"]]));
+    assert_eq!(Value::from_iter(ends), json!([[500, 4, 2], [499, 4, 2], [499, 4, 0]]));
 }
 
 #[test]
@@ -178,7 +185,7 @@ fn a_request_holds_its_place_until_it_ends_or_its_key_is_revoked() {
 #[test]
 fn a_key_has_only_its_models_until_it_expires() {
     let service = Service::new(fixed_model("x"), "a models=toy,x expires=2999-01-01\nb models=x\nc expires=2020-01-01");
-    for (key, status, listed) in [("a", 200, Some(1)), ("b", 403, Some(0)), ("c", 401, None)] {
+    for (key, status, listed) in [("a", 200, Some(2)), ("b", 403, Some(0)), ("c", 401, None)] {
         for body in [json!({"prompt": "a"}), json!({"prompt": "a", "model": "toy"})] {
             let statuses =
                 ["/v1/completions", "/tokenize"].map(|it| HttpResponse::read(service.open(key, it, &body)).status);

@@ -33,7 +33,10 @@ fn integral_floats_and_field_aliases_are_accepted() {
         assert_eq!(server.post("/v1/completions", body).status, 200, "{body}");
     }
     let requests = requests.lock().unwrap();
-    assert_eq!(requests[0], EngineRequest { flow: requests[0].flow, ..requests[1].clone() });
+    assert_eq!(
+        requests[0],
+        EngineRequest { flow: requests[0].flow, label: requests[0].label.clone(), ..requests[1].clone() }
+    );
     assert_eq!((requests[0].max_tokens, requests[0].sampling.top_k, requests[0].sampling.seed), (7, 4, Some(5)));
     assert_eq!(requests[0].sampling.repetition_penalty, 1.5);
 }

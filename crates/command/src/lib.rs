@@ -9,7 +9,7 @@ pub mod pmi;
 pub mod rendezvous;
 pub mod serve;
 pub mod signals;
-pub mod usage_files;
+pub mod usage;
 
 use anyhow::anyhow;
 use distkv_engine::node::rank::{self, Rank};

@@ -8,7 +8,7 @@ use distkv_engine::engine::Flow;
 use distkv_kv::name::Salt;
 use serde::{Deserialize, Serialize};
 
-use crate::accounts::allowance::Limits;
+use crate::accounts::allowance::RateLimits;
 use crate::catalog::NameTarget;
 use crate::error::NodeError;
 use crate::key_file::KeyFile;
@@ -125,7 +125,7 @@ impl ApiKeys {
         Ok(KeyHolder {
             caller: Caller { key, salts, tenant, is_operator },
             name: grant.name.as_deref().or(unnamed).map_or_else(|| format!("key-{:08x}", tenant >> 32), Into::into),
-            limits: if is_operator { Limits::default() } else { grant.limits.or(self.limits).into() },
+            limits: if is_operator { RateLimits::default() } else { grant.limits.or(self.limits).into() },
             grant,
         })
     }
@@ -147,13 +147,13 @@ pub struct KeyHolder {
     pub caller: Caller,
     /// In usage records and metrics.
     pub name: String,
-    pub limits: Limits,
+    pub limits: RateLimits,
     grant: Arc<KeyGrant>,
 }
 
 impl KeyHolder {
     pub fn exempt(name: &str) -> Self {
-        Self { caller: Caller::EXEMPT, name: name.into(), limits: Limits::default(), grant: Arc::default() }
+        Self { caller: Caller::EXEMPT, name: name.into(), limits: RateLimits::default(), grant: Arc::default() }
     }
 
     /// Any name of a model allows all of them, but none of its adapters.

@@ -44,6 +44,8 @@ pub struct Model {
     pub metrics: Weak<Metrics>,
     /// The strictest of this node and the model's.
     pub separation: CacheSeparation,
+    /// The lower of the model's cap on a choice's output, and this node's.
+    pub output_cap: usize,
     pub record: Arc<RequestRecord>,
     /// The request's choices fill it.
     pub provenances: Arc<Provenances>,
@@ -69,6 +71,7 @@ impl Model {
         record: &Arc<RequestRecord>,
     ) -> Result<Arc<Self>, NodeError> {
         let (table, target) = resolve(state, name).await?;
+        record.set_model(name.unwrap_or(target.site.name()));
         if !record.holder().may_use(name, &target) {
             return Err(NodeError::ModelNotAllowed(name.unwrap_or(target.site.name()).into()));
         }
@@ -113,8 +116,10 @@ impl Model {
             true => target.site.is_batch_invariant,
             false => state.member.is_batch_invariant && own_sites.all(|site| site.is_batch_invariant),
         };
+        let output_cap = settings.policy.max_output_tokens.into_iter().chain(state.max_output_tokens).min();
         Ok(Arc::new(Self {
             name,
+            output_cap: output_cap.unwrap_or(usize::MAX),
             text,
             settings,
             target,

@@ -51,6 +51,8 @@ pub struct Node {
     ready: Arc<AtomicBool>,
     pub api_keys: ApiKeys,
     pub accounts: Arc<Accounts>,
+    /// The cap of a node without models, for all requests that it receives.
+    pub max_output_tokens: Option<usize>,
     pub budget: Arc<RequestBudget>,
     /// Its server stores responses, also for other nodes.
     pub(crate) stores_responses: bool,
@@ -84,6 +86,7 @@ impl Node {
             metrics: OnceLock::new(),
             ready,
             api_keys: ApiKeys::default(),
+            max_output_tokens: None,
             accounts: Arc::default(),
             budget: RequestBudget::new(budget::MIN_BYTES),
             stores_responses: true,

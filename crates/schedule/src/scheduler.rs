@@ -536,7 +536,7 @@ impl Scheduler {
     fn restart(&mut self, index: usize) {
         let s = &mut self.admitted[index];
         tracing::info!(
-            seq = s.id,
+            request_id = &*s.label,
             tokens = s.progress.scheduled(),
             "restarting a sequence that has lost or given up its KV memory"
         );

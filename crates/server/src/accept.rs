@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::ConnectInfo;
+use distkv_node::accounts::Accounts;
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::{Service, service_fn};
@@ -41,6 +42,8 @@ pub(super) struct HttpRoutes {
     pub app: Router,
     /// For clients of a TLS listener that do not use TLS.
     pub plaintext: Router,
+    /// They count the refusals of connections beyond the limit. `None` until the API is open.
+    pub accounts: Option<Arc<Accounts>>,
 }
 
 /// The server's listening socket.
@@ -249,8 +252,10 @@ async fn serve_http(
         if let Some(local) = &local {
             request.extensions_mut().insert(local.clone());
         }
-        let app = select(&routes.borrow()).clone();
-        let app = if let Some(limit) = exceeded { connections::beyond(limit, app) } else { app };
+        let routes = routes.borrow();
+        let app = select(&routes).clone();
+        let app =
+            if let Some(limit) = exceeded { connections::beyond(limit, app, routes.accounts.clone()) } else { app };
         TowerToHyperService::new(app).call(request)
     });
     let connection = builder.serve_connection(TokioIo::new(socket), app).with_upgrades();

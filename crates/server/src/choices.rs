@@ -35,7 +35,11 @@ impl<'a> Choices<'a> {
         prompt_tokens: usize,
         record: &'a RequestRecord,
     ) -> Self {
-        let pending = generations.enumerate().map(|(index, it)| next_event(index, it.into())).collect();
+        let begin = |(index, mut generation): (usize, Generation<'a>)| {
+            generation.prompt_record = index.is_multiple_of(n).then_some(record);
+            next_event(index, generation.into())
+        };
+        let pending = generations.enumerate().map(begin).collect();
         let usage = TokenUsage { prompt_tokens, ..TokenUsage::default() };
         Self { pending, n, version: None, choice_usage: TokenUsage::default(), usage, record }
     }
@@ -69,11 +73,6 @@ impl<'a> Choices<'a> {
         // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
         if matches!(event, ChoiceEvent::Started { .. }) && index.is_multiple_of(self.n) {
             self.usage.cached_tokens += generation.cached_tokens;
-            self.record.count(TokenCounts {
-                prompt: generation.prompt_tokens,
-                cached: generation.cached_tokens,
-                output: 0,
-            });
         }
         if matches!(event, ChoiceEvent::Finished(_) | ChoiceEvent::Failed(_)) {
             self.usage.completion_tokens += generation.generated;

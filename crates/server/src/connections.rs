@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use axum::{Router, middleware};
+use distkv_node::accounts::Accounts;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -52,7 +53,7 @@ impl HttpConnections {
 }
 
 /// What a connection beyond the `limit` gets of `app`: only the routes of probes and peers.
-pub(super) fn beyond(limit: usize, app: Router) -> Router {
+pub(super) fn beyond(limit: usize, app: Router, accounts: Option<Arc<Accounts>>) -> Router {
     let paths = ["/health", "/ready", "/version", "/metrics", distkv_node::peer::channel::PATH];
     let refuse =
         async move || ApiError::overloaded(format!("overloaded: this node has its limit of {limit} connections"));
@@ -63,7 +64,7 @@ pub(super) fn beyond(limit: usize, app: Router) -> Router {
     let refusing = Router::new()
         .fallback(refuse)
         .layer(middleware::from_fn(messages::envelope))
-        .layer(middleware::from_fn_with_state(None, access_log::log));
+        .layer(middleware::from_fn_with_state(accounts, access_log::log));
     let routes =
         paths.into_iter().fold(refusing, |routes, path| routes.route(path, axum::routing::any_service(app.clone())));
     routes.layer(middleware::map_response(close))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_engine::engine::FinishReason;
 use distkv_model::sampler::TokenLogprobs;
+use distkv_node::accounts::{RequestRecord, TokenCounts};
 use distkv_node::dispatch::Choice;
 use distkv_node::dispatch::work::Detail;
 use distkv_node::text::{TextModel, TextStream};
@@ -125,6 +126,8 @@ pub(super) struct Generation<'a> {
     pub routing: Vec<u16>,
     routing_width: usize,
     pub prompt_tokens: usize,
+    /// Gets the prompt's tokens when their computation starts, which may be long before [`ChoiceEvent::Started`].
+    pub prompt_record: Option<&'a RequestRecord>,
     /// Prompt tokens found in the prefix cache.
     pub cached_tokens: usize,
     /// Tokens generated.
@@ -166,6 +169,7 @@ impl<'a> Generation<'a> {
             queued: VecDeque::new(),
             timings,
             prompt_tokens: params.prompt_tokens,
+            prompt_record: None,
             cached_tokens: 0,
             generated: 0,
             new_tokens: Vec::new(),
@@ -196,6 +200,9 @@ impl<'a> Generation<'a> {
             RunnerOutput::Started { cached_tokens } => {
                 self.cached_tokens = cached_tokens;
                 self.timings.started();
+                if let Some(record) = self.prompt_record.take() {
+                    record.count(TokenCounts { prompt: self.prompt_tokens, cached: cached_tokens, output: 0 });
+                }
                 if !self.wants_prompt_logprobs {
                     self.queued.push_back(ChoiceEvent::Started { prompt_logprobs: None });
                 }

@@ -26,7 +26,7 @@ impl HttpServer {
     /// additional CORS origins.
     pub fn loading(listener: HttpListener, progress: Arc<LoadProgress>, origins: Vec<String>) -> Self {
         let app = loading::router(progress, origins);
-        Self::start(listener, HttpRoutes { plaintext: app.clone(), app })
+        Self::start(listener, HttpRoutes { plaintext: app.clone(), app, accounts: None })
     }
 
     fn start(listener: HttpListener, routes: HttpRoutes) -> Self {
@@ -48,7 +48,7 @@ impl HttpServer {
         let _entered = self.runtime.enter();
         state.start();
         let app = peer_router(state.clone(), "this port accepts only requests from other nodes");
-        self.routes.send_replace(HttpRoutes { plaintext: app.clone(), app });
+        self.routes.send_replace(HttpRoutes { plaintext: app.clone(), app, accounts: None });
     }
 
     /// New generation requests get 503 while running ones finish, then the listener closes. Requests that outlast the
@@ -69,7 +69,7 @@ impl HttpServer {
 
 fn api(state: &Arc<ServerState>) -> HttpRoutes {
     let plaintext = peer_router(state.clone(), "this server requires TLS; use https://");
-    HttpRoutes { app: router(state.clone()), plaintext }
+    HttpRoutes { app: router(state.clone()), plaintext, accounts: Some(state.accounts.clone()) }
 }
 
 /// Serves the API of a node that is already loaded until `shutdown` resolves, then [drains](HttpServer::drain).

@@ -219,7 +219,7 @@ impl GenerationOptions {
         if prompt >= limit {
             return Err(prompt_too_long(field, prompt, limit));
         }
-        let cap = model.policy.max_output_tokens.unwrap_or(usize::MAX);
+        let cap = model.output_cap;
         let left = (limit - prompt).min(cap);
         match self.max_tokens {
             MaxTokens::Tokens(requested) if requested.min(cap) > left => {

@@ -103,6 +103,9 @@ impl ServingNode {
 pub fn check(models: Vec<ServeOptions>) -> Result<Vec<String>> {
     let models = ServeOptions::of_one_node(models);
     tls_files(&models[0])?;
+    if let Some(dir) = &models[0].access.usage_log {
+        UsageLog::check(dir).with_context(|| format!("--usage-log {}", dir.display()))?;
+    }
     lifecycle::check(&models)
 }
 

@@ -13,12 +13,17 @@ pub fn clean(text: &str) -> String {
 
 /// A table for standard output. Numeric columns are right-aligned.
 pub fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let width = terminal_size_of(std::io::stdout()).map_or(usize::MAX, |(Width(width), _)| width.into());
-    within(width, head, &Vec::from_iter(rows))
+    keyed_table(1, head, rows)
 }
 
-/// The columns that exceed `width` continue in further tables, each of which repeats the first column.
-fn within(width: usize, head: &[&str], rows: &[Vec<String>]) -> String {
+/// A [`table`] whose first `keys` columns identify a row.
+pub fn keyed_table(keys: usize, head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let width = terminal_size_of(std::io::stdout()).map_or(usize::MAX, |(Width(width), _)| width.into());
+    within(width, keys, head, &Vec::from_iter(rows))
+}
+
+/// The columns that exceed `width` continue in further tables, each of which repeats the first `keys` columns.
+fn within(width: usize, keys: usize, head: &[&str], rows: &[Vec<String>]) -> String {
     let figure =
         |cell: &str| cell == "-" || cell.starts_with(|c: char| c.is_ascii_digit()) && !cell.contains([':', '.']);
     let measured = |cell: &str| [" ms", " us", " s", "B/s", "iB"].iter().any(|unit| cell.ends_with(unit));
@@ -30,16 +35,19 @@ fn within(width: usize, head: &[&str], rows: &[Vec<String>]) -> String {
         let pad = |cell: &str| if is_right { format!("{cell:>width$}") } else { format!("{cell:<width$}") };
         (width, Vec::from_iter([head[at]].into_iter().chain(cells()).map(pad)))
     };
-    let (first_width, first) = column(0);
-    let mut parts = vec![(first_width, first.clone())];
-    for (column_width, cells) in (1..head.len()).map(column) {
-        let used = parts[parts.len() - 1].0;
-        if used > first_width && used + GAP.len() + column_width > width {
-            parts.push((first_width, first.clone()));
-        }
-        let (used, lines) = parts.last_mut().expect("there is a first part");
+    let append = |(used, lines): &mut (usize, Vec<String>), (column_width, cells): (usize, Vec<String>)| {
         *used += GAP.len() + column_width;
         lines.iter_mut().zip(cells).for_each(|(line, cell)| line.extend([GAP, &cell]));
+    };
+    let mut first = column(0);
+    (1..keys).for_each(|at| append(&mut first, column(at)));
+    let mut parts = vec![first.clone()];
+    for next in (keys.max(1)..head.len()).map(column) {
+        let used = parts[parts.len() - 1].0;
+        if used > first.0 && used + GAP.len() + next.0 > width {
+            parts.push(first.clone());
+        }
+        append(parts.last_mut().expect("there is a first part"), next);
     }
     let text = |(_, lines): (_, Vec<String>)| String::from_iter(lines.iter().flat_map(|line| [line.trim_end(), "\n"]));
     Vec::from_iter(parts.into_iter().map(text)).join("\n")
@@ -52,8 +60,9 @@ mod tests {
     #[test]
     fn a_wide_table_continues_below() {
         let rows = [["n1", "toy", "7", "0.5"].map(String::from).to_vec()];
-        let table = |width| within(width, &["NODE", "MODEL", "RUNNING", "TOK/S"], &rows);
-        assert_eq!(table(27), "NODE  MODEL  RUNNING  TOK/S\nn1    toy          7    0.5\n");
-        assert_eq!(table(26), "NODE  MODEL  RUNNING\nn1    toy          7\n\nNODE  TOK/S\nn1      0.5\n");
+        let table = |width, keys| within(width, keys, &["NODE", "MODEL", "RUNNING", "TOK/S"], &rows);
+        assert!(table(26, 2).ends_with("\n\nNODE  MODEL  TOK/S\nn1    toy      0.5\n"));
+        assert_eq!(table(27, 1), "NODE  MODEL  RUNNING  TOK/S\nn1    toy          7    0.5\n");
+        assert_eq!(table(26, 1), "NODE  MODEL  RUNNING\nn1    toy          7\n\nNODE  TOK/S\nn1      0.5\n");
     }
 }

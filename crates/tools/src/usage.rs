@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use distkv_command::usage_files;
-use distkv_workload::usage::UsageRecord;
+use distkv_command::usage::UsageRecord;
+use distkv_command::usage::files;
 use serde_json::{Map, Value};
 
-use crate::table::{clean, table};
+use crate::table::{clean, keyed_table};
 
 const SUMS: [&str; 7] = ["requests", "refused", "failed", "left", "prompt_tokens", "cached_tokens", "output_tokens"];
 
@@ -74,7 +74,7 @@ type Rows = BTreeMap<Vec<Option<String>>, [u64; SUMS.len()]>;
 
 pub fn run(args: &Args) -> Result<()> {
     let mut rows = Rows::new();
-    usage_files::read(&args.files, |record| {
+    files::read(&args.files, |record| {
         if args.month.is_some() && Field::Month.of(&record) != args.month {
             return;
         }
@@ -128,5 +128,5 @@ fn as_csv(heads: &[String], rows: Rows) -> Result<String> {
 
 fn as_table(heads: &[String], rows: Rows) -> String {
     let heads = Vec::from_iter(heads.iter().map(|head| head.trim_end_matches("_tokens").to_uppercase()));
-    table(&Vec::from_iter(heads.iter().map(String::as_str)), cells(rows, clean))
+    keyed_table(heads.len() - SUMS.len(), &Vec::from_iter(heads.iter().map(String::as_str)), cells(rows, clean))
 }

@@ -3,7 +3,6 @@
 
 pub mod sessions;
 pub mod trace;
-pub mod usage;
 
 use std::time::Duration;
 

@@ -5,10 +5,10 @@ use std::path::Path;
 use anyhow::{Context, anyhow, ensure};
 use clap::ValueEnum;
 use distkv_support::text_file;
+use distkv_workload::Job;
 use distkv_workload::trace::{self, Format};
-use distkv_workload::{Job, usage};
 
-use crate::usage_files;
+use crate::usage;
 
 /// Parses a number of tokens such as `0`, `4000`, `4K` or `2M`.
 pub fn token_count(text: &str) -> Result<u32, String> {
@@ -54,9 +54,9 @@ pub enum TraceFormat {
 /// Reads up to `limit` requests from the trace at `path` and divides their arrival times by `speed`.
 pub fn read_trace(path: &Path, format: Option<TraceFormat>, limit: usize, speed: f64) -> anyhow::Result<Vec<Job>> {
     let shown = path.display();
-    let mut jobs = if format.is_none() && usage_files::has_records(path) {
+    let mut jobs = if format.is_none() && usage::files::has_records(path) {
         let mut records = Vec::new();
-        usage_files::read(&[path.into()], |record| records.push(record)).context("--trace")?;
+        usage::files::read(&[path.into()], |record| records.push(record)).context("--trace")?;
         usage::jobs(records, limit)
     } else {
         read_table(path, format, limit)?

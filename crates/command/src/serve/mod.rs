@@ -123,7 +123,7 @@ pub struct ServeOptions {
     #[command(flatten)]
     pub residency: ResidencyOptions,
     /// Check the options, the models' configurations and the files of keys and certificates, and exit.
-    #[arg(long, display_order = 80)]
+    #[arg(long, display_order = 80, help_heading = None)]
     pub check: bool,
     /// The node knows further models.
     #[arg(skip)]

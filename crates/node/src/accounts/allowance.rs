@@ -10,14 +10,14 @@ use distkv_command::key_line::KeyLimits;
 const MINUTE_S: f64 = 60.0;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Limits {
+pub struct RateLimits {
     pub concurrent: Option<u32>,
     /// Requests and tokens per minute.
     pub rpm: Option<u32>,
     pub tpm: Option<u32>,
 }
 
-impl From<KeyLimits> for Limits {
+impl From<KeyLimits> for RateLimits {
     fn from(KeyLimits { concurrent, rpm, tpm }: KeyLimits) -> Self {
         Self { concurrent: concurrent.flatten(), rpm: rpm.flatten(), tpm: tpm.flatten() }
     }
@@ -41,8 +41,8 @@ pub struct Remaining {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Allowance {
-    limits: Limits,
+pub struct KeyAllowance {
+    limits: RateLimits,
     at: Duration,
     running: u32,
     /// What has not been repaid.
@@ -54,9 +54,9 @@ fn time_to_repay(amount: f64, limit: u32) -> Duration {
     Duration::from_secs_f64(amount.max(0.0) * MINUTE_S / f64::from(limit))
 }
 
-impl Allowance {
+impl KeyAllowance {
     /// Call it before any other method. The key's line may have got other `limits`.
-    pub fn advance(&mut self, now: Duration, limits: Limits) -> &mut Self {
+    pub fn advance(&mut self, now: Duration, limits: RateLimits) -> &mut Self {
         let minutes = now.saturating_sub(self.at).as_secs_f64() / MINUTE_S;
         for (used, limit) in [(&mut self.requests, limits.rpm), (&mut self.tokens, limits.tpm)] {
             *used = limit.map_or(0.0, |limit| (*used - minutes * f64::from(limit)).max(0.0));
@@ -86,9 +86,13 @@ impl Allowance {
         Some(Exceeded { limit, unit: "tokens per minute", wait })
     }
 
-    /// For a prompt that is about to run. The requests of a burst all begin before the first has been tokenized.
+    /// For a prompt that is about to run. The requests of a burst all begin before the first has been tokenized. A
+    /// refusal gives the request back.
     pub fn charge(&mut self, tokens: u64) -> Result<(), Exceeded> {
-        self.lack_of_tokens().map_or(Ok(()), Err)?;
+        if let Some(exceeded) = self.lack_of_tokens() {
+            self.requests = (self.requests - 1.0).max(0.0);
+            return Err(exceeded);
+        }
         self.tokens += tokens as f64;
         Ok(())
     }
@@ -120,10 +124,10 @@ mod tests {
             let rng = &mut ChaCha8Rng::seed_from_u64(seed);
             let (limit, tokens) = (rng.random_range(10..100), rng.random_range(1..5000u32));
             let limits = match seed % 2 {
-                0 => Limits { rpm: Some(limit), ..Limits::default() },
-                _ => Limits { tpm: Some(limit * tokens), ..Limits::default() },
+                0 => RateLimits { rpm: Some(limit), ..RateLimits::default() },
+                _ => RateLimits { tpm: Some(limit * tokens), ..RateLimits::default() },
             };
-            let (mut allowance, mut passed) = (Allowance::default(), 0);
+            let (mut allowance, mut passed) = (KeyAllowance::default(), 0);
             for now in (0..6000).map(|tenths| Duration::from_millis(100 * tenths)) {
                 while allowance.advance(now, limits).begin().is_ok() {
                     allowance.charge((tokens / 2).into()).unwrap();
@@ -139,13 +143,13 @@ mod tests {
     #[test]
     fn a_request_passes_after_the_wait_and_the_whole_rate_returns() {
         let (limits, mut allowance) =
-            (Limits { concurrent: Some(2), rpm: Some(3), tpm: Some(100) }, Allowance::default());
+            (RateLimits { concurrent: Some(2), rpm: Some(3), tpm: Some(100) }, KeyAllowance::default());
         allowance.advance(Duration::ZERO, limits).begin().unwrap();
         allowance.begin().unwrap();
         assert_eq!(allowance.begin().unwrap_err().unit, "concurrent requests");
         allowance.charge(299).unwrap();
         let wait = allowance.charge(1).unwrap_err().wait;
-        assert_eq!(wait, Duration::from_secs(120));
+        assert_eq!((wait, allowance.remaining()[0].unwrap().remaining), (Duration::from_secs(120), 2));
         [299, 0].into_iter().for_each(|tokens| allowance.end(tokens, tokens));
         assert!(allowance.advance(wait - Duration::from_secs(1), limits).begin().is_err());
         allowance.advance(wait + Duration::from_millis(1), limits).begin().unwrap();

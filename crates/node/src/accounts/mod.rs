@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use allowance::Allowance;
-use distkv_workload::usage::UsageRecord;
+use allowance::KeyAllowance;
+use distkv_command::usage::UsageRecord;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -43,7 +43,7 @@ struct KeyLabels {
 pub struct Accounts {
     start: Instant,
     /// By tenant, for the keys that have had limits.
-    allowances: Mutex<HashMap<u64, Allowance>>,
+    allowances: Mutex<HashMap<u64, KeyAllowance>>,
     /// By the time of arrival, and an address that tells equal times apart.
     in_flight: Mutex<BTreeMap<(Instant, usize), Weak<RequestRecord>>>,
     pub log: OnceLock<UsageLog>,
@@ -96,7 +96,7 @@ impl Accounts {
         }
     }
 
-    fn with_allowance<T>(&self, holder: &KeyHolder, work: impl FnOnce(&mut Allowance) -> T) -> T {
+    fn with_allowance<T>(&self, holder: &KeyHolder, work: impl FnOnce(&mut KeyAllowance) -> T) -> T {
         let mut allowances = lock(&self.allowances);
         work(allowances.entry(holder.caller.tenant).or_default().advance(self.start.elapsed(), holder.limits))
     }

@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Instant, SystemTime};
 
-use distkv_workload::usage::UsageRecord;
+use distkv_command::usage::UsageRecord;
 use serde_json::{Value, json};
 
-use super::allowance::{Allowance, Limits, Remaining};
+use super::allowance::{KeyAllowance, RateLimits, Remaining};
 use super::{Accounts, lock};
 use crate::error::NodeError;
 use crate::keys::KeyHolder;
@@ -91,8 +91,8 @@ impl RequestRecord {
     }
 
     /// `None` unless the key has limits.
-    fn with_allowance<T>(&self, work: impl FnOnce(&mut Allowance) -> T) -> Option<T> {
-        let accounts = self.accounts.as_ref().filter(|_| self.holder().limits != Limits::default())?;
+    fn with_allowance<T>(&self, work: impl FnOnce(&mut KeyAllowance) -> T) -> Option<T> {
+        let accounts = self.accounts.as_ref().filter(|_| self.holder().limits != RateLimits::default())?;
         Some(accounts.with_allowance(self.holder(), work))
     }
 
@@ -100,7 +100,7 @@ impl RequestRecord {
     pub fn begin(self: &Arc<Self>) -> Result<(), NodeError> {
         let mut details = lock(&self.details);
         details.is_listed = true;
-        let begun = self.with_allowance(Allowance::begin).transpose().map_err(NodeError::RateLimited)?;
+        let begun = self.with_allowance(KeyAllowance::begin).transpose().map_err(NodeError::RateLimited)?;
         details.charged = begun.map(|()| 0);
         self.accounts.iter().for_each(|it| drop(lock(&it.in_flight).insert(self.key(), Arc::downgrade(self))));
         Ok(())

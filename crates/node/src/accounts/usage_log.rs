@@ -1,14 +1,16 @@
 //! Appends usage records to a node's file, on a thread of its own, so that no request waits for a file system.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 
-use distkv_command::usage_files::EXTENSION;
-use distkv_workload::usage::UsageRecord;
+use distkv_command::usage::UsageRecord;
+use distkv_command::usage::files::EXTENSION;
+use rustix::fs::Access;
 
 /// The records that wait while the file cannot be written.
 const BACKLOG: usize = 100_000;
@@ -16,12 +18,16 @@ const RECORDS_PER_WRITE: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 enum Entry {
-    Record(Box<UsageRecord>),
+    Record(Box<UsageRecord>, Arc<()>),
     /// It is dropped once the earlier records have been written.
     Mark(SyncSender<()>),
 }
 
-pub struct UsageLog(SyncSender<Entry>);
+pub struct UsageLog {
+    sender: SyncSender<Entry>,
+    /// The records in the backlog hold a clone each.
+    waiting: Arc<()>,
+}
 
 impl UsageLog {
     /// `node` is the beginning of the file's name.
@@ -29,18 +35,28 @@ impl UsageLog {
         let path = std::path::absolute(dir)?.join(node.replace('/', "-") + EXTENSION);
         let (file, (sender, entries)) = (LogFile { file: open(&path)?, path }, mpsc::sync_channel(BACKLOG));
         std::thread::Builder::new().name("usage-log".into()).spawn(move || file.follow(&entries))?;
-        Ok(Self(sender))
+        Ok(Self { sender, waiting: Arc::default() })
     }
 
-    /// Returns false if the record is lost.
+    /// Fails if a log in `dir` could not be created. Creates nothing.
+    pub fn check(dir: &Path) -> io::Result<()> {
+        let dir = std::path::absolute(dir)?;
+        let existing = dir.ancestors().find(|it| it.exists()).unwrap_or(&dir);
+        Ok(rustix::fs::access(existing.join("."), Access::WRITE_OK | Access::EXEC_OK)?)
+    }
+
+    /// Returns false if the record is lost. Refusals get only half of the backlog, so that a client that keeps trying
+    /// cannot displace the records of others.
     pub fn add(&self, record: UsageRecord) -> bool {
-        self.0.try_send(Entry::Record(record.into())).is_ok()
+        let has_room = record.status != 429 || Arc::strong_count(&self.waiting) <= BACKLOG / 2;
+        has_room && self.sender.try_send(Entry::Record(record.into(), self.waiting.clone())).is_ok()
     }
 
     /// Returns whether all records have been written in time.
     pub fn flush(&self, limit: Duration) -> bool {
         let (mark, passed) = mpsc::sync_channel(0);
-        self.0.try_send(Entry::Mark(mark)).is_ok() && passed.recv_timeout(limit) != Err(mpsc::RecvTimeoutError::Timeout)
+        self.sender.try_send(Entry::Mark(mark)).is_ok()
+            && passed.recv_timeout(limit) != Err(mpsc::RecvTimeoutError::Timeout)
     }
 }
 
@@ -54,6 +70,9 @@ fn open(path: &Path) -> io::Result<File> {
     let (meta, mut last) = (file.metadata()?, *b"\n");
     if !meta.is_file() || meta.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::Error::other(format!("{} is not a file of this account", path.display())));
+    }
+    if meta.mode() & 0o077 != 0 {
+        file.set_permissions(Permissions::from_mode(0o600))?;
     }
     file.read_at(&mut last, meta.len().saturating_sub(1))?;
     // A crash or a full disk has cut a line short.
@@ -85,7 +104,7 @@ impl LogFile {
             let (mut lines, mut marks) = (Vec::new(), Vec::new());
             for entry in std::iter::once(first).chain(entries.try_iter()).take(RECORDS_PER_WRITE) {
                 match entry {
-                    Entry::Record(record) => append_line(&record, &mut lines),
+                    Entry::Record(record, _waiting) => append_line(&record, &mut lines),
                     Entry::Mark(mark) => marks.push(mark),
                 }
             }
@@ -110,5 +129,21 @@ impl LogFile {
             *written += self.file.write(&lines[*written..])?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_leave_room_for_other_records() {
+        let (sender, _stalled) = mpsc::sync_channel(BACKLOG);
+        let log = UsageLog { sender, waiting: Arc::default() };
+        let line = r#"{"time": "2027-01-01T00:00:00Z", "request_id": "", "key": "", "route": "", "status": 0,
+            "prompt_tokens": 0, "cached_tokens": 0, "output_tokens": 0, "total_ms": 0}"#;
+        let record = UsageRecord::parse(line).unwrap();
+        let taken = |status| (0..BACKLOG).filter(|_| log.add(UsageRecord { status, ..record.clone() })).count();
+        assert_eq!([429, 200].map(taken), [BACKLOG / 2; 2]);
     }
 }

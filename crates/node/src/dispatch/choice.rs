@@ -36,7 +36,7 @@ impl Choice {
         is_stream: bool,
         pin: Option<WeightsSource>,
     ) -> Result<(Vec<Self>, Option<WeightsSource>), NodeError> {
-        let (count, mut pin) = (choices.len(), pin.or(model.pin));
+        let (count, is_continued, mut pin) = (choices.len(), pin.is_some(), pin.or(model.pin));
         let limit = if is_stream { (BUFFER_BYTES / count.max(1)).max(MIN_BUFFER_BYTES) } else { usize::MAX };
         let (mut submitted, mut blocks) = (Vec::<Choice>::with_capacity(count), Arc::<PromptBlocks>::default());
         for (index, (work, max_tokens)) in choices.into_iter().enumerate() {
@@ -50,11 +50,13 @@ impl Choice {
             // The embeddings of one request are submitted in several parts.
             let pins_early = pin.is_none() && (count > 1 || max_tokens == 0);
             // If a choice is refused, the earlier ones are dropped, which cancels them.
-            let job =
-                DispatchJob { request: task, tenant, max_tokens, bytes, pin, pins_early, is_further_choice: index > 0 };
+            let is_further_choice = index > 0 || is_continued;
+            let job = DispatchJob { request: task, tenant, max_tokens, bytes, pin, pins_early, is_further_choice };
             let mut choice = Choice::new(state, job, limit);
-            if pins_early {
-                pin = Some(choice.accepted().await?);
+            // Only the first choice has to fit the queue, so the others wait for its verdict.
+            if pins_early || !is_further_choice && count > 1 {
+                let source = choice.accepted().await?;
+                pin.get_or_insert(source);
             }
             submitted.push(choice);
         }

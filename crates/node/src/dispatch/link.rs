@@ -152,7 +152,8 @@ async fn serve(
                 }
                 RunnerAction::Close(cause) => {
                     if !runs.is_empty() {
-                        tracing::warn!(%node, cause, requests = runs.len(), "canceling the requests of another node");
+                        let node = state.member.name_of(node);
+                        tracing::warn!(node, cause, requests = runs.len(), "canceling the requests of another node");
                     }
                     return Ok(());
                 }

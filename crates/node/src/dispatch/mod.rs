@@ -90,7 +90,7 @@ pub fn start(state: &Arc<Node>) {
             let timeout = {
                 let mut inner = ingress.lock();
                 if inner.dispatcher.poll_timeout().is_some_and(|timeout| timeout <= ingress.now()) {
-                    inner.handle(&state, DispatchEvent::Timeout);
+                    inner.handle(&state, None, DispatchEvent::Timeout);
                 }
                 inner.timeout = inner.dispatcher.poll_timeout();
                 inner.timeout
@@ -109,25 +109,25 @@ fn submit(state: &Arc<Node>, job: DispatchJob<DispatchedWork>, client: ChoiceCli
     inner.last_id += 1;
     let id = inner.last_id;
     inner.clients.insert(id, client);
-    inner.handle(state, DispatchEvent::Submit(id, job));
+    inner.handle(state, None, DispatchEvent::Submit(id, job));
     id
 }
 
 /// For an event of a client.
 fn feed(state: &Arc<Node>, event: DispatchEvent<DispatchedWork>) {
-    state.ingress.lock().handle(state, event);
+    state.ingress.lock().handle(state, None, event);
 }
 
 /// For an event of the link `id` to `node`. It is dropped if the dispatcher has closed that link meanwhile.
 fn feed_from(state: &Arc<Node>, node: NodeId, id: u64, event: DispatchEvent<DispatchedWork>) {
     let mut inner = state.ingress.lock();
     if inner.links.get(&node).is_some_and(|link| link.id == id) {
-        inner.handle(state, event);
+        inner.handle(state, Some(node), event);
     }
 }
 
 impl Inner {
-    fn handle(&mut self, state: &Arc<Node>, event: DispatchEvent<DispatchedWork>) {
+    fn handle(&mut self, state: &Arc<Node>, sender: Option<NodeId>, event: DispatchEvent<DispatchedWork>) {
         match &event {
             DispatchEvent::Cancel(id, _) => drop(self.clients.remove(id)),
             DispatchEvent::Closed(node, _) => drop(self.links.remove(node)),
@@ -158,7 +158,7 @@ impl Inner {
                     continue;
                 }
             };
-            self.record(state, id, &delivery);
+            self.record(state, sender, id, &delivery);
             let is_last = delivery.is_last();
             if self.clients.get(&id).is_some_and(|client| client.fills_with(delivery)) {
                 self.dispatcher.handle(now, DispatchEvent::Full(id), &**state);
@@ -173,15 +173,16 @@ impl Inner {
         }
     }
 
-    fn record(&mut self, state: &Node, id: RequestId, delivery: &Delivery) {
+    fn record(&mut self, state: &Node, sender: Option<NodeId>, id: RequestId, delivery: &Delivery) {
         let Some(client) = self.clients.get_mut(&id) else { return };
         if let Delivery::Output(RunnerOutput::Started { .. }) = delivery {
             client.record.started();
             // It may have moved since it was accepted.
             client.knows_runner = false;
         }
+        // If one frame has had all of its outputs, the dispatcher has forgotten the request already.
         if !client.knows_runner
-            && let Some((node, _)) = self.dispatcher.offer_of(id)
+            && let Some(node) = self.dispatcher.offer_of(id).map(|(node, _)| node).or(sender)
         {
             client.record.set_runner(state.member.name_of(node));
             client.knows_runner = true;

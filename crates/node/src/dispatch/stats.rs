@@ -72,29 +72,17 @@ impl RequestStats {
             }
             DispatchNote::Interrupted(node, failure, sent) => {
                 self.continued.count(failure.name());
-                if failure == DispatchFailure::Exhausted {
-                    tracing::info!(
-                        request_id,
-                        node = member.name_of(node),
-                        sent,
-                        "a forwarded request has exhausted the KV memory that its runner can reach"
-                    );
-                } else if failure.is_memory_away() {
-                    tracing::info!(
-                        request_id,
-                        node = member.name_of(node),
-                        sent,
-                        "a forwarded request needs KV memory that is away"
-                    );
-                } else {
-                    tracing::warn!(
-                        request_id,
-                        node = member.name_of(node),
-                        ?failure,
-                        sent,
-                        "lost the runner of a request; resuming from the tokens already sent"
-                    );
-                }
+                let node = member.name_of(node);
+                let expected = match failure {
+                    DispatchFailure::Exhausted => "has exhausted the KV memory that its runner can reach",
+                    _ if failure.is_memory_away() => "needs KV memory that is away",
+                    DispatchFailure::Leaving(_) => "has been handed back by its runner",
+                    _ => {
+                        let what = "lost the runner of a request; resuming from the tokens already sent";
+                        return tracing::warn!(request_id, node, ?failure, sent, "{what}");
+                    }
+                };
+                tracing::info!(request_id, node, sent, "a forwarded request {expected}");
             }
             DispatchNote::Abandoned => _ = self.lost.inc(),
         }

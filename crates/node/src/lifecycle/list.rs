@@ -63,9 +63,12 @@ pub fn check(models: &[ServeOptions]) -> Result<Vec<String>> {
     Ok(entries.into_iter().map(|entry| entry.known.name).collect())
 }
 
-/// Call it in a runtime. From then on SIGHUP does not end a process that has a list of models.
+/// Call it in a runtime. From then on SIGHUP does not end a process that has a list of models or a certificate.
+/// Returns the signals if there is a list.
 pub fn watch(options: &ServeOptions) -> Result<Option<Signal>> {
-    options.source.origin.is_some().then(|| signal(SignalKind::hangup())).transpose().context("cannot handle SIGHUP")
+    let has_list = options.source.origin.is_some();
+    let hangups = (has_list || options.clients.tls_cert.is_some()).then(|| signal(SignalKind::hangup()));
+    Ok(hangups.transpose().context("cannot handle SIGHUP")?.filter(|_| has_list))
 }
 
 pub struct List(Mutex<Arc<[ModelEntry]>>);

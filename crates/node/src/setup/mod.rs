@@ -49,6 +49,7 @@ pub(crate) fn admission(options: &ServeOptions, mut node: Node) -> Result<Node> 
     };
     node.stores_responses = options.clients.response_store.0 > 0;
     node.api_keys.limits = access.key_limits.unwrap_or_default();
+    node.max_output_tokens = options.max_output_tokens().filter(|_| options.no_model);
     let node = node
         .with_request_memory(memory)
         .with_description_memory(memory)

@@ -258,7 +258,7 @@ impl RingCoordinator {
         plan.rounds.truncate(MAX_LIST);
         if !plan.rounds.is_empty() {
             tracing::info!(
-                seq = s.id,
+                request_id = &*s.label,
                 helpers = helpers.len(),
                 from = s.progress.scheduled(),
                 "helpers compute a long prompt"

@@ -202,7 +202,7 @@ async function send(question) {
     const tokens = num(usage?.completion_tokens);
     const rate = first && tokens > 1 ? (1000 * (tokens - 1)) / (performance.now() - first) : null;
     note = [
-      reason === "length" && "the context is full",
+      reason === "length" && "the length limit was reached",
       first && `first token after ${duration((first - started) * 1e3)}`,
       tokens !== null && plural(tokens, "token"),
       rate && `${Number(rate.toPrecision(2))}/s`,

@@ -24,7 +24,7 @@ pub enum Route {
 }
 
 /// The words of a query for reranking.
-const QUERY_WORDS: usize = 8;
+const QUERY_WORDS: usize = 4;
 
 /// A request without its prompt.
 #[derive(Clone, Debug)]

@@ -1,17 +1,19 @@
 //! The records of `--usage-log`: one JSON line for each request. Later releases may add fields.
 
+pub mod files;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use distkv_error::Problem;
+use distkv_workload::{Job, mix};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
-
-use crate::{Job, mix};
 
 /// The tokens that one prefix id of a job stands for.
 const SHARED_TOKENS: u32 = 256;
 /// A cached prefix is looked for among this many of its key's earlier requests.
 const EARLIER_REQUESTS: usize = 64;
+/// No model has a longer context.
+const MAX_TOKENS: u64 = 1 << 24;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct UsageRecord {
@@ -52,8 +54,8 @@ fn read_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SystemTime, D
 }
 
 impl UsageRecord {
-    pub fn parse(line: &str) -> Result<Self, Problem> {
-        serde_json::from_str(line).map_err(|error| Problem(error.to_string()))
+    pub fn parse(line: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(line)
     }
 
     /// In UTC, as in 2027-01-31.
@@ -84,9 +86,6 @@ pub fn jobs(mut records: Vec<UsageRecord>, limit: usize) -> Vec<Job> {
     }
     jobs
 }
-
-/// No model has a longer context.
-const MAX_TOKENS: u64 = 1 << 24;
 
 #[cfg(test)]
 mod tests {

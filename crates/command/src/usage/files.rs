@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use distkv_support::log::status_line;
 use distkv_support::text_file;
-use distkv_workload::usage::UsageRecord;
 use flate2::read::MultiGzDecoder;
+
+use super::UsageRecord;
 
 /// The names of a node's file contain this, also after a rotation.
 pub const EXTENSION: &str = ".jsonl";
