@@ -86,21 +86,12 @@ enum Command {
     Doctor(Box<doctor::Args>),
 }
 
-/// `-h` has the options that most nodes need: those without a heading, and these.
-const COMMON_OPTIONS: [&str; 8] = [
-    "api-key-file",
-    "device",
-    "fabric-listen",
-    "join",
-    "max-model-len",
-    "no-model",
-    "tensor-parallel-size",
-    "usage-log",
-];
+/// `serve -h` shows only these options, which most nodes need.
+const COMMON_OPTIONS: &str = "api-key api-key-file check device fabric-listen host join kv-memory max-model-len no-model \
+    port served-model-name tensor-parallel-size usage-log";
 
 fn only_in_long_help(option: clap::Arg) -> clap::Arg {
-    let is_common = option.get_long().is_some_and(|name| COMMON_OPTIONS.contains(&name));
-    let is_rare = option.get_help_heading().is_some() && !is_common;
+    let is_rare = option.get_long().is_some_and(|name| !COMMON_OPTIONS.split(' ').any(|common| common == name));
     option.hide_short_help(is_rare)
 }
 

@@ -77,8 +77,17 @@ fn a_request_keeps_its_id_at_its_runner_and_a_restart_is_quiet() {
 fn a_node_states_the_context_that_it_can_hold_and_caps_the_output() {
     let dir = tempfile::tempdir().unwrap();
     model(dir.path());
-    let (cluster, options) =
-        (name(), ["--max-waiting", "2", "--override-generation-config", r#"{"max_new_tokens": 3}"#]);
+    let (cluster, options) = (
+        name(),
+        [
+            "--max-waiting",
+            "2",
+            "--chat-template",
+            "{{ messages[0].content }}",
+            "--override-generation-config",
+            r#"{"max_new_tokens": 3}"#,
+        ],
+    );
     let node = Node::start(dir.path(), &cluster, 256, None, &options);
     let context = |node: &Node| {
         serde_json::from_str::<Value>(&node.get("/v1/models")).unwrap()["data"][0]["max_model_len"].take()
@@ -87,6 +96,8 @@ fn a_node_states_the_context_that_it_can_hold_and_caps_the_output() {
     let (status, reply) = node.post(&json!({"prompt": [1, 2], "max_tokens": 100_000, "ignore_eos": true, "n": 40}));
     assert_eq!((status, &reply["usage"]["completion_tokens"]), (200, &json!(120)), "{reply}");
     assert_eq!(reply["choices"][39]["finish_reason"], "length");
+    let message = json!({"messages": [{"role": "user", "content": "a"}], "max_tokens": 50, "ignore_eos": true});
+    assert_eq!(node.post_to("/v1/messages", &message).1["stop_reason"], "max_tokens");
     let lender =
         Node::serve(&cluster, Some(&node), &["--no-model", "--kv-memory", "256MiB", "--max-output-tokens", "2"]);
     until("the lender's memory", || context(&node) == 4096 && context(&lender) == 4096);
@@ -115,11 +126,14 @@ fn sighup_reloads_the_certificate_unless_it_is_broken() {
         until(line, || node.log().contains(line));
         assert_eq!(["cert.pem", "renewed-cert.pem"].map(trusts), trusted);
     }
+    let bench = |name| text(distkv(&["bench", "serve", &url, "--tls-ca", source.join(name).to_str().unwrap()]).stderr);
+    assert!(bench("cert.pem").contains("certificate"), "{}", bench("cert.pem"));
+    assert!(bench("renewed-cert.pem").contains("model"), "{}", bench("renewed-cert.pem"));
 }
 
 #[test]
 fn the_short_help_of_serve_fits_two_screens() {
     let help = text(distkv(&["serve", "-h"]).stdout);
-    assert!(help.lines().count() <= 80 && help.contains("--device") && help.contains("--help"), "{help}");
+    assert!(help.lines().count() <= 70 && help.contains("--device") && help.contains("--help"), "{help}");
     assert!(text(distkv(&["serve", "--help"]).stdout).contains("--usage-log"));
 }

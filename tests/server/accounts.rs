@@ -101,6 +101,7 @@ fn a_record_has_the_usage_that_its_client_received() {
     fs::rename(service.log(), service.log().with_extension("jsonl.1")).unwrap();
     assert_eq!(service.complete("secret", &request).status, 200);
     service.records(1);
+    fs::copy(service.log(), service.log().with_extension("jsonl.copy")).unwrap();
     let sums: Value = serde_json::from_str(&service.usage(&["--by", "key", "--json"])).unwrap();
     assert_eq!(json!([sums[0]["key"], sums[0]["requests"], sums[0]["refused"]]), json!(["alice", 4, 1]));
     let mut sim = Command::new(env!("CARGO_BIN_EXE_distkv"));
@@ -199,9 +200,11 @@ fn a_key_has_only_its_models_until_it_expires() {
 #[test]
 fn names_stay_text_and_only_the_operator_sees_them() {
     let service = Service::new(fixed_model("x"), r#"a name='=SUM("a\b")'"#);
-    let (user, id) = ("@x\n\u{1b}[2J;=1 é\u{1f600}", r#"=a "b""#);
+    let (user, id) = ("@x\n\u{1b}[2J;=1 é\u{1f600}", r#"=ä "b""#);
     let body = json!({"prompt": "a", "user": user}).to_string();
-    service.server.send("POST", "/v1/completions", &[("x-api-key", "a"), ("x-request-id", id)], body.as_bytes());
+    let reply =
+        service.server.send("POST", "/v1/completions", &[("x-api-key", "a"), ("x-request-id", id)], body.as_bytes());
+    assert_eq!(reply.header("x-request-id"), Some(id));
     let record = &service.records(1)[0];
     assert_eq!(json!([record["key"], record["user"], record["request_id"]]), json!([r#"=SUM("a\b")"#, user, id]));
     assert!(fs::read(service.log()).unwrap().is_ascii());

@@ -10,6 +10,10 @@ use crate::args::requests::token_count;
 const FIELDS: [&str; 7] = ["name", "models", "expires", "group", "concurrent", "rpm", "tpm"];
 const LIMITS: &str = "concurrent, rpm and tpm";
 const MAX_NAME_BYTES: usize = 128;
+/// The holders of the keys that are not in the file.
+const BUILT_IN_NAMES: [&str; 4] = ["operator", "default", "owner", "anonymous"];
+/// The hexadecimal digits of a key from `distkv keygen`.
+const GENERATED_DIGITS: usize = 64;
 
 /// What a key's line says of it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -79,9 +83,13 @@ impl KeyGrant {
             if value.is_empty() || seen.contains(&field) {
                 return Err(format!("`{field}` must have one value"));
             }
+            if value.ends_with(',') || FIELDS.iter().any(|next| value.contains(&format!(",{next}="))) {
+                return Err("separate the fields with spaces, and not with commas".into());
+            }
             seen.push(field);
             match field {
                 "name" if value.len() > MAX_NAME_BYTES => return Err(format!("`name` exceeds {MAX_NAME_BYTES} bytes")),
+                "name" if BUILT_IN_NAMES.contains(&value) => return Err(format!("the name `{value}` is built in")),
                 "name" => grant.name = Some(value.into()),
                 "group" => grant.group = Some(value.into()),
                 "models" => grant.models = Some(value.split(',').map(|name| name.trim().into()).collect()),
@@ -109,6 +117,10 @@ pub fn parse(line: &str) -> Result<Option<(&str, KeyGrant)>, String> {
     }
     if key.split_once('=').is_some_and(|(field, _)| FIELDS.contains(&field)) {
         return Err("the key must come first".into());
+    }
+    let is_generated = |part: &str| part.len() == GENERATED_DIGITS && part.bytes().all(|it| it.is_ascii_hexdigit());
+    if !is_generated(key) && key.split(['"', '\'', '#', ',', ';', ':', '/']).any(is_generated) {
+        return Err("the key must stand alone, without quotation marks; a comment begins with a space and #".into());
     }
     let words = shlex::split(rest).ok_or("a quotation mark is not closed")?;
     KeyGrant::of_words(&words).map(|grant| Some((key, grant)))
@@ -151,6 +163,16 @@ mod tests {
         for line in lines.into_iter().chain(["SECRET rpm=0", "SECRET name=a name=b", "SECRET name="]) {
             assert!(parse(line).is_err_and(|error| !error.contains("SECRET")), "{line}");
         }
+    }
+
+    #[test]
+    fn a_slip_does_not_become_a_key_or_a_name() {
+        let key = "5f".repeat(GENERATED_DIGITS / 2);
+        let slips = ["\"KEY\"", "//KEY", ";KEY", "KEY#bob", "KEY,bob", "bob:KEY", "KEY name=operator"];
+        for line in slips.into_iter().chain(["KEY name=bob,rpm=5", "KEY name=bob, rpm=5", "KEY models=a,tpm=5"]) {
+            assert!(parse(&line.replace("KEY", &key)).is_err_and(|error| !error.contains(&key)), "{line}");
+        }
+        assert!(parse(&format!("sk-{key} name='Lee, Ann'")).is_ok());
     }
 
     #[test]

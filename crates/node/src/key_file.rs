@@ -111,6 +111,9 @@ impl KeyFile {
     }
 }
 
+/// A shorter key without a name may be a heading or a name that was not meant as a key.
+const SHORT_KEY_BYTES: usize = 16;
+
 impl Keys {
     fn hashes(&self) -> Vec<blake3::Hash> {
         self.entries.iter().map(|(hash, _)| *hash).collect()
@@ -127,7 +130,11 @@ impl Keys {
             (distkv_support::text_file::read(path)?, Vec::new(), HashMap::new());
         (self.stamp, self.entries) = (stamp, Vec::new());
         for (line, number) in text.lines().zip(1..) {
-            match key_line::parse(line) {
+            let parsed = key_line::parse(line);
+            if matches!(&parsed, Ok(Some((key, grant))) if key.len() < SHORT_KEY_BYTES && grant.name.is_none()) {
+                tracing::warn!("line {number} of --api-key-file is a short key; if it is a heading, begin it with #");
+            }
+            match parsed {
                 Ok(None) => {}
                 Ok(Some((key, grant))) => match first_lines.entry(key).or_insert_with(|| (number, grant.clone())) {
                     (first, _) if *first == number => self.entries.push((blake3::hash(key.as_bytes()), grant.into())),

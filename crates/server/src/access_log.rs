@@ -66,7 +66,7 @@ pub(super) async fn log(State(accounts): State<Option<Arc<Accounts>>>, mut reque
     let client = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let record = new_record(&request, client, accounts);
-    let id = HeaderValue::from_str(&record.id).ok().map(|id| (REQUEST_ID, id));
+    let id = HeaderValue::from_bytes(record.id.as_bytes()).ok().map(|id| (REQUEST_ID, id));
     request.headers_mut().extend(id.clone());
     request.extensions_mut().insert(record.clone());
     let (start, status) = (Instant::now(), CLIENT_LEFT);

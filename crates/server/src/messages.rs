@@ -39,8 +39,8 @@ pub(super) async fn messages(
         return Err(ApiError::field("max_tokens", "`max_tokens` is required"));
     }
     unsupported::reject(&fields, unsupported::TRANSLATED)?;
-    let max_tokens = fields.count("max_tokens").ok().flatten();
     let model = crate::model::generating(&state, &fields).await?;
+    let max_tokens = fields.count("max_tokens").ok().flatten().map(|tokens| tokens.min(model.output_cap));
     let request = fields.aside(|| request::translate(&fields, Attachments::new(model.text.images().is_some())))?;
     drop(fields);
     chat::run(state, caller, model, request, arrival, |model, _, parser_config| {

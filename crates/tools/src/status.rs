@@ -8,7 +8,7 @@ use distkv_support::web::{Trust, hint};
 use distkv_support::{Bytes, terminal};
 use serde_json::Value;
 
-use crate::table::{clean, table};
+use crate::table::{clean, keyed_table, table};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of planned migrations to show, newest first.
@@ -355,7 +355,7 @@ pub(super) fn paths(paths: &[Value], instances: &[Value]) -> String {
         vec![from, "->".into(), to, transport, figure("exchange_us", "us"), figure("mb_s", "MB/s"), used]
     };
     let heads = ["PATH", "", "TO", "TRANSPORT", "EXCHANGE", "BANDWIDTH", "USED"];
-    section(&heads, paths.iter().map(row))
+    if paths.is_empty() { String::new() } else { format!("\n{}", keyed_table(3, &heads, paths.iter().map(row))) }
 }
 
 /// The cluster's total instances, memory and load.
@@ -451,7 +451,11 @@ fn nodes(instances: &[Value]) -> String {
         let loads = ["running", "waiting", "tokens_s"].map(|name| sum(name).to_string());
         names.into_iter().chain(loads).chain([fullest]).collect()
     };
-    table(&["NODE", "HTTP", "STATE", "MODEL", "RUNNING", "WAITING", "TOK/S", "KV"], nodes.into_values().map(row))
+    keyed_table(
+        2,
+        &["NODE", "HTTP", "STATE", "MODEL", "RUNNING", "WAITING", "TOK/S", "KV"],
+        nodes.into_values().map(row),
+    )
 }
 
 fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {

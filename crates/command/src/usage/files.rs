@@ -1,6 +1,8 @@
 //! Reads the files of `--usage-log`, also after they have been rotated and compressed.
 
+use std::collections::HashSet;
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
@@ -14,7 +16,8 @@ use super::UsageRecord;
 /// The names of a node's file contain this, also after a rotation.
 pub const EXTENSION: &str = ".jsonl";
 
-/// Gives `each` the records of the files, and of the directories' files. A file that is named twice is read once.
+/// Gives `each` the records of the files, and of the directories' files. A record that an earlier file had
+/// is left out, because collected copies may overlap.
 pub fn read(paths: &[PathBuf], mut each: impl FnMut(UsageRecord)) -> Result<()> {
     let mut files = Vec::new();
     for path in paths {
@@ -22,7 +25,26 @@ pub fn read(paths: &[PathBuf], mut each: impl FnMut(UsageRecord)) -> Result<()> 
     }
     files.sort();
     files.dedup();
-    files.iter().try_for_each(|file| read_file(file, &mut each).with_context(|| file.display().to_string()))
+    let (hasher, mut earlier) = (RandomState::new(), HashSet::new());
+    for file in files {
+        let (mut own, mut repeated) = (Vec::new(), 0);
+        let mut unless_repeated = |line: &str, record| match hasher.hash_one(line) {
+            hash if earlier.contains(&hash) => repeated += 1,
+            hash => {
+                own.push(hash);
+                each(record);
+            }
+        };
+        read_file(&file, &mut unless_repeated).with_context(|| file.display().to_string())?;
+        if repeated > 0 {
+            status_line(format_args!(
+                "{}: {repeated} records are also in another file, and count once",
+                file.display()
+            ));
+        }
+        earlier.extend(own);
+    }
+    Ok(())
 }
 
 /// True if `path` is a directory, or begins with a record.
@@ -52,11 +74,11 @@ fn open(path: &Path) -> Result<Box<dyn BufRead>> {
     })
 }
 
-fn read_file(path: &Path, each: &mut impl FnMut(UsageRecord)) -> Result<()> {
+fn read_file(path: &Path, each: &mut impl FnMut(&str, UsageRecord)) -> Result<()> {
     for (line, number) in text_file::lines(open(path)?).zip(1..) {
         let line = line?;
         match UsageRecord::parse(&line) {
-            Ok(record) => each(record),
+            Ok(record) => each(&line, record),
             Err(_) if line.trim().is_empty() => {}
             // A node was killed while it wrote the line, or is still writing it.
             Err(_) if line.starts_with('{') && serde_json::from_str::<serde::de::IgnoredAny>(&line).is_err() => {

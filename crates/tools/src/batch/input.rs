@@ -135,6 +135,10 @@ impl Line {
             }
             custom_id = match fields.swap_remove("custom_id") {
                 Some(Value::String(id)) if !id.is_empty() => Some(id),
+                None if !fields.contains_key("body") => {
+                    let problem = "a line needs `custom_id`, `url` and `body`, or else either `prompt` or `messages`";
+                    return invalid("invalid_custom_id", problem.into());
+                }
                 _ => return invalid("invalid_custom_id", "`custom_id` must be a non-empty string".into()),
             };
             BatchRequest::from_fields(fields)

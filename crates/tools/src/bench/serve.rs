@@ -17,6 +17,7 @@ mod metrics;
 mod mock;
 mod prompts;
 mod template;
+mod tls;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -57,6 +58,9 @@ pub struct Args {
     /// API key of the server [default: OPENAI_API_KEY, for the server of OPENAI_BASE_URL].
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true)]
     api_key: Option<String>,
+    /// CA certificates (PEM) to trust for https:// URLs [default: the system's].
+    #[arg(long, env = "DISTKV_TLS_CA", value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
     /// API endpoint to benchmark.
     #[arg(long, value_enum, default_value_t)]
     route: Route,
@@ -246,7 +250,7 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<
     let mut clients = Vec::new();
     for url in &args.url {
         let key = given.clone().or_else(|| openai_key(url, |name| std::env::var(name).ok()));
-        clients.push(Client::new(&api_base(url), key.as_deref(), timeout).await?);
+        clients.push(Client::new(&api_base(url), key.as_deref(), args.tls_ca.as_deref(), timeout).await?);
     }
     let extra = args.fields.clone().unwrap_or_default();
     let model = args.model.as_deref();

@@ -1,25 +1,31 @@
 //! HTTP client that timestamps the chunks of streaming responses.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use futures_util::StreamExt;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::events::{Event, EventParser, Usage, message};
+use super::tls;
 
 /// Client for one server, with a pool of idle keep-alive connections.
 pub struct Client {
     /// Base URL, including `/v1`.
     base: Uri,
     addresses: Vec<SocketAddr>,
+    tls: Option<(TlsConnector, ServerName<'static>)>,
     key: Option<HeaderValue>,
     idle: Mutex<Vec<SendRequest<Body>>>,
     timeout: Duration,
@@ -65,21 +71,38 @@ impl std::fmt::Display for RequestError {
     }
 }
 
+async fn speak_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> hyper::Result<SendRequest<Body>> {
+    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+    // Connection errors surface through the request.
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
 impl Client {
     /// Resolves the server's host name. `base` is the base URL, including `/v1`.
-    pub async fn new(base: &str, key: Option<&str>, timeout: Duration) -> anyhow::Result<Self> {
+    pub async fn new(
+        base: &str,
+        key: Option<&str>,
+        authorities: Option<&Path>,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
         let uri: Uri = base.parse().with_context(|| format!("{base} is not a valid URL"))?;
-        // TLS would add the client's and the server's encryption cost to the measurement.
-        let plain = uri.scheme_str() == Some("http");
-        ensure!(plain, "cannot benchmark {base}: the URL must start with http://; use a tunnel (ssh -L) if needed");
         let host = uri.host().ok_or_else(|| anyhow!("{base} has no host"))?;
-        let authority = format!("{host}:{}", uri.port_u16().unwrap_or(80));
+        let (tls, port) = match uri.scheme_str() {
+            Some("http") => (None, 80),
+            Some("https") => {
+                let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+                (Some((tls::connector(authorities)?, name)), 443)
+            }
+            _ => bail!("cannot benchmark {base}: the URL must start with http:// or https://"),
+        };
+        let authority = format!("{host}:{}", uri.port_u16().unwrap_or(port));
         let found =
             tokio::net::lookup_host(&authority).await.with_context(|| format!("cannot resolve the host of {base}"))?;
         let key = key.map(|key| HeaderValue::try_from(format!("Bearer {key}"))).transpose();
         let mut key = key.context("the API key contains characters that are invalid in an HTTP header")?;
         key.iter_mut().for_each(|key| key.set_sensitive(true));
-        Ok(Self { base: uri, addresses: found.collect(), key, idle: Mutex::default(), timeout })
+        Ok(Self { base: uri, addresses: found.collect(), tls, key, idle: Mutex::default(), timeout })
     }
 
     pub fn url(&self, path: &str) -> String {
@@ -186,10 +209,13 @@ impl Client {
         let connect_error = |error: &dyn ToString| RequestError::new("cannot connect", error.to_string());
         let stream = TcpStream::connect(&self.addresses[..]).await.map_err(|error| connect_error(&error))?;
         stream.set_nodelay(true).map_err(|error| connect_error(&error))?;
-        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| connect_error(&error))?;
-        // Connection errors surface through the request.
-        tokio::spawn(connection);
-        Ok(sender)
+        let sender = match &self.tls {
+            None => speak_http(stream).await,
+            Some((tls, name)) => {
+                speak_http(tls.connect(name.clone(), stream).await.map_err(|error| connect_error(&error))?).await
+            }
+        };
+        sender.map_err(|error| connect_error(&error))
     }
 
     /// Returns a connection to the pool; its response must have been read completely.
@@ -308,7 +334,8 @@ mod tests {
         assert_eq!(failed.to_string(), "failed while it ran: out of memory");
         // Bind and drop to get a port with no listener.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let unreachable = Client::new(&format!("http://{address}/v1"), None, Duration::from_secs(60)).await.unwrap();
+        let unreachable =
+            Client::new(&format!("http://{address}/v1"), None, None, Duration::from_secs(60)).await.unwrap();
         assert_eq!(unreachable.get("models").await.unwrap_err().kind, "cannot connect");
     }
 }

@@ -34,7 +34,7 @@ pub async fn server(response: impl Fn(&Value) -> String + Send + Sync + 'static)
             });
         }
     });
-    (Client::new(&base, Some("secret"), Duration::from_secs(60)).await.unwrap(), seen)
+    (Client::new(&base, Some("secret"), None, Duration::from_secs(60)).await.unwrap(), seen)
 }
 
 /// Reads the next request's JSON body; null if there is none.
