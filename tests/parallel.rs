@@ -230,8 +230,8 @@ fn status_and_metrics_show_the_ranks() {
     };
     let (own, seen) = (status(&node), status(&other));
     assert!(seen.contains(&format!("{} 2 3", node.instance)), "{seen:#?}");
-    let located = format!(" {} cpu", distkv_engine::node::host::name());
-    assert!(seen.iter().any(|line| line.starts_with(&node.instance) && line.ends_with(&located)), "{seen:#?}");
+    let located = format!("{} {} cpu ", node.instance, distkv_engine::node::host::name());
+    assert!(seen.iter().any(|line| line.starts_with(&located)), "{seen:#?}");
     let last = format!(" {} 2 1 ", pids(&node)[5].as_raw_pid());
     assert!(own.iter().any(|line| line.starts_with("5 ") && line.contains(&last) && line.contains("-5 ")), "{own:#?}");
     let metrics = node.get("/metrics");

@@ -255,7 +255,7 @@ fn a_request_resumes_with_its_tokens_when_its_runner_is_silent() {
     assert_eq!((&offer.resume[..], offer.pin), (&[5, 6][..], Some(source(1))));
     let actions = ingress.reply(B, 2, [OfferReply::Accepted(source(1).into()), started(2), token(2, 7)]);
     let token = DispatchAction::Deliver(ID, RunnerOutput::Token { id: 7, detail: None });
-    assert_eq!(actions, [DispatchAction::Note(1, DispatchNote::Forwarded(B)), token], "the client sees one start");
+    assert_eq!(actions, [DispatchAction::Note(ID, DispatchNote::Forwarded(B)), token], "the client sees one start");
 }
 
 #[test]
