@@ -40,6 +40,9 @@ def wheel(program: bytes, tag: str, out: Path, level: int = 9) -> Path:
     about = (
         f"Metadata-Version: 2.1\nName: distkv\nVersion: {version()}\n"
         "Summary: RDMA-first LLM serving engine with a distributed, poolable KV cache\n"
+        "Provides-Extra: cuda\n"
+        'Requires-Dist: nvidia-cublas>=13,<14; extra == "cuda"\n'
+        'Requires-Dist: nvidia-nccl-cu13; extra == "cuda"\n'
         "License: Apache-2.0\nRequires-Python: >=3.8\nDescription-Content-Type: text/markdown\n\n"
         + (ROOT / "README.md").read_text()
     )

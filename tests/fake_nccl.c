@@ -14,6 +14,7 @@
 // Environment variables, besides the faults that fake_cuda/README.md lists for `nccl`:
 //   FAKE_NCCL_VERSION=N  the version code (default 22809)
 //   FAKE_NCCL_HANG=CALL  `init` or `connect` (the first operation) never returns
+//   FAKE_NCCL_SAME_GPU=1 the ranks are refused because they share a GPU
 //   FAKE_NCCL_LOG=FILE   append a line to FILE for each operation that a rank 0 enqueues
 #define _GNU_SOURCE
 #include <pthread.h>
@@ -245,8 +246,13 @@ int ncclCommGetAsyncError(struct comm *comm, int *state) {
     return leave(comm, SUCCESS);
 }
 
+static const char *last_error = "";
+const char *ncclGetLastError(void *comm) { return last_error; }
+
 int ncclCommInitRankConfig(struct comm **out, int ranks, id name, int rank, void *config) {
     if (ranks > MAX_RANKS || rank < 0 || rank >= ranks) return INVALID;
+    if (getenv("FAKE_NCCL_SAME_GPU"))
+        return last_error = "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000", INVALID_USAGE;
     hang_in("init");
     struct comm *comm = calloc(1, sizeof *comm);
     comm->name = name, comm->ranks = ranks, comm->rank = rank;

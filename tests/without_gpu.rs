@@ -23,6 +23,7 @@ fn compile(source: &str, defined: &[String], library: &Path) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(source);
     let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
     compiler.args(defined.iter().map(|name| format!("-D{name}"))).args(["-shared", "-fPIC"]);
+    compiler.arg(format!("-Wl,-soname,{}", library.file_name().unwrap().display()));
     let compiled = compiler.arg(source).arg("-o").arg(library).output().unwrap();
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
 }
@@ -315,6 +316,29 @@ fn device_auto_takes_a_usable_gpu() {
     assert!(!said.contains("Fake GPU") && said.contains("leaves a GPU idle"), "{said}");
     let said = serve(&libraries(folder.path(), &["cuInit"]), &["--device", "auto"]);
     assert!(!said.contains("Fake GPU") && said.contains("no GPU is usable: "), "{said}");
+}
+
+#[test]
+fn a_program_in_a_python_environment_finds_the_matrix_library_of_pip() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (driver, program) = (libraries(folder.path(), &[]), folder.path().join("bin/distkv"));
+    let (model, wheel) =
+        (model(folder.path(), &driver), folder.path().join("lib/python3.12/site-packages/nvidia/cu13/lib"));
+    std::fs::create_dir(folder.path().join("bin")).unwrap();
+    std::fs::hard_link(env!("CARGO_BIN_EXE_distkv"), &program).unwrap();
+    std::fs::remove_file(driver.join("libcublasLt.so.13")).unwrap();
+    let serve = || {
+        let mut command = Command::new(&program);
+        command.args(["serve", &model]).args("--device cuda --port 0 --kv-tokens 256 --chunk-tokens 32".split(' '));
+        command.env("LD_LIBRARY_PATH", &driver).env("DISTKV_GPU_SELF_TEST", "off");
+        command
+    };
+    let (_, error) = text(&run(&mut serve()));
+    assert!(error.contains("distkv[cuda]"), "{error}");
+    std::fs::create_dir_all(&wheel).unwrap();
+    compile("fake_cuda/cublaslt.c", &[], &wheel.join("libcublasLt.so.13"));
+    let said = Server::start(serve()).kill();
+    assert!(said.contains("Fake GPU"), "{said}");
 }
 
 #[test]

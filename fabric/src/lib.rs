@@ -37,6 +37,7 @@ pub mod shm;
 mod stats;
 pub mod tcp;
 pub mod verbs;
+pub mod wheels;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

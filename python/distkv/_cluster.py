@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import glob
 import os
 import secrets
 import weakref
@@ -21,6 +23,7 @@ MAX_SEQUENCES, MAX_WAITING = 256, 1024
 SEQUENCES_AT_URL = 256
 # With one of these, the script asks for other nodes.
 PEER_OPTIONS = "join", "min_members", "nnodes", "config"
+GPU_FILES = "/dev/nvidia[0-9]*"
 
 
 class Cluster:
@@ -78,7 +81,8 @@ class Cluster:
         queue = _number(options, "DISTKV_MAX_WAITING", "max_num_queued_reqs", "max_waiting")
         words = [f"--max-waiting={queue or max(2 * sequences, MAX_WAITING)}", "--trust-request-chat-template"]
         if "DISTKV_DEVICE" not in os.environ:
-            words.append("--device=auto")
+            # With `auto`, a GPU that lacks a library would leave the work to the CPU.
+            words.append("--device=cuda" if _has_gpu() else "--device=auto")
         # Nobody waits for single tokens, so steps take large chunks. An option takes precedence.
         environment["DISTKV_MAX_INTER_TOKEN_MS"] = os.environ.get("DISTKV_MAX_INTER_TOKEN_MS", "0")
         self._seed, self.most_choices = options.pop("seed", os.environ.get("DISTKV_SEED", "0")), queue
@@ -168,6 +172,17 @@ class Cluster:
             if body["load_inplace"] and (lacks_route or error.code == "forbidden"):
                 hint = " (omit `lora_path` to use the adapter that the server has loaded)"
             raise RequestError(f"`lora_request` {body['lora_name']!r}{hint}: {error}", error.code) from None
+
+
+def _has_gpu() -> bool:
+    """Whether this process may open a GPU. Loading the driver to ask would break the script's own forks."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return False
+    for path in glob.glob(GPU_FILES):
+        with contextlib.suppress(OSError):
+            os.close(os.open(path, os.O_RDWR))
+            return True
+    return False
 
 
 def _api_key(options: dict[str, Any]) -> str | None:

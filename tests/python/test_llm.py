@@ -370,6 +370,13 @@ class Lifetime(unittest.TestCase):
         with self.assertRaisesRegex(NodeError, "/nonexistent"):
             LLM("/nonexistent")
 
+    @patch("distkv._cluster.GPU_FILES", "/dev/null")
+    @patch.dict(os.environ, CUDA_VISIBLE_DEVICES="99")
+    def test_a_gpu_that_is_not_usable_is_an_error_unless_the_cpu_is_asked_for(self):
+        with self.assertRaisesRegex(NodeError, "CUDA"):
+            LLM(self.model)
+        self.assertEqual(len(LLM(self.model, device="cpu").generate("a", GREEDY)[0].outputs[0].token_ids), 4)
+
     def test_the_node_ends_with_its_object_and_its_death_is_an_error(self):
         llm = LLM(self.model)
         self.assertEqual(len(nodes_of(self.model)), 1)

@@ -70,6 +70,12 @@ fn nccl_that_hangs_at_startup_ends_all_ranks() {
 }
 
 #[test]
+fn two_ranks_on_one_gpu_are_told_so() {
+    let messages = failed_start(("FAKE_NCCL_SAME_GPU", "1"), "0");
+    assert!(messages.contains("invalid usage (last error: Duplicate GPU detected"), "{messages}");
+}
+
+#[test]
 fn an_old_nccl_is_refused() {
     for (code, version) in [("2708", "2.7.8"), ("21605", "2.16.5")] {
         let messages = failed_start(("FAKE_NCCL_VERSION", code), "0");

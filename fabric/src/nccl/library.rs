@@ -93,13 +93,17 @@ pub struct Lib {
     group_start: unsafe extern "C" fn() -> c_int,
     group_end: unsafe extern "C" fn() -> c_int,
     text: unsafe extern "C" fn(c_int) -> *const c_char,
+    last_error: unsafe extern "C" fn(*mut c_void) -> *const c_char,
 }
 
 impl Lib {
     /// Loads the library on the first call. The result, or the error, is cached.
     pub fn get() -> Result<&'static Self, Unusable> {
         static LIB: OnceLock<Result<Lib, Unusable>> = OnceLock::new();
-        LIB.get_or_init(|| Self::open(LIBRARY)).as_ref().map_err(Unusable::clone)
+        let of_wheel = || crate::wheels::libraries(LIBRARY).iter().find_map(|path| Self::open(path.to_str()?).ok());
+        LIB.get_or_init(|| Self::open(LIBRARY).or_else(|error| of_wheel().ok_or(error)))
+            .as_ref()
+            .map_err(Unusable::clone)
     }
 
     /// Loads the library with this name or path.
@@ -109,7 +113,7 @@ impl Lib {
         // it.
         let library = unsafe { libloading::os::unix::Library::new(name) };
         let library = library
-            .map_err(|_| format!("{name} cannot be opened: install NCCL (nvidia-nccl-cu13 on PyPI) and add its directory to LD_LIBRARY_PATH"))?;
+            .map_err(|_| format!("{name} cannot be opened: install the wheel as distkv[cuda], or add the directory of NCCL to LD_LIBRARY_PATH"))?;
         /// Looks up a function by name.
         macro_rules! function {
             ($name:literal) => {
@@ -147,6 +151,7 @@ impl Lib {
             group_start: function!("ncclGroupStart"),
             group_end: function!("ncclGroupEnd"),
             text: function!("ncclGetErrorString"),
+            last_error: function!("ncclGetLastError"),
         };
         // Never unload the library: the function pointers refer to it.
         let _ = library.into_raw();
@@ -158,15 +163,16 @@ impl Lib {
         if result == SUCCESS || result == IN_PROGRESS {
             return Ok(());
         }
-        // SAFETY: `ncclGetErrorString` accepts any code.
-        let text = unsafe { (self.text)(result) };
-        let text = if text.is_null() {
-            format!("error {result}")
-        } else {
-            // SAFETY: the non-null result is a static C string.
-            unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
+        // SAFETY: `ncclGetErrorString` accepts any code, and `ncclGetLastError` ignores its communicator. Both return
+        // null or a C string in static memory.
+        let [kind, cause] = unsafe {
+            [(self.text)(result), (self.last_error)(std::ptr::null_mut())]
+                .map(|text| (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy().into_owned()))
         };
-        Err(GpuError(format!("NCCL: {what} failed: {text}")))
+        let kind = kind.unwrap_or_else(|| format!("error {result}"));
+        let cause =
+            cause.filter(|it| !it.is_empty()).map_or(String::new(), |it| format!(" (last error: {})", it.trim()));
+        Err(GpuError(format!("NCCL: {what} failed: {kind}{cause}")))
     }
 
     /// Creates the unique id of a new communicator. The GPU's context must be current.
@@ -380,6 +386,9 @@ impl Lib {
         unsafe extern "C" fn text(_: c_int) -> *const c_char {
             c"broken".as_ptr()
         }
+        unsafe extern "C" fn last_error(_: *mut c_void) -> *const c_char {
+            c"".as_ptr()
+        }
         Box::leak(Box::new(Self {
             version: OLDEST,
             get_unique_id: fails!(*mut Id),
@@ -396,6 +405,7 @@ impl Lib {
             group_start: fails!(),
             group_end: fails!(),
             text,
+            last_error,
         }))
     }
 }

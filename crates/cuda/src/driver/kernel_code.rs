@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Once;
 
 use cudarc::driver::sys::CUfunction_attribute as Attribute;
 use distkv_compute::device::{DeviceError, Result};
 
 use super::images::{IMAGES, Image, WITHOUT_KERNELS};
-use super::{Context, Module, versions};
+use super::{Context, Module, Properties, versions};
 
 /// The variant of the kernels that a GPU runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,5 +75,12 @@ pub(super) fn load(context: &Context, count: usize) -> Result<(Vec<Module>, Kern
         (_, 80) => KernelCode::Sm80,
         _ => KernelCode::Ptx,
     };
+    let Properties { name, capability: (major, _), .. } = context.properties();
+    if *major > 9 {
+        static SAID: Once = Once::new();
+        SAID.call_once(|| {
+            tracing::warn!("{name} is newer than Hopper, and runs generic kernels that are not tuned for it")
+        });
+    }
     Ok((modules, code))
 }

@@ -102,14 +102,21 @@ pub struct Gemm {
 /// Checks that a recent enough cuBLASLt is installed.
 pub fn check_available() -> Result<()> {
     // SAFETY: only tries to load the library.
-    match unsafe { sys::is_culib_present() } {
+    match unsafe { sys::is_culib_present() || load_from_wheel() && sys::is_culib_present() } {
         true => crate::driver::symbols::check_cublaslt(),
         false => Err(DeviceError::Unsupported(
-            "CUDA: libcublasLt.so.13 was not found, nor libcublasLt.so.12; they come with the CUDA toolkit, and as \
-             nvidia-cublas and nvidia-cublas-cu12 from PyPI (add the directory to LD_LIBRARY_PATH)"
+            "CUDA: libcublasLt.so.13 was not found, nor libcublasLt.so.12; install the wheel as distkv[cuda], or add \
+             the library directory of the CUDA toolkit to LD_LIBRARY_PATH"
                 .into(),
         )),
     }
+}
+
+/// Loads pip's copy of the library for good, so that it is then found by its name.
+fn load_from_wheel() -> bool {
+    let mut paths = ["libcublasLt.so.13", "libcublasLt.so.12"].into_iter().flat_map(distkv_fabric::wheels::libraries);
+    // SAFETY: the library's initializers have no preconditions.
+    paths.any(|path| unsafe { libloading::Library::new(path) }.map(std::mem::forget).is_ok())
 }
 
 type Key = (usize, usize, usize, usize, usize, OutputMode, Operands);
