@@ -1681,12 +1681,14 @@ struct SampleRow {
     float presence;
     float frequency;
     uint32_t mask;     // index of the row's token mask, starting at 1; 0: no mask
+    uint32_t rewrites; // 1: leave the logits of the distribution that the token is drawn from, before the temperature
+    uint32_t reserved; // 0
 };
 
 // Kernels `sample` and, if a row does not fit in a cluster's shared memory, `sample_global`: samples one token per row,
 // exactly as src/model/sampler does. A row with a non-finite logit gets flag 1 and token 0.
 struct Sample {
-    const float *logits;        // [rows, stride]; not modified
+    float *logits;              // [rows, stride]; modified only in rows with `rewrites`
     float *weights;             // scratch for `sample_global`, [rows, (vocab + 3) / 4 * 4]; or null
     const SampleRow *params;    // [rows]
     const SampleEntry *entries; // the entries of all rows
@@ -1699,14 +1701,16 @@ struct Sample {
     uint32_t stride;            // row stride in elements
 };
 
-// Kernel `logprobs`: the log-probability of one given token per row and of the most likely tokens, in descending order
-// with ties by lower token id. NaN for a row with a non-finite logit.
+// Kernel `logprobs`: the log-probability and the rank of one token per row, and the most likely tokens in descending
+// order. Ties go to the lower token id. NaN for a row with a non-finite logit.
 struct Logprobs {
     const float *scales;    // [rows], above 0: the factors of the logits
     const float *logits;    // [rows, stride]
     const uint32_t *tokens; // [rows], below vocab
+    const uint32_t *given;  // [rows], the token to use instead; ~0: none
     const uint32_t *counts; // [rows] top tokens to report, at most 20 and vocab; ~0: skip the row
-    float *chosen;          // [rows], log-probability of `tokens`
+    float *chosen;          // [rows], log-probability of the token
+    uint32_t *ranks;        // [rows], its place among all tokens, from 1 on
     uint32_t *top_tokens;   // [rows, 20]
     float *top;             // [rows, 20]
     const uint32_t *rows;   // active rows

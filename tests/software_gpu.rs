@@ -8,6 +8,7 @@ mod fallbacks;
 mod heads;
 mod images;
 mod lending;
+mod logprobs;
 mod mixers;
 mod qualification;
 mod shares;

@@ -1,4 +1,4 @@
-// Log-probabilities of the sampled token and of the most likely tokens, without bias, penalties or truncation.
+// Log-probabilities of a sampled or given token and of the most likely tokens.
 #include "driver/cluster.cuh"
 #include "driver/rows.cuh"
 #include "sampling/token_key.cuh"
@@ -8,7 +8,7 @@ namespace distkv {
 
 // Upper limit of `top_logprobs`.
 constexpr uint32_t MAX_TOP = 20;
-constexpr uint32_t NOT_REQUESTED = ~0u;
+constexpr uint32_t NOT_REQUESTED = ~0u, NOT_GIVEN = ~0u;
 constexpr uint32_t MAX_BLOCKS = 16; // per cluster
 
 // A thread block's slice of a row of logits. `each` always gives a thread the same tokens.
@@ -64,8 +64,19 @@ __device__ __forceinline__ void merge_top(const Logprobs &p, uint64_t row, uint3
     }
 }
 
+// Sum over the thread block. All threads must call it, each time with other `parts`.
+__device__ __forceinline__ uint64_t block_sum(uint64_t x, uint64_t (&parts)[32]) {
+    const uint32_t lane = threadIdx.x % 32;
+    x = warp_sum(x);
+    if (lane == 0) {
+        parts[threadIdx.x / 32] = x;
+    }
+    __syncthreads();
+    return warp_sum(lane < blockDim.x / 32 ? parts[lane] : 0);
+}
+
 __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, uint32_t rank, uint32_t blocks) {
-    __shared__ uint64_t largest, mass, block_mass[32], top[MAX_TOP];
+    __shared__ uint64_t largest, mass, ahead, mass_parts[32], ahead_parts[32], top[MAX_TOP];
     const uint32_t count = min(min(p.counts[row], MAX_TOP), p.vocab), lane = threadIdx.x % 32;
     const Share share(p.logits + uint64_t(row) * p.stride, p.vocab, rank, blocks);
     Best best;
@@ -88,16 +99,19 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
         return;
     }
     const float max = key_logit(key), scale = p.scales[row];
-    uint64_t sum = 0;
-    share.each([&](float x, uint32_t) { sum += mass_of(weight_exp(__fmul_rn(__fsub_rn(x, max), scale))); });
-    sum = warp_sum(sum);
-    if (lane == 0) {
-        block_mass[threadIdx.x / 32] = sum;
-    }
-    __syncthreads();
-    sum = warp_sum(lane < blockDim.x / 32 ? block_mass[lane] : 0);
+    const uint32_t own = p.given[row] != NOT_GIVEN ? p.given[row] : p.tokens[row];
+    const float own_logit = own < p.vocab ? share.logits[own] : NAN;
+    const uint64_t own_key = token_key(own_logit, own);
+    uint64_t sum = 0, likelier = 0;
+    share.each([&](float x, uint32_t token) {
+        sum += mass_of(weight_exp(__fmul_rn(__fsub_rn(x, max), scale)));
+        likelier += token_key(x, token) > own_key ? 1 : 0;
+    });
+    sum = block_sum(sum, mass_parts);
+    likelier = block_sum(likelier, ahead_parts);
     if (threadIdx.x == 0) {
         mass = sum;
+        ahead = likelier;
     }
     // Extract this thread block's top tokens one at a time. Only the thread that held the last one rescans its logits.
     for (uint32_t i = 0; i < count; i++) {
@@ -118,10 +132,11 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
         return;
     }
     sum = warp_sum(lane < blocks ? read_peer(&mass, lane) : 0);
+    likelier = warp_sum(lane < blocks ? read_peer(&ahead, lane) : 0);
     const double normalizer = double(max) * scale + log(double(sum) / double(MASS_OF_ONE));
     if (threadIdx.x == 0) {
-        const uint32_t token = p.tokens[row];
-        p.chosen[row] = token < p.vocab ? float(double(share.logits[token]) * scale - normalizer) : NAN;
+        p.chosen[row] = float(double(own_logit) * scale - normalizer);
+        p.ranks[row] = uint32_t(likelier) + 1;
     }
     if (count > 0) {
         merge_top(p, row, count, normalizer, top, blocks);

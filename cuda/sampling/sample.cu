@@ -338,9 +338,8 @@ struct Slice {
         find(ties, [=](uint64_t) { return tie; }, found);
     }
 
-    // Samples in vocabulary order from the tokens more likely than `cutoff` and the first `taken` tokens tied at it.
-    template <class F>
-    __device__ __forceinline__ void sample_before(const Cutoff &cutoff, uint64_t taken, uint64_t need, F found) {
+    // The last of the first `taken` tokens that are tied at `cutoff`, or NO_TOKEN if those are all.
+    __device__ __forceinline__ uint32_t last_tie(const Cutoff &cutoff, uint64_t taken) {
         uint32_t last = NO_TOKEN;
         if (taken < cutoff.ties) {
             const uint32_t now = phase ^ 1;
@@ -353,28 +352,40 @@ struct Slice {
                 last = min(last, read_peer(&shared.token[now], peer));
             }
         }
-        const auto kept = [&](float x, uint32_t token) -> uint64_t {
-            if (!has_mass(x)) {
-                return 0;
+        return last;
+    }
+
+    // Copies this slice's logits, as `take` has left them, back to the row's `logits`.
+    __device__ __forceinline__ void put_back(float *logits) const {
+        for (uint32_t i = threadIdx.x; i < count; i += blockDim.x) {
+            logits[begin + i] = item[i];
+        }
+    }
+
+    // Masks the row's `logits` of the tokens for which `is_kept(weight, token)` is false.
+    template <class K>
+    __device__ __forceinline__ void mask_dropped(float *logits, K is_kept) const {
+        for (uint32_t i = threadIdx.x; i < count; i += blockDim.x) {
+            if (!is_kept(item[i], begin + i)) {
+                logits[begin + i] = MASKED_LOGIT;
             }
-            const uint32_t prefix = weight_key(x) >> cutoff.shift;
-            return prefix > cutoff.prefix || (prefix == cutoff.prefix && token <= last) ? mass_of(x) : 0;
-        };
-        find(kept, [=](uint64_t) { return need; }, found);
+        }
     }
 
     // Applies top_k and top_p, then samples. Requires the histogram from `compute_weights`.
     template <class F>
-    __device__ __forceinline__ void sample_truncated(const SampleRow &row, F found) {
+    __device__ __forceinline__ void sample_truncated(const SampleRow &row, float *logits, F found) {
         uint64_t kept = shared.mass;
         bool by_weight = row.top_k > 0;
+        // The candidates are the tokens before `end`, and `taken` of those at it. At first, all that have mass.
+        Cutoff end{0, 0, 0, 0, 0, 0};
+        uint64_t taken = 0;
         // Tokens with zero probability are never sampled, so top_k has no effect unless more than k tokens remain.
         if (by_weight && row.top_k < shared.count) {
-            const Cutoff cutoff = seek(true, row.top_k);
-            kept = cutoff.mass_with(row.top_k - cutoff.count);
+            end = seek(true, row.top_k);
+            taken = row.top_k - end.count;
+            kept = end.mass_with(taken);
         }
-        Cutoff end;
-        uint64_t taken = 0;
         if (row.top_p < 1.0f) {
             const uint64_t need = uint64_t(ceil(double(kept) * double(row.top_p)));
             end = seek(false, min(max(need, uint64_t(1)), kept));
@@ -382,12 +393,21 @@ struct Slice {
             kept = end.mass_with(taken);
             by_weight = by_weight || end.count + taken <= SORTED_NUCLEUS;
         }
+        const uint32_t last = !by_weight || row.rewrites != 0 ? last_tie(end, taken) : NO_TOKEN;
+        const auto is_kept = [&](float x, uint32_t token) {
+            const uint32_t prefix = weight_key(x) >> end.shift;
+            return has_mass(x) && (prefix > end.prefix || (prefix == end.prefix && token <= last));
+        };
+        if (row.rewrites != 0) {
+            mask_dropped(logits, is_kept);
+        }
         const uint64_t need = scale_by_uniform(kept, row.unit) + 1;
         if (by_weight) {
             const Cutoff cutoff = seek(false, need);
             find_tie(cutoff, cutoff.ties_to(need), found);
         } else {
-            sample_before(end, taken, need, found);
+            const auto mass = [&](float x, uint32_t token) -> uint64_t { return is_kept(x, token) ? mass_of(x) : 0; };
+            find(mass, [=](uint64_t) { return need; }, found);
         }
     }
 };
@@ -409,6 +429,10 @@ __device__ __forceinline__ void sample(const Sample &p, float *buffer) {
         if (rank == 0 && threadIdx.x == 0) {
             p.flags[r] = key == NOT_FINITE ? FLAG_NOT_FINITE : 0;
         }
+        float *logits = p.logits + uint64_t(r) * p.stride;
+        if (row.rewrites != 0 && key != NOT_FINITE) {
+            slice.put_back(logits);
+        }
         if (key == NOT_FINITE || row.temperature < GREEDY_BELOW) {
             if (rank == 0 && threadIdx.x == 0) {
                 p.tokens[r] = p.chosen[r] = key_token(key);
@@ -419,8 +443,11 @@ __device__ __forceinline__ void sample(const Sample &p, float *buffer) {
         const bool truncated = row.top_k > 0 || row.top_p < 1.0f;
         slice.compute_weights(key_logit(key), row, truncated);
         if (truncated) {
-            slice.sample_truncated(row, found);
+            slice.sample_truncated(row, logits, found);
         } else {
+            if (row.rewrites != 0) {
+                slice.mask_dropped(logits, [](float x, uint32_t) { return x > 0.0f; });
+            }
             const auto mass = [](float x, uint32_t) { return mass_of(x); };
             slice.find(mass, [&](uint64_t sum) { return scale_by_uniform(sum, row.unit) + 1; }, found);
         }

@@ -93,6 +93,8 @@ API cuMemcpyHtoDAsync_v2(void *to, const void *from, size_t bytes, void *stream)
 }
 
 API cuMemcpyDtoHAsync_v2(void *to, const void *from, size_t bytes, void *stream) {
+    if (is_tracing())
+        fprintf(stderr, "a download of %zu bytes\n", bytes);
     return copy(__func__, "a copy to the host", {to, bytes}, Needs::NOTHING, {from, bytes}, Needs::PINNED, stream);
 }
 

@@ -471,6 +471,7 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
                 frequency_penalty: *[0.0, 0.1].choose(&mut random).expect("not empty"),
                 logit_bias: if random.random_bool(0.2) { vec![(3, 5.0), (7, -100.0)] } else { Vec::new() },
                 logprobs: if random.random_bool(0.3) { Some(random.random_range(0..21)) } else { None },
+                processed_logprobs: random.random_bool(0.5),
                 ..SamplingParams::default()
             })
             .collect();

@@ -39,7 +39,7 @@ pub fn token(k: usize) -> u32 {
 
 /// The mock logprobs of the `k`-th token.
 pub fn logprobs(k: usize) -> TokenLogprobs {
-    TokenLogprobs { sampled: -(k as f32), rank: Some(1), top: vec![(48 + k as u32 % 64, -0.5)] }
+    TokenLogprobs { sampled: -(k as f32), rank: 1, top: vec![(48 + k as u32 % 64, -0.5)] }
 }
 
 pub fn body() -> Value {

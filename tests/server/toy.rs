@@ -171,7 +171,7 @@ impl Submitted {
 
 /// Logprob -0.25 for token `id`, with `count` top logprobs: `id`, `id + 1`, and so on.
 pub fn logprobs(id: u32, count: u32) -> TokenLogprobs {
-    TokenLogprobs { sampled: -0.25, rank: Some(1), top: (0..count).map(|i| (id + i, -0.25 - i as f32)).collect() }
+    TokenLogprobs { sampled: -0.25, rank: 1, top: (0..count).map(|i| (id + i, -0.25 - i as f32)).collect() }
 }
 
 type Script = dyn Fn(Submitted) -> Result<(), Rejected> + Send + Sync;

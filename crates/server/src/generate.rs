@@ -120,7 +120,7 @@ struct Logprob<T> {
     token: String,
     token_id: u32,
     logprob: f64,
-    rank: Option<u32>,
+    rank: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     top_logprobs: Option<T>,
 }
@@ -133,7 +133,7 @@ struct RequestFields<'a> {
 
 impl Formatter {
     fn logprob<T>(&self, (token_id, logprob): (u32, f32), of: &TokenLogprobs, top_logprobs: Option<T>) -> Logprob<T> {
-        let rank = of.top.iter().position(|(other, _)| *other == token_id).map(|at| at as u32 + 1).or(of.rank);
+        let rank = of.top.iter().position(|(other, _)| *other == token_id).map_or(of.rank, |at| at as u32 + 1);
         let token = TokenNames::Ids.name(&*self.text, token_id);
         Logprob { token, token_id, logprob: logprob_json(logprob), rank, top_logprobs }
     }

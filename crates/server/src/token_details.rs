@@ -224,14 +224,14 @@ fn position<'a>(id: u32, logprobs: &'a TokenLogprobs, count: usize, text: &'a dy
     #[derive(Serialize)]
     struct Entry {
         logprob: f64,
-        rank: Option<u32>,
+        rank: u32,
         decoded_token: String,
     }
-    let entry = move |((id, logprob), rank): ((u32, f32), Option<u32>)| {
+    let entry = move |((id, logprob), rank): ((u32, f32), u32)| {
         (id, Entry { logprob: logprob_json(logprob), rank, decoded_token: text.token_text(id) })
     };
     Object(move || {
-        let top = logprobs.top.iter().copied().take(count).zip((1..).map(Some));
+        let top = logprobs.top.iter().copied().take(count).zip(1..);
         let own = top.clone().find(|((token, _), _)| *token == id).unwrap_or(((id, logprobs.sampled), logprobs.rank));
         [own].into_iter().chain(top.filter(move |((token, _), _)| *token != id)).map(entry)
     })

@@ -33,8 +33,33 @@ pub struct SampleRequest<'a> {
     pub frequency: f32,
     /// Also return the logprobs of the sampled token and of this many top tokens.
     pub logprobs: Option<u32>,
-    /// The factor of the logits for those logprobs: 1, or the inverse of the temperature.
-    pub logprob_scale: f32,
+    /// Those logprobs are of the distribution that the token is drawn from, and not of the model's logits.
+    pub is_processed: bool,
+    /// Return the logprob and the rank of this token instead of the sampled one's.
+    pub given: Option<u32>,
+}
+
+impl SampleRequest<'_> {
+    /// Asks only for the logprobs of `token`, and of this many `alternatives`.
+    pub fn scoring(row: u32, token: u32, alternatives: u32) -> Self {
+        Self {
+            row,
+            temperature: 0.0,
+            top_p: 1.0,
+            top_k: 0,
+            min_p: 0.0,
+            uniform: 0.0,
+            bias: &[],
+            allowed: None,
+            seen: &[],
+            repetition: 1.0,
+            presence: 0.0,
+            frequency: 0.0,
+            logprobs: Some(alternatives),
+            is_processed: false,
+            given: Some(token),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -45,10 +70,12 @@ pub struct SampledToken {
     pub logprobs: Option<Logprobs>,
 }
 
-/// Natural log-probabilities without bias, penalties or truncation.
+/// Natural log-probabilities. A token that cannot be drawn has one below -10³⁰.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Logprobs {
     pub sampled: f32,
+    /// Its place among all tokens, from 1 on.
+    pub rank: u32,
     /// The likeliest tokens in descending order; ties go to the lower token id.
     pub top: Vec<(u32, f32)>,
 }

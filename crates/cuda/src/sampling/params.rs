@@ -1,5 +1,5 @@
-//! Serializes a step's sampling requests for the kernels: per-row parameters, per-row logprob counts and scales, then the
-//! per-token bias and penalty entries.
+//! Serializes a step's sampling requests for the kernels: per-row parameters, per-row logprob counts, scales and given
+//! tokens, then the per-token bias and penalty entries.
 //!
 //! This runs in every step while the GPU computes the logits. With a repetition penalty there is one entry per distinct
 //! token of every context, so an entry must cost no more than a copy.
@@ -9,7 +9,7 @@ use distkv_compute::device::SampleRequest;
 
 use crate::api::{SampleEntry, SampleRow};
 
-/// No logprobs for this row.
+/// No logprobs, or no given token, for this row.
 const NONE: u32 = u32::MAX;
 
 /// Byte offset of the per-row logprob counts.
@@ -22,9 +22,14 @@ pub const fn scales_at(rows: usize) -> usize {
     counts_at(rows) + rows * 4
 }
 
+/// Byte offset of the per-row given tokens.
+pub const fn given_at(rows: usize) -> usize {
+    scales_at(rows) + rows * 4
+}
+
 /// Byte offset of the per-token bias and penalty entries.
 pub const fn entries_at(rows: usize) -> usize {
-    (scales_at(rows) + rows * 4).next_multiple_of(16)
+    (given_at(rows) + rows * 4).next_multiple_of(16)
 }
 
 /// Total size in bytes.
@@ -42,6 +47,8 @@ pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u3
     let (head, entries) = to[..max_bytes(rows, requests)].split_at_mut(entries_at(rows));
     let (params, counts) = head.split_at_mut(counts_at(rows));
     let (counts, scales) = counts.split_at_mut(rows * 4);
+    let (scales, given) = scales.split_at_mut(rows * 4);
+    let given: &mut [u32] = bytemuck::cast_slice_mut(given);
     let scales: &mut [f32] = bytemuck::cast_slice_mut(scales);
     let params: &mut [SampleRow] = bytemuck::cast_slice_mut(params);
     let counts: &mut [u32] = bytemuck::cast_slice_mut(counts);
@@ -65,9 +72,13 @@ pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u3
             presence: request.presence,
             frequency: request.frequency,
             mask: if request.allowed.is_some() { masks } else { 0 },
+            rewrites: u32::from(request.is_processed && request.logprobs.is_some()),
+            reserved: 0,
         };
         counts[request.row as usize] = request.logprobs.map_or(NONE, |n| n.min(top));
-        scales[request.row as usize] = request.logprob_scale;
+        let is_scaled = request.is_processed && request.temperature > 0.0;
+        scales[request.row as usize] = if is_scaled { request.temperature.recip() } else { 1.0 };
+        given[request.row as usize] = request.given.unwrap_or(NONE);
         used += count;
     }
     bytes(rows, used)

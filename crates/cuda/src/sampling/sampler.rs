@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::{DeviceError, Logprobs, MAX_DRAFTS, Result, SampleRequest, SampledToken};
 
-use super::params::{self, counts_at, entries_at, scales_at};
+use super::params::{self, counts_at, entries_at, given_at, scales_at};
 use crate::api;
 use crate::buffer::Buffer;
 use crate::driver::kernels::{Grid, Kernel, Kernels};
@@ -20,9 +20,10 @@ const MAX_VOCAB: usize = 1 << 18;
 /// Thread blocks per row, launched as one cluster.
 const CLUSTER: u32 = 8;
 
-/// 32-bit results per row: token, error flag, the token's logprob, `TOP` tokens and `TOP` logprobs. Each of these five
-/// is stored as an array over all rows.
-const WORDS: usize = 3 + 2 * TOP;
+/// 32-bit results per row: token, error flag, the token's logprob, `TOP` tokens, `TOP` logprobs and the token's rank.
+/// Each of these six is stored as an array over all rows.
+const WORDS: usize = RANK + 1;
+const RANK: usize = 3 + 2 * TOP;
 /// Drafts take the place of the logprobs.
 const FIRST_DRAFT: usize = 2;
 const _: () = assert!(FIRST_DRAFT + MAX_DRAFTS <= WORDS);
@@ -167,9 +168,11 @@ impl GpuSampler {
             let arguments = api::Logprobs {
                 scales: self.parameters.0.address() + scales_at(rows) as u64,
                 logits: logits.address(),
-                tokens: at(0),
+                tokens: next.address(),
+                given: self.parameters.0.address() + given_at(rows) as u64,
                 counts: self.parameters.0.address() + counts_at(rows) as u64,
                 chosen: at(2),
+                ranks: at(RANK),
                 top_tokens: at(3),
                 top: at(3 + TOP),
                 rows: counts,
@@ -293,6 +296,7 @@ impl GpuSampler {
                 token: (flag == 0).then_some(token),
                 logprobs: logprobs.map(|n| Logprobs {
                     sampled: f32::from_bits(words[2 * max_rows + row]),
+                    rank: words[RANK * max_rows + row],
                     top: top(n.min(TOP as u32).min(self.vocab as u32)),
                 }),
             });

@@ -50,8 +50,8 @@ pub(super) struct Client {
 pub(super) enum Computed<'a> {
     /// Its rows of logits, `[item.logits, vocab]`.
     Logits(&'a mut [f32]),
-    /// The tokens that the device sampled for its [requests](Clients::sample_requests).
-    Sampled(std::vec::IntoIter<SampledToken>),
+    /// The device's results for [its prompt](scores::requests), and for its [next tokens](Clients::sample_requests).
+    Sampled { scores: Vec<SampledToken>, tokens: std::vec::IntoIter<SampledToken> },
 }
 
 pub(super) struct Clients {
@@ -242,9 +242,15 @@ impl Clients {
 
     /// True if the host needs a sequence's rows of logits, for an embedding or for logprobs that a device lacks.
     pub(super) fn wants_logits(&self, item: &BatchItem) -> bool {
-        let wants = |c: &Client| c.prompt_logprobs.is_some() || c.max_tokens == 0 || c.sampler.needs_host();
-        // A helper has no client, and computes logits only for the prompt's logprobs.
-        self.by_seq.get(&item.seq).map_or(item.seq == HELPED && !item.logits.is_empty(), wants)
+        let wants = |client: &Client| client.max_tokens == 0 || client.sampler.needs_host();
+        !item.logits.is_empty() && self.by_seq.get(&item.seq).is_some_and(wants)
+    }
+
+    /// True if the item's rows of logits are for its prompt's logprobs.
+    pub(super) fn scores(&self, item: &BatchItem) -> bool {
+        // A helper has no client, and computes logits only for those.
+        let scores = self.by_seq.get(&item.seq).map_or(item.seq == HELPED, |it| it.prompt_logprobs.is_some());
+        scores && !item.logits.is_empty()
     }
 
     /// The sampling requests of the items that reach the end of their sequence, each with the item's index: one, and one
@@ -299,8 +305,8 @@ impl Clients {
             return Verdict::Continues;
         }
         let end = item.end();
-        if let (Some(collected), Computed::Logits(logits)) = (&mut client.prompt_logprobs, &computed) {
-            match scores::of_step(item, sequence, logits, vocab) {
+        if let Some(collected) = &mut client.prompt_logprobs {
+            match scores::of_step(item, sequence, &mut computed, vocab) {
                 Ok((first, rows)) => collected.insert(first, rows.into_iter()),
                 Err(error) => {
                     self.fail(item.seq, RequestError::Internal(error.to_string()));
@@ -353,7 +359,7 @@ impl Clients {
         };
         let sampled = match computed {
             Computed::Logits(logits) => client.sampler.sample_allowed(&mut logits[row], allowed),
-            Computed::Sampled(tokens) => match tokens.next() {
+            Computed::Sampled { tokens, .. } => match tokens.next() {
                 Some(sampled) => client.sampler.accept(sampled),
                 None => return ControlFlow::Break(Verdict::Continues),
             },

@@ -1,33 +1,55 @@
 //! The logprobs of a prompt, which the request's own steps and the helpers of a cooperative prefill compute.
 
-use distkv_model::sampler::{self, MAX_LOGPROBS, SampleError, TokenLogprobs};
+use distkv_compute::device::{SampleRequest, SampledToken};
+use distkv_model::sampler::{self, MAX_DEVICE_LOGPROBS, MAX_LOGPROBS, SampleError, TokenLogprobs};
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::wire::{MAX_ALTERNATIVES, Score};
 use distkv_schedule::sequence::Sequence;
 
+use super::requests::Computed;
+
 const _: () = assert!(MAX_LOGPROBS as usize == MAX_ALTERNATIVES);
 
-/// The logprobs of the tokens that follow the rows of `logits` within the prompt, and the position of the first row.
+/// The position of the item's first row of logits, and the tokens that follow its rows within the prompt.
+fn scored<'a>(item: &BatchItem, sequence: &'a Sequence) -> (usize, impl Iterator<Item = u32> + use<'a>) {
+    let first = item.end() - item.logits.len();
+    (first, sequence.tokens.prompt.iter().skip(first + 1).take(item.logits.len()).copied())
+}
+
+/// What a device needs to score the item's rows. `None` if the alternatives are too many for it.
+pub(super) fn requests(item: &BatchItem, sequence: &Sequence) -> Option<Vec<SampleRequest<'static>>> {
+    let alternatives = Some(sequence.params.prompt_logprobs.unwrap_or(0)).filter(|it| *it <= MAX_DEVICE_LOGPROBS)?;
+    let rows = item.logits.clone().zip(scored(item, sequence).1);
+    Some(rows.map(|(row, next)| SampleRequest::scoring(row, next, alternatives)).collect())
+}
+
+/// The logprobs of the tokens that follow the item's rows within the prompt, and the position of the first row.
 pub(super) fn of_step(
     item: &BatchItem,
     sequence: &Sequence,
-    logits: &[f32],
+    computed: &mut Computed<'_>,
     vocab: usize,
 ) -> Result<(usize, Vec<TokenLogprobs>), SampleError> {
-    let (first, alternatives) = (item.end() - item.logits.len(), sequence.params.prompt_logprobs.unwrap_or(0));
-    let next = sequence.tokens.prompt.iter().skip(first + 1);
-    let rows = logits.chunks_exact(vocab).zip(next);
-    Ok((first, rows.map(|(row, &next)| sampler::prompt_logprobs(row, next, alternatives)).collect::<Result<_, _>>()?))
+    let ((first, next), alternatives) = (scored(item, sequence), sequence.params.prompt_logprobs.unwrap_or(0));
+    let of_device = |row: SampledToken| row.token.and(row.logprobs).map(Into::into).ok_or(SampleError::NotFinite);
+    let rows: Result<_, _> = match computed {
+        Computed::Logits(logits) => {
+            let rows = logits.chunks_exact(vocab).zip(next);
+            rows.map(|(row, next)| sampler::prompt_logprobs(row, next, alternatives)).collect()
+        }
+        Computed::Sampled { scores, .. } => scores.drain(..).map(of_device).collect(),
+    };
+    Ok((first, rows?))
 }
 
 pub(super) fn encode(TokenLogprobs { sampled, rank, top }: TokenLogprobs) -> Score {
     let alternatives = top.iter().map(|(token, it)| (*token, it.to_bits())).collect();
-    Score { logprob: sampled.to_bits(), rank: rank.expect("the host knows every rank"), alternatives }
+    Score { logprob: sampled.to_bits(), rank, alternatives }
 }
 
 pub(super) fn decode(Score { logprob, rank, alternatives }: Score) -> TokenLogprobs {
     let top = alternatives.iter().map(|&(token, bits)| (token, f32::from_bits(bits))).collect();
-    TokenLogprobs { sampled: f32::from_bits(logprob), rank: Some(rank), top }
+    TokenLogprobs { sampled: f32::from_bits(logprob), rank, top }
 }
 
 /// True if a helper's score could have come from a model with this vocabulary.

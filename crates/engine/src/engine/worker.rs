@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use distkv_cluster::lane::iteration::{Failure, Iteration};
 use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{SampledToken, Sampling, Steps};
+use distkv_compute::device::{SampleRequest, SampledToken, Sampling, Steps};
 use distkv_kv::error::MemoryError;
 use distkv_kv::tiers::{Load, Loaded, Source};
 use distkv_model::load::ScoreHead;
@@ -82,9 +82,15 @@ enum Results {
         rows: usize,
         with_hidden: bool,
     },
-    /// A device samples one token for each entry.
-    Sampling(Vec<SeqId>),
-    Sampled(BTreeMap<SeqId, Vec<SampledToken>>),
+    /// A device computes one result for each entry.
+    Sampling(Vec<Purpose>),
+    Sampled(BTreeMap<Purpose, Vec<SampledToken>>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Score(SeqId),
+    Token(SeqId),
 }
 
 impl<B: Backend> Executor for Worker<B> {
@@ -193,13 +199,20 @@ impl<B: Backend> Executor for Worker<B> {
         let _sample = range(c"choose");
         let (Self { backend, properties, clients, tap, has_late_mask, .. }, Batch { items, logit_rows, .. }) =
             (&mut *self, &iteration.batch);
-        let mut sampled = None;
-        if B::Device::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
-            let (indices, requests) = clients.sample_requests(items, backend.own().model.config().vocab);
-            sampled = backend.sample(&requests)?.then(|| indices.iter().map(|&index| items[index].seq).collect());
+        let (mut sampled, scores) = (None, items.iter().any(|item| clients.scores(item)));
+        if B::Device::SAMPLES_ON_DEVICE
+            && tap.is_none()
+            && !items.iter().any(|item| clients.wants_logits(item))
+            && let Some((mut purposes, mut requests)) = score_requests(clients, iteration)
+        {
+            let (indices, for_tokens) = clients.sample_requests(items, backend.own().model.config().vocab);
+            purposes.extend(indices.iter().map(|&index| Purpose::Token(items[index].seq)));
+            requests.extend(for_tokens);
+            sampled = backend.sample(&requests)?.then_some(purposes);
         }
-        // The scheduler may free the blocks of a sequence whose mask is late, so this step must finish first.
-        let is_sampling = sampled.is_some() && properties.stages == 1 && !*has_late_mask;
+        // This step must finish first if the scheduler may free the blocks of a sequence whose mask is late, or has to
+        // know which positions are scored.
+        let is_sampling = sampled.is_some() && properties.stages == 1 && !*has_late_mask && !scores;
         let with_hidden = items.iter().any(|item| clients.embeds(item.seq));
         if sampled.is_none() {
             backend.request_logits(with_hidden)?;
@@ -223,8 +236,8 @@ impl<B: Backend> Executor for Worker<B> {
             Results::Logits { rows, with_hidden } => {
                 self.backend.read_logits(rows, &mut self.logits, with_hidden.then_some(&mut self.hidden))
             }
-            Results::Sampling(ref sequences) => {
-                let read = self.read_tokens(sequences, &ticket.work);
+            Results::Sampling(ref purposes) => {
+                let read = self.read_tokens(purposes, &ticket.work);
                 read.map(|sampled| ticket.results = Results::Sampled(sampled))
             }
             Results::Sampled(_) => Ok(()),
@@ -244,9 +257,22 @@ impl<B: Backend> Executor for Worker<B> {
     ) -> Verdict {
         let (vocab, width) = (self.backend.own().model.config().vocab, self.backend.own().model.config().hidden);
         let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
+        if let Some(tap) = self.tap.as_mut().filter(|_| item.seq != HELPED) {
+            // A later step repeats the positions of rejected tokens.
+            let first = item.position as usize + item.rows.len() - item.logits.len();
+            logits.chunks_exact(vocab).zip(first..).for_each(|(row, position)| tap(item.seq, position, row));
+        }
+        let mut computed = match &mut ticket.results {
+            Results::Sampled(sampled) => {
+                let [scores, tokens] =
+                    [Purpose::Score, Purpose::Token].map(|of| sampled.remove(&of(item.seq)).unwrap_or_default());
+                Computed::Sampled { scores, tokens: tokens.into_iter() }
+            }
+            _ => Computed::Logits(logits),
+        };
         if item.seq == HELPED {
             // After an error, the runner computes these rows itself, and tells its client.
-            let scored = scores::of_step(item, sequence, logits, vocab).ok();
+            let scored = scores::of_step(item, sequence, &mut computed, vocab).ok();
             ticket.scores = scored.map(|(first, rows)| (first as u32, rows.into_iter().map(scores::encode).collect()));
             return Verdict::Continues;
         }
@@ -254,15 +280,6 @@ impl<B: Backend> Executor for Worker<B> {
             let start = (item.position - item.received) as usize;
             ticket.prompt_tokens += item.end().min(sequence.params.prompt_len).saturating_sub(start);
         }
-        if let Some(tap) = &mut self.tap {
-            // A later step repeats the positions of rejected tokens.
-            let first = item.position as usize + item.rows.len() - item.logits.len();
-            logits.chunks_exact(vocab).zip(first..).for_each(|(row, position)| tap(item.seq, position, row));
-        }
-        let computed = match &mut ticket.results {
-            Results::Sampled(sampled) => Computed::Sampled(sampled.remove(&item.seq).unwrap_or_default().into_iter()),
-            _ => Computed::Logits(logits),
-        };
         let verdict = if item.ends && self.clients.embeds(item.seq) {
             let row = &self.hidden[(item.logits.end as usize - 1) * width..][..width];
             self.clients
@@ -295,6 +312,16 @@ impl<B: Backend> Executor for Worker<B> {
     }
 }
 
+/// The requests for the logprobs of the step's prompts. `None` if a device cannot compute them.
+fn score_requests<'a>(clients: &Clients, iteration: &Iteration) -> Option<(Vec<Purpose>, Vec<SampleRequest<'a>>)> {
+    let mut all = (Vec::new(), Vec::new());
+    for item in iteration.batch.items.iter().filter(|item| clients.scores(item)) {
+        let Some(sequence) = iteration.scheduler.get(item.seq) else { continue };
+        all.extend(scores::requests(item, sequence)?.into_iter().map(|request| (Purpose::Score(item.seq), request)));
+    }
+    Some(all)
+}
+
 impl<B: Backend> Worker<B> {
     fn forward(&mut self, Iteration { batch, scheduler, .. }: &mut Iteration) -> Result<(), StepError> {
         self.with_host_loads(HostLoads::order_step)?;
@@ -317,15 +344,15 @@ impl<B: Backend> Worker<B> {
         computed
     }
 
-    /// Waits for the tokens that a device samples, one for each of `sequences`.
+    /// Waits for the results of a device, one for each of `purposes`.
     fn read_tokens(
         &mut self,
-        sequences: &[SeqId],
+        purposes: &[Purpose],
         work: &Work,
-    ) -> Result<BTreeMap<SeqId, Vec<SampledToken>>, StepError> {
+    ) -> Result<BTreeMap<Purpose, Vec<SampledToken>>, StepError> {
         let mut sampled = BTreeMap::<_, Vec<_>>::new();
-        let tokens = self.backend.read_tokens(sequences.len())?;
-        sequences.iter().zip(tokens).for_each(|(seq, token)| sampled.entry(*seq).or_default().push(token));
+        let tokens = self.backend.read_tokens(purposes.len())?;
+        purposes.iter().zip(tokens).for_each(|(purpose, token)| sampled.entry(*purpose).or_default().push(token));
         match self.properties.times_steps.then(|| self.backend.own_mut().device.step_time()) {
             Some(Ok(Some(time))) => self.timing.observe_device(work, time.computed, time.idle),
             Some(Err(error)) => tracing::debug!(%error, "cannot read the time of a step"),

@@ -14,7 +14,8 @@ pub(super) struct SamplingOrder {
     factors: [f32; 6],
     uniform: f64,
     logprobs: Option<u32>,
-    logprob_scale: f32,
+    is_processed: bool,
+    given: Option<u32>,
     bias: Vec<(u32, f32)>,
     allowed: Option<Vec<u32>>,
     seen: Vec<(u32, u32)>,
@@ -31,7 +32,8 @@ impl SamplingOrder {
             factors,
             uniform,
             logprobs,
-            logprob_scale: request.logprob_scale,
+            is_processed: request.is_processed,
+            given: request.given,
             bias: bias.into(),
             allowed: allowed.map(Vec::from),
             seen: seen.into(),
@@ -43,7 +45,8 @@ impl SamplingOrder {
     }
 
     pub fn view(&self) -> SampleRequest<'_> {
-        let Self { row, top_k, factors, uniform, logprobs, logprob_scale, ref bias, ref allowed, ref seen } = *self;
+        let Self { row, top_k, factors, uniform, logprobs, is_processed, given, ref bias, ref allowed, ref seen } =
+            *self;
         let ([temperature, top_p, min_p, repetition, presence, frequency], allowed) = (factors, allowed.as_deref());
         SampleRequest {
             row,
@@ -56,7 +59,8 @@ impl SamplingOrder {
             frequency,
             uniform,
             logprobs,
-            logprob_scale,
+            is_processed,
+            given,
             bias,
             allowed,
             seen,
@@ -65,10 +69,10 @@ impl SamplingOrder {
 }
 
 /// The fields of a [`SampledToken`] and of its [`Logprobs`].
-type Sampled = (Option<u32>, Option<(f32, Vec<(u32, f32)>)>);
+type Sampled = (Option<u32>, Option<(f32, u32, Vec<(u32, f32)>)>);
 
 pub(super) fn encode_tokens(tokens: Vec<SampledToken>) -> Vec<u8> {
-    let fields = |it: SampledToken| (it.token, it.logprobs.map(|logprobs| (logprobs.sampled, logprobs.top)));
+    let fields = |it: SampledToken| (it.token, it.logprobs.map(|it| (it.sampled, it.rank, it.top)));
     distkv_codec::to_vec::<Vec<Sampled>>(&tokens.into_iter().map(fields).collect())
 }
 
@@ -77,10 +81,10 @@ pub(super) fn decode_tokens(bytes: &[u8], count: usize, vocab: usize) -> Result<
     let tokens: Vec<Sampled> = distkv_codec::decode(bytes)?;
     let is_valid = |(token, logprobs): &Sampled| {
         token.is_none_or(|token| (token as usize) < vocab)
-            && logprobs.as_ref().is_none_or(|(_, top)| top.len() <= MAX_DEVICE_LOGPROBS as usize)
+            && logprobs.as_ref().is_none_or(|(_, _, top)| top.len() <= MAX_DEVICE_LOGPROBS as usize)
     };
     ensure(tokens.len() == count && tokens.iter().all(is_valid), "sampled tokens are missing or invalid")?;
-    let logprobs = |(sampled, top)| Logprobs { sampled, top };
+    let logprobs = |(sampled, rank, top)| Logprobs { sampled, rank, top };
     Ok(tokens.into_iter().map(|(token, scores)| SampledToken { token, logprobs: scores.map(logprobs) }).collect())
 }
 
@@ -91,7 +95,8 @@ mod tests {
     #[test]
     fn requests_and_tokens_round_trip() {
         let request = SampleRequest {
-            logprob_scale: 2.0,
+            is_processed: true,
+            given: Some(8),
             row: 3,
             temperature: 0.5,
             top_p: 0.9,
@@ -113,7 +118,7 @@ mod tests {
             format!("{request:?}")
         );
 
-        let logprobs = Some(Logprobs { sampled: -1.0, top: vec![(2, f32::NEG_INFINITY)] });
+        let logprobs = Some(Logprobs { sampled: -1.0, rank: 4, top: vec![(2, f32::NEG_INFINITY)] });
         let tokens = vec![SampledToken { token: Some(9), logprobs }, SampledToken { token: None, logprobs: None }];
         let bytes = encode_tokens(tokens.clone());
         assert_eq!(decode_tokens(&bytes, 2, 10), Ok(tokens));

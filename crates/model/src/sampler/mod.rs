@@ -23,6 +23,8 @@ pub const MAX_LOGPROBS: u32 = 1024;
 pub const DEFAULT_MAX_LOGPROBS: u32 = 20;
 /// The host computes more top logprobs than this.
 pub const MAX_DEVICE_LOGPROBS: u32 = 20;
+/// Only a token that a mask, a rule or a truncation excludes has a lower logprob.
+const IMPOSSIBLE_LOGPROB: f32 = -1e29;
 
 /// Temperatures below this are treated as greedy, because dividing by them could overflow.
 const GREEDY_BELOW: f32 = 1e-5;
@@ -96,10 +98,18 @@ impl Default for SamplingParams {
 pub struct TokenLogprobs {
     /// Logprob of the sampled token.
     pub sampled: f32,
-    /// Its place among all tokens, from 1 on. A device that samples knows it only for a token in `top`.
-    pub rank: Option<u32>,
+    /// Its place among all tokens, from 1 on.
+    pub rank: u32,
     /// The most likely tokens, in descending order.
     pub top: Vec<(u32, f32)>,
+}
+
+impl From<Logprobs> for TokenLogprobs {
+    /// Leaves out the tokens that cannot be drawn.
+    fn from(Logprobs { sampled, rank, mut top }: Logprobs) -> Self {
+        top.retain(|(_, logprob)| *logprob > IMPOSSIBLE_LOGPROB);
+        Self { sampled, rank, top }
+    }
 }
 
 impl SamplingParams {
@@ -262,14 +272,9 @@ impl Sampler {
         }
     }
 
-    /// True if the next token's logprobs are too many for a device, or depend on more than the temperature, which is all
-    /// that a device applies to them.
+    /// True if the next token's logprobs are too many for a device.
     pub fn needs_host(&self) -> bool {
-        let Self { params, penalties, steering, .. } = self;
-        let is_truncated = !params.is_greedy() && (params.truncates() || params.min_p > 0.0);
-        let is_biased = steering.may_bias() || penalties.is_some();
-        let is_processed = params.processed_logprobs && (is_truncated || is_biased || params.constraint.is_some());
-        params.logprobs.is_some_and(|count| is_processed || count > MAX_DEVICE_LOGPROBS)
+        self.params.logprobs.is_some_and(|count| count > MAX_DEVICE_LOGPROBS)
     }
 
     /// Returns the parameters for sampling the next token on a device, from row `row` of the logits. The sampler does
@@ -293,7 +298,8 @@ impl Sampler {
             presence: params.presence_penalty,
             frequency: params.frequency_penalty,
             logprobs: params.logprobs,
-            logprob_scale: if params.processed_logprobs && !greedy { params.temperature.recip() } else { 1.0 },
+            is_processed: params.processed_logprobs,
+            given: None,
         }
     }
 
@@ -304,10 +310,7 @@ impl Sampler {
             uniform(&mut self.rng);
         }
         self.record(token);
-        Ok((
-            token,
-            sampled.logprobs.map(|Logprobs { sampled, top }| TokenLogprobs { sampled, rank: place(&top, token), top }),
-        ))
+        Ok((token, sampled.logprobs.map(TokenLogprobs::from)))
     }
 
     /// Records a sampled token for the penalties and the rules.
@@ -371,7 +374,7 @@ impl Sampler {
         let logprob = |weight: f32| (f64::from(weight).ln() - normalizer) as f32;
         ops::top(row, self.params.logprobs.unwrap_or(0) as usize, &mut top);
         let top = top.into_iter().filter(|(_, weight)| *weight > 0.0).map(|(token, weight)| (token, logprob(weight)));
-        TokenLogprobs { sampled: logprob(row[token as usize]), rank: Some(rank(row, token)), top: top.collect() }
+        TokenLogprobs { sampled: logprob(row[token as usize]), rank: rank(row, token), top: top.collect() }
     }
 
     /// `token` must be a valid index into `logits`.
@@ -396,7 +399,7 @@ fn logprobs(logits: &[f32], max: f32, token: u32, alternatives: u32) -> TokenLog
     ops::top(logits, alternatives as usize, &mut top);
     top.iter_mut().for_each(|(_, value)| *value = logprob(*value));
     let rank = place(&top, token).unwrap_or_else(|| rank(logits, token));
-    TokenLogprobs { sampled: logprob(logits[token as usize]), rank: Some(rank), top }
+    Logprobs { sampled: logprob(logits[token as usize]), rank, top }.into()
 }
 
 /// The rank of a token that is in `top`.

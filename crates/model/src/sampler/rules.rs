@@ -111,11 +111,6 @@ impl Steering {
         &self.bias
     }
 
-    /// For the next token or a later one.
-    pub fn may_bias(&self) -> bool {
-        !self.bias.is_empty() || self.rules.is_some()
-    }
-
     pub fn given_bias(&self) -> &[(u32, f32)] {
         &self.bias[..self.given]
     }

@@ -65,7 +65,7 @@ fn an_offer_arrives_as_it_was_sent_unless_a_value_is_out_of_range() {
 #[test]
 fn large_outputs_travel_in_parts_that_the_ingress_accepts() {
     let (work, mut parts) = (offer().request, Vec::new());
-    let position = |at: usize| TokenLogprobs { sampled: -(at as f32), rank: Some(1), top: vec![(at as u32, -0.5); 20] };
+    let position = |at: usize| TokenLogprobs { sampled: -(at as f32), rank: 1, top: vec![(at as u32, -0.5); 20] };
     let (logprobs, experts) = (Vec::from_iter((1..work.prompt.len()).map(position)), Vec::from_iter(0..u16::MAX));
     split(engine::EngineOutput::PromptLogprobs(logprobs.clone()), |part| parts.push(part));
     split(engine::EngineOutput::Routing { offset: 0, experts: experts.clone() }, |part| parts.push(part));
