@@ -12,12 +12,14 @@ fn beside(program: &Path, name: &str) -> Vec<PathBuf> {
     let Some(prefix) = program.parent().filter(|it| it.ends_with("bin")).and_then(Path::parent) else {
         return Vec::new();
     };
-    // The program may be in a shared directory, in which another account can create `lib`.
-    let owner = |path: &Path| path.symlink_metadata().ok().map(|meta| meta.uid());
     let entries = |dir: PathBuf| dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let lib = Some(prefix.join("lib")).filter(|lib| owner(lib) == owner(program));
-    let packages = lib.into_iter().flat_map(entries).flat_map(|python| entries(python.join("site-packages/nvidia")));
-    let mut found = Vec::from_iter(packages.map(|package| package.join("lib").join(name)).filter(|it| it.is_file()));
+    // Debian's own Python has the second name.
+    let sites = entries(prefix.join("lib")).flat_map(|it| ["site-packages", "dist-packages"].map(|site| it.join(site)));
+    let files = sites.flat_map(|site| entries(site.join("nvidia"))).map(|package| package.join("lib").join(name));
+    // The program may be in a shared directory, in which other accounts can create files.
+    let owner = |path: &Path| path.symlink_metadata().ok().map(|meta| meta.uid());
+    let is_own = |path: &Path| owner(path).is_some() && owner(path) == owner(program);
+    let mut found = Vec::from_iter(files.filter(|file| file.ancestors().take_while(|it| *it != prefix).all(is_own)));
     found.sort();
     found
 }

@@ -79,9 +79,16 @@ pub(super) fn encode_tokens(tokens: Vec<SampledToken>) -> Vec<u8> {
 /// Accepts only `count` tokens that are below `vocab`.
 pub(super) fn decode_tokens(bytes: &[u8], count: usize, vocab: usize) -> Result<Vec<SampledToken>> {
     let tokens: Vec<Sampled> = distkv_codec::decode(bytes)?;
-    let is_valid = |(token, logprobs): &Sampled| {
-        token.is_none_or(|token| (token as usize) < vocab)
-            && logprobs.as_ref().is_none_or(|(_, _, top)| top.len() <= MAX_DEVICE_LOGPROBS as usize)
+    let is_score = |(token, logprob): &(u32, f32)| (*token as usize) < vocab && *logprob < f32::INFINITY;
+    // A row without a token has no logprobs either, whatever these fields hold.
+    let is_valid = |(token, logprobs): &Sampled| match (*token, logprobs) {
+        (None, _) => true,
+        (Some(token), None) => (token as usize) < vocab,
+        (Some(token), Some((sampled, rank, top))) => {
+            (1..=vocab).contains(&(*rank as usize))
+                && top.len() <= MAX_DEVICE_LOGPROBS as usize
+                && top.iter().chain([&(token, *sampled)]).all(is_score)
+        }
     };
     ensure(tokens.len() == count && tokens.iter().all(is_valid), "sampled tokens are missing or invalid")?;
     let logprobs = |(sampled, rank, top)| Logprobs { sampled, rank, top };
@@ -123,5 +130,9 @@ mod tests {
         let bytes = encode_tokens(tokens.clone());
         assert_eq!(decode_tokens(&bytes, 2, 10), Ok(tokens));
         assert!(decode_tokens(&bytes, 3, 10).is_err() && decode_tokens(&bytes, 2, 9).is_err());
+        for (sampled, rank, token) in [(f32::NAN, 1, 0), (-1.0, 0, 0), (-1.0, 1, 10)] {
+            let logprobs = Some(Logprobs { sampled, rank, top: vec![(token, -1.0)] });
+            assert!(decode_tokens(&encode_tokens(vec![SampledToken { token: Some(0), logprobs }]), 1, 10).is_err());
+        }
     }
 }

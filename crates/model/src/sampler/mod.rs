@@ -25,6 +25,8 @@ pub const DEFAULT_MAX_LOGPROBS: u32 = 20;
 pub const MAX_DEVICE_LOGPROBS: u32 = 20;
 /// Only a token that a mask, a rule or a truncation excludes has a lower logprob.
 const IMPOSSIBLE_LOGPROB: f32 = -1e29;
+/// A truncation on a GPU keeps no token that is less likely, relative to the likeliest.
+const LEAST_CANDIDATE: f32 = 1.0 / (1u64 << 44) as f32;
 
 /// Temperatures below this are treated as greedy, because dividing by them could overflow.
 const GREEDY_BELOW: f32 = 1e-5;
@@ -356,6 +358,7 @@ impl Sampler {
                 // The draw depends on the order of the candidates, and must not depend on whether logprobs are wanted.
                 let token = ops::draw_truncated(&mut logits.to_vec(), params.top_k as usize, params.top_p, unit);
                 ops::truncate(logits, params.top_k as usize, params.top_p);
+                ops::drop_below(logits, LEAST_CANDIDATE);
                 token
             } else if params.truncates() {
                 ops::draw_truncated(logits, params.top_k as usize, params.top_p, unit)
