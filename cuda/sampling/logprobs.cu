@@ -64,19 +64,23 @@ __device__ __forceinline__ void merge_top(const Logprobs &p, uint64_t row, uint3
     }
 }
 
-// Sum over the thread block. All threads must call it, each time with other `parts`.
-__device__ __forceinline__ uint64_t block_sum(uint64_t x, uint64_t (&parts)[32]) {
+// Sum over the thread block. All threads must call it, each time with other `parts`. Thread 0 sets `total`.
+__device__ __forceinline__ void block_sum(uint64_t x, uint64_t (&parts)[32], uint64_t &total) {
     const uint32_t lane = threadIdx.x % 32;
     x = warp_sum(x);
     if (lane == 0) {
         parts[threadIdx.x / 32] = x;
     }
     __syncthreads();
-    return warp_sum(lane < blockDim.x / 32 ? parts[lane] : 0);
+    x = warp_sum(lane < blockDim.x / 32 ? parts[lane] : 0);
+    if (threadIdx.x == 0) {
+        total = x;
+    }
 }
 
 __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, uint32_t rank, uint32_t blocks) {
     __shared__ uint64_t largest, mass, ahead, mass_parts[32], ahead_parts[32], top[MAX_TOP];
+    __shared__ float own_logit;
     const uint32_t count = min(min(p.counts[row], MAX_TOP), p.vocab), lane = threadIdx.x % 32;
     const Share share(p.logits + uint64_t(row) * p.stride, p.vocab, rank, blocks);
     Best best;
@@ -99,19 +103,17 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
         return;
     }
     const float max = key_logit(key), scale = p.scales[row];
+    uint64_t sum = 0;
+    share.each([&](float x, uint32_t) { sum += mass_of(weight_exp(__fmul_rn(__fsub_rn(x, max), scale))); });
+    block_sum(sum, mass_parts, mass);
+    // A pass of its own, because one for both sums spills registers.
     const uint32_t own = p.given[row] != NOT_GIVEN ? p.given[row] : p.tokens[row];
-    const float own_logit = own < p.vocab ? share.logits[own] : NAN;
-    const uint64_t own_key = token_key(own_logit, own);
-    uint64_t sum = 0, likelier = 0;
-    share.each([&](float x, uint32_t token) {
-        sum += mass_of(weight_exp(__fmul_rn(__fsub_rn(x, max), scale)));
-        likelier += token_key(x, token) > own_key ? 1 : 0;
-    });
-    sum = block_sum(sum, mass_parts);
-    likelier = block_sum(likelier, ahead_parts);
+    const uint64_t own_key = token_key(own < p.vocab ? share.logits[own] : NAN, own);
+    uint32_t likelier = 0;
+    share.each([&](float x, uint32_t token) { likelier += token_key(x, token) > own_key ? 1 : 0; });
+    block_sum(likelier, ahead_parts, ahead);
     if (threadIdx.x == 0) {
-        mass = sum;
-        ahead = likelier;
+        own_logit = key_logit(own_key);
     }
     // Extract this thread block's top tokens one at a time. Only the thread that held the last one rescans its logits.
     for (uint32_t i = 0; i < count; i++) {
@@ -132,11 +134,11 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
         return;
     }
     sum = warp_sum(lane < blocks ? read_peer(&mass, lane) : 0);
-    likelier = warp_sum(lane < blocks ? read_peer(&ahead, lane) : 0);
+    likelier = uint32_t(warp_sum(lane < blocks ? read_peer(&ahead, lane) : 0));
     const double normalizer = double(max) * scale + log(double(sum) / double(MASS_OF_ONE));
     if (threadIdx.x == 0) {
         p.chosen[row] = float(double(own_logit) * scale - normalizer);
-        p.ranks[row] = uint32_t(likelier) + 1;
+        p.ranks[row] = likelier + 1;
     }
     if (count > 0) {
         merge_top(p, row, count, normalizer, top, blocks);

@@ -206,7 +206,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 const FABRIC_USERS: &[&str] =
     &["attention", "transfer", "event", "parallel", "engine", "node", "self_test", "command", NODE_CRATE, "tools"];
 /// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory, errors, the
-/// callback that wakes a thread, and NCCL between the GPUs of one instance.
+/// callback that wakes a thread, NCCL between the GPUs of one instance, and the search for NVIDIA's libraries.
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",
     "distkv_fabric::GpuRange",
@@ -217,6 +217,7 @@ const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Result",
     "distkv_fabric::Error",
     "distkv_fabric::nccl::instance",
+    "distkv_fabric::wheels",
 ];
 
 /// The only fabric items that `lane` and `sim` may use: plain values that appear in messages.
