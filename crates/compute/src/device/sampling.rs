@@ -70,7 +70,7 @@ pub struct SampledToken {
     pub logprobs: Option<Logprobs>,
 }
 
-/// Natural log-probabilities. A token that cannot be drawn has one below -10³⁰.
+/// Natural log-probabilities. If they are processed, `top` may end with tokens that cannot be drawn, far below -10²⁹.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Logprobs {
     pub sampled: f32,

@@ -199,20 +199,21 @@ impl<B: Backend> Executor for Worker<B> {
         let _sample = range(c"choose");
         let (Self { backend, properties, clients, tap, has_late_mask, .. }, Batch { items, logit_rows, .. }) =
             (&mut *self, &iteration.batch);
-        let (mut sampled, scores) = (None, items.iter().any(|item| clients.scores(item)));
+        let (mut sampled, mut has_scores) = (None, false);
         if B::Device::SAMPLES_ON_DEVICE
             && tap.is_none()
             && !items.iter().any(|item| clients.wants_logits(item))
             && let Some((mut purposes, mut requests)) = score_requests(clients, iteration)
         {
+            has_scores = !requests.is_empty();
             let (indices, for_tokens) = clients.sample_requests(items, backend.own().model.config().vocab);
             purposes.extend(indices.iter().map(|&index| Purpose::Token(items[index].seq)));
             requests.extend(for_tokens);
             sampled = backend.sample(&requests)?.then_some(purposes);
         }
-        // This step must finish first if the scheduler may free the blocks of a sequence whose mask is late, or has to
-        // know which positions are scored.
-        let is_sampling = sampled.is_some() && properties.stages == 1 && !*has_late_mask && !scores;
+        // The next step must wait for this one in two cases. The scheduler may free the blocks of a sequence whose mask
+        // is late, and it needs to know which prompt positions have been scored.
+        let is_sampling = sampled.is_some() && properties.stages == 1 && !*has_late_mask && !has_scores;
         let with_hidden = items.iter().any(|item| clients.embeds(item.seq));
         if sampled.is_none() {
             backend.request_logits(with_hidden)?;

@@ -25,7 +25,8 @@ pub const DEFAULT_MAX_LOGPROBS: u32 = 20;
 pub const MAX_DEVICE_LOGPROBS: u32 = 20;
 /// Only a token that a mask, a rule or a truncation excludes has a lower logprob.
 const IMPOSSIBLE_LOGPROB: f32 = -1e29;
-/// A truncation on a GPU keeps no token that is less likely, relative to the likeliest.
+/// The smallest probability, relative to the highest, that a GPU's fixed-point sums resolve. The host's truncation
+/// stops there too, so that both list the same tokens.
 const LEAST_CANDIDATE: f32 = 1.0 / (1u64 << 44) as f32;
 
 /// Temperatures below this are treated as greedy, because dividing by them could overflow.
