@@ -700,14 +700,14 @@ constexpr uint32_t QUANT_OUT_STORE_F32 = 2; // epilogue: store as f32
 constexpr uint32_t QUANT_INT4 = 0; // 4-bit integer weights
 constexpr uint32_t QUANT_INT8 = 1; // 8-bit integer weights
 constexpr uint32_t QUANT_LUT4 = 2; // 4-bit indices into a lookup table
+constexpr uint32_t QUANT_E2M1 = 3; // FP4 weights with scales of one byte
 constexpr uint32_t QUANT_E4M3 = 4; // FP8 weights; only for experts
 
 // The format of quantized weights.
 struct QuantFormat {
-    uint32_t form;       // QUANT_INT4, QUANT_INT8, QUANT_LUT4 or QUANT_E4M3
+    uint32_t form;       // QUANT_INT4 to QUANT_E4M3
     uint32_t halves;     // 1: quantization groups of 16 elements; 0: of 32. For QUANT_E4M3, of 32 and of 128
-    uint32_t floats;     // 1: the lookup table holds 2 * value + 16 for the E2M1 (FP4) values
-    uint32_t reserved;   // 0
+    uint32_t reserved[2]; // 0
     uint32_t table[4];   // the lookup table as 16 bytes
     uint32_t numbers[8]; // the lookup table as T: 16 low bytes, then 16 high bytes
 };
@@ -1276,6 +1276,8 @@ struct RepackQuantized {
     uint32_t source;       // SOURCE_...
     uint32_t block_bytes;
     uint32_t block_strips; // 1 or 8
+    uint32_t feature_words; // of `words`
+    uint32_t reserved;     // 0
     uint32_t expands;      // 1: the source's codes index `table`, and the matrix stores its entries
     uint32_t table[4];
     QuantFormat coding;    // of the matrix
@@ -1289,6 +1291,8 @@ struct RepackScales {
     uint32_t in_features;
     uint32_t out_features;
     uint32_t groups; // per 128 weights
+    uint32_t form;
+    uint32_t reserved; // 0
 };
 
 // --- Sampling: `rows` counts the active rows of logits ---

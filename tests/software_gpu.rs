@@ -538,7 +538,7 @@ mod long {
 
     #[test]
     fn hopper_chains_gemms_with_quantized_weights() {
-        check_hopper_kernels("packed", &["_codes4_", "_codes8_", "_places4_"]);
+        check_hopper_kernels("packed", &["_codes4_", "_codes8_", "_places4_", "_fp4_by32_", "_fp4_by16_"]);
     }
 
     #[test]

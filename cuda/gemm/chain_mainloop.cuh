@@ -206,14 +206,14 @@ __device__ __forceinline__ void mainloop_fp8(float (&sums)[2][M / 2], const Line
 template <class T, class W, uint32_t M, uint32_t PAIRS, uint32_t K_TILES>
 __device__ __forceinline__ void mainloop_quantized(float (&sums)[2][M / 2], const Linear &p, const TileSchedule &sched, const Descriptors &desc,
                                                    const BlockContext &ctx, PipelineState &c, uint32_t stages, RelayCheck &check, uint32_t thread) {
-    constexpr uint32_t RUNS = WeightLayout<W>::SPAN / 64, FRAGMENTS = PAIRS * K_TILES * RUNS, PLANES = W::PLANES, GROUPS = WeightLayout<W>::GROUPS;
+    constexpr uint32_t RUNS = WeightLayout<W>::SPAN / 64, FRAGMENTS = PAIRS * K_TILES * RUNS, PLANES = W::PLANES, QPARAMS = WeightLayout<W>::QPARAMS;
     // A lane reads 16 bytes of every 64 from two 128-byte weight rows, whose output features are 8 apart.
     const uint32_t lane = thread % 32, feature = thread / 32 % 4 * 16 + lane / 4, group = thread / 128;
     const uint32_t lane_offset = feature * 128 + (lane % 4 ^ lane / 4) * 16, features = p.tile_units * UNIT;
     const bool deep = p.depth > 1;
     const uint32_t first = deep ? group * WeightLayout<W>::CHUNKS * features : group * 2 < p.tile_units ? group * 64 : 0;
     const uint32_t pair = deep ? 64 : group * 2 + 4 < p.tile_units ? 128 : 0;
-    const uint32_t qparams = qparams_offset<W, M>(p) + (first + feature) * GROUPS * 4;
+    const uint32_t qparams = qparams_offset<W, M>(p) + (first + feature) * QPARAMS;
     const Lut table(p.numbers);
 #pragma unroll 1
     for (uint32_t k_tile = sched.begin; k_tile < sched.end; k_tile += p.depth) {
@@ -230,19 +230,15 @@ __device__ __forceinline__ void mainloop_quantized(float (&sums)[2][M / 2], cons
         const auto dequantize = [&](uint32_t n) {
             const uint32_t run = n % RUNS, j = n / RUNS % PAIRS, k = n / RUNS / PAIRS;
             const uint32_t codes = (w + ((j * desc.pair + k * desc.weights_step) << 4)) ^ run / 2 * 64;
-            const uint32_t qparams_at = stage + qparams + ((k * 2 * WeightLayout<W>::CHUNKS + run / 2) * features + j * pair) * GROUPS * 4;
+            const uint32_t qparams_at = stage + qparams + ((k * 2 * WeightLayout<W>::CHUNKS + run / 2) * features + j * pair) * QPARAMS;
 #pragma unroll
             for (uint32_t i = 0; i < 2; i++) {
-                uint2 words[PLANES], by[GROUPS / 4];
+                uint2 words[PLANES];
 #pragma unroll
                 for (uint32_t plane = 0; plane < PLANES; plane++) {
                     words[plane] = shared_load_2((codes ^ plane * 64) + i * 1024 + run % 2 * 8);
                 }
-#pragma unroll
-                for (uint32_t g = 0; g < GROUPS / 4; g++) {
-                    by[g] = shared_load_2(qparams_at + i * 8 * GROUPS * 4 + run % 2 * GROUPS * 2 + g * 8);
-                }
-                dequantize_slice<T, W::TABLE>(frag[n % 2], i, words, by, table);
+                dequantize_slice<T, W::FORM, WeightLayout<W>::GROUPS>(frag[n % 2], i, words, qparams_at + i * 8 * QPARAMS, run % 2, table);
             }
         };
         dequantize(0);

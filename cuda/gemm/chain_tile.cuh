@@ -1,6 +1,7 @@
 // Shared-memory layout and tile scheduling of the GEMM chain. gemm/chain.cuh defines brick, tile and stage.
 #pragma once
 #include "api.h"
+#include "gemm/quantized.cuh"
 
 namespace distkv {
 
@@ -16,24 +17,26 @@ template <class W> struct WeightLayout {
     static constexpr uint32_t SPAN = 128 / sizeof(W); // elements per K-tile
     static constexpr uint32_t GROUPS = 0;
     static constexpr uint32_t CHUNKS = 0;
+    static constexpr uint32_t QPARAMS = 0;
 };
-// A quantized weight format (gemm/quantized.cuh): PLANES_ nibbles per weight, one scale and offset per 128 / GROUPS_
-// elements, and whether the nibbles index a lookup table.
-template <uint32_t PLANES_, uint32_t GROUPS_, bool TABLE_ = false> struct Quantized {
-    static constexpr uint32_t PLANES = PLANES_;
-    static constexpr bool TABLE = TABLE_;
+// A quantized weight format (gemm/quantized.cuh), with GROUPS_ quantization groups per 128 elements.
+template <uint32_t FORM_, uint32_t GROUPS_> struct Quantized {
+    static constexpr uint32_t FORM = FORM_, PLANES = FORM == QUANT_INT8 ? 2 : 1;
 };
-template <uint32_t PLANES, uint32_t GROUPS_, bool TABLE> struct WeightLayout<Quantized<PLANES, GROUPS_, TABLE>> {
-    static constexpr uint32_t SPAN = 256 / PLANES;
-    static constexpr uint32_t GROUPS = GROUPS_;     // quantization groups per 128 elements
+template <uint32_t FORM, uint32_t GROUPS_> struct WeightLayout<Quantized<FORM, GROUPS_>> {
+    static constexpr uint32_t SPAN = 256 / Quantized<FORM, GROUPS_>::PLANES;
+    static constexpr uint32_t GROUPS = GROUPS_;
     static constexpr uint32_t CHUNKS = SPAN / 128;
+    static constexpr uint32_t QPARAMS = qparams_size(FORM, GROUPS); // bytes per chunk and feature
 };
-using Int4By32 = Quantized<1, 4>;
-using Int4By16 = Quantized<1, 8>;
-using Int8By32 = Quantized<2, 4>;
-using Int8By16 = Quantized<2, 8>;
-using Lut4By32 = Quantized<1, 4, true>;
-using Lut4By16 = Quantized<1, 8, true>;
+using Int4By32 = Quantized<QUANT_INT4, 4>;
+using Int4By16 = Quantized<QUANT_INT4, 8>;
+using Int8By32 = Quantized<QUANT_INT8, 4>;
+using Int8By16 = Quantized<QUANT_INT8, 8>;
+using Lut4By32 = Quantized<QUANT_LUT4, 4>;
+using Lut4By16 = Quantized<QUANT_LUT4, 8>;
+using Fp4By32 = Quantized<QUANT_E2M1, 4>;
+using Fp4By16 = Quantized<QUANT_E2M1, 8>;
 
 enum Epilogue : uint32_t { PLAIN, SWIGLU, ADD, LOGITS };
 
@@ -86,7 +89,7 @@ struct TileSchedule {
 
 // Bytes of quantization scales and offsets in a pipeline stage, and (below) where they start in the stage.
 template <class W> __device__ __forceinline__ uint32_t qparams_bytes(const Linear &p) {
-    return p.tile_units * UNIT * p.depth * WeightLayout<W>::CHUNKS * WeightLayout<W>::GROUPS * 4;
+    return p.tile_units * UNIT * p.depth * WeightLayout<W>::CHUNKS * WeightLayout<W>::QPARAMS;
 }
 template <class W, uint32_t M> __device__ __forceinline__ uint32_t qparams_offset(const Linear &p) {
     return p.depth * (p.tile_units * BRICK + M * WeightLayout<W>::SPAN * 2);

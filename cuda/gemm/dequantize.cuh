@@ -1,6 +1,7 @@
 // Dequantizes weights (gemm/quantized.cuh) to T in registers, two at a time.
 #pragma once
 #include "driver/half2.cuh"
+#include "driver/shared_memory.cuh"
 #include "gemm/quantized.cuh"
 
 namespace distkv {
@@ -46,25 +47,50 @@ struct Lut {
     }
 };
 
-// Dequantizes a lane's share of 64 elements of one feature into the A fragments of four wgmmas. `row` is 0 or 1, for the
-// lane's first or second feature.
-template <class T, bool TABLE, uint32_t PLANES, uint32_t PAIRS>
-__device__ __forceinline__ void dequantize_slice(uint32_t (&fragments)[4][4], uint32_t row, const uint2 (&words)[PLANES],
-                                                 const uint2 (&qparams)[PAIRS], const Lut &table) {
+// Dequantizes the FP4 (E2M1) nibbles at BIT of both 16-bit halves to 2 * value * scale. Moving a nibble into T's lowest
+// exponent bits and highest mantissa bit gives its value times a power of two.
+template <class T, uint32_t BIT> __device__ __forceinline__ uint32_t dequantize_fp4(uint32_t codes, uint32_t scale) {
+    constexpr uint32_t TO = Dequantizer<T>::HALF ? 9 : 6, LARGEST_POWER = Dequantizer<T>::HALF ? 0x78007800 : 0x7f007f00;
+    const uint32_t moved = codes << (TO > BIT ? TO - BIT : 0) >> (BIT > TO ? BIT - TO : 0);
+    const uint32_t tiny = masked_or(codes << (12 - BIT), 0x80008000, moved & 0x00070007 << TO);
+    return mul2<T>(mul2<T>(tiny, LARGEST_POWER), scale);
+}
+
+// Dequantizes a lane's share of a *slice*, 64 elements of one feature, into the A fragments of four wgmmas. `row` is 0 or
+// 1, for the lane's first or second feature. `qparams` is the shared-memory address of the scales of the feature's chunk.
+template <class T, uint32_t FORM, uint32_t GROUPS, uint32_t PLANES>
+__device__ __forceinline__ void dequantize_slice(uint32_t (&fragments)[4][4], uint32_t row, const uint2 (&words)[PLANES], uint32_t qparams,
+                                                 uint32_t slice, const Lut &table) {
+    constexpr uint32_t PAIRS = GROUPS / 4;
+    if constexpr (FORM == QUANT_E2M1) {
+        const uint32_t bytes = *static_cast<const uint32_t *>(__cvta_shared_to_generic(qparams + (PAIRS == 2 ? slice * 4 : 0)));
 #pragma unroll
-    for (uint32_t step = 0; step < 4; step++) {
-        const uint2 &two = qparams[PAIRS == 2 ? step / 2 : 0];
-        const Dequantizer<T> dequant((PAIRS == 2 ? step : step / 2) % 2 == 0 ? two.x : two.y);
-        uint32_t codes[PLANES];
-#pragma unroll
-        for (uint32_t plane = 0; plane < PLANES; plane++) {
-            codes[plane] = (step < 2 ? words[plane].x : words[plane].y) >> step % 2 * 8;
+        for (uint32_t step = 0; step < 4; step++) {
+            const float wide = fp4_scale(bytes, PAIRS == 2 ? step : 2 * slice + step / 2, PAIRS == 2);
+            const uint32_t codes = (step < 2 ? words[0].x : words[0].y) >> step % 2 * 8, scale = pack<T>(wide, wide);
+            fragments[step][row] = dequantize_fp4<T, 0>(codes, scale), fragments[step][row + 2] = dequantize_fp4<T, 4>(codes, scale);
         }
-        if constexpr (TABLE) {
-            const uint2 numbers = table.at(codes[0]);
-            fragments[step][row] = dequant.of(numbers.x), fragments[step][row + 2] = dequant.of(numbers.y);
-        } else {
-            fragments[step][row] = dequant.at(codes, 0), fragments[step][row + 2] = dequant.at(codes, 4);
+    } else {
+        uint2 pairs[PAIRS];
+#pragma unroll
+        for (uint32_t i = 0; i < PAIRS; i++) {
+            pairs[i] = shared_load_2(qparams + slice * GROUPS * 2 + i * 8);
+        }
+#pragma unroll
+        for (uint32_t step = 0; step < 4; step++) {
+            const uint2 &two = pairs[PAIRS == 2 ? step / 2 : 0];
+            const Dequantizer<T> dequant((PAIRS == 2 ? step : step / 2) % 2 == 0 ? two.x : two.y);
+            uint32_t codes[PLANES];
+#pragma unroll
+            for (uint32_t plane = 0; plane < PLANES; plane++) {
+                codes[plane] = (step < 2 ? words[plane].x : words[plane].y) >> step % 2 * 8;
+            }
+            if constexpr (FORM == QUANT_LUT4) {
+                const uint2 numbers = table.at(codes[0]);
+                fragments[step][row] = dequant.of(numbers.x), fragments[step][row + 2] = dequant.of(numbers.y);
+            } else {
+                fragments[step][row] = dequant.at(codes, 0), fragments[step][row + 2] = dequant.at(codes, 4);
+            }
         }
     }
 }

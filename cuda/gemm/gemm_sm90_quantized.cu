@@ -11,7 +11,7 @@
 // Tensor maps, with zero fill:
 //   weights (bytes per feature / 2, features), box (32, 64), no swizzle
 //   x as in gemm/gemm_sm90.cu
-// Dynamic shared memory: 1024 + stages * (256 * N + 8192 * planes + 512 * groups) bytes.
+// Dynamic shared memory: 1024 + stages * (256 * N + 8192 * planes + max(128 * bytes of scales per chunk, 1024)) bytes.
 #include "driver/wgmma.cuh"
 #include "gemm/activation.cuh"
 #include "gemm/dequantize.cuh"
@@ -34,11 +34,11 @@ constexpr uint32_t PLANE_BYTES = PLANE_WORDS * 4, BOX_BYTES = HALF_TILE * PLANE_
 
 // Byte offsets in a pipeline stage.
 template <uint32_t N> struct StageLayout {
-    uint32_t planes, groups;
+    uint32_t planes, qparams; // bytes of scales and offsets per feature
 
     __device__ __forceinline__ uint32_t codes(uint32_t half, uint32_t plane) const { return CHUNK_SLICES * N * LINE + (half * planes + plane) * BOX_BYTES; }
-    __device__ __forceinline__ uint32_t scales(uint32_t half) const { return codes(2, 0) + half * HALF_TILE * groups * 4; }
-    __device__ __forceinline__ uint32_t bytes() const { return scales(2); }
+    __device__ __forceinline__ uint32_t scales(uint32_t half) const { return codes(2, 0) + half * HALF_TILE * qparams; }
+    __device__ __forceinline__ uint32_t bytes() const { return (scales(2) + 1023) / 1024 * 1024; }
 };
 
 // Distance in output features between the halves of a tile.
@@ -52,7 +52,7 @@ template <uint32_t N> __device__ __forceinline__ void produce_quantized(const Qu
     for_each_tile<2 * HALF_TILE, CHUNK_SLICES>(p, [&](const Tile &tile) {
         const uint32_t first[2] = {tile.result, tile.result + half_stride(p)};
         // Features beyond the matrix keep stale scales. Their sums are not stored.
-        const auto scale_bytes = [&](uint32_t half) { return min(pitch - min(first[half], pitch), HALF_TILE) * layout.groups * 4; };
+        const auto scale_bytes = [&](uint32_t half) { return min(pitch - min(first[half], pitch), HALF_TILE) * layout.qparams; };
 #pragma unroll 1
         for (uint32_t chunk = tile.begin; chunk < tile.end; chunk++, ring.advance()) {
             mbarrier_wait(ring.empty(), ring.parity ^ 1);
@@ -65,7 +65,7 @@ template <uint32_t N> __device__ __forceinline__ void produce_quantized(const Qu
                     tma_load_2d(ring.memory() + layout.codes(half, plane), &a.gemm.weights, in, first[half], ring.full(), evict);
                 }
                 if (scale_bytes(half) > 0) {
-                    const uint32_t *const scales = a.quantization.scales + (uint64_t(chunk) * pitch + first[half]) * layout.groups;
+                    const uint32_t *const scales = a.quantization.scales + (uint64_t(chunk) * pitch + first[half]) * layout.qparams / 4;
                     tma_load_bulk(ring.memory() + layout.scales(half), scales, scale_bytes(half), ring.full());
                 }
             }
@@ -83,19 +83,15 @@ template <class T, uint32_t N> struct QuantizedAccumulator {
     template <uint32_t FORM, uint32_t GROUPS>
     static __device__ __forceinline__ void dequantize(Fragments &to, const Lut &table, uint32_t stage, uint32_t slice) {
         constexpr uint32_t PLANES = FORM == QUANT_INT8 ? 2 : 1;
-        const StageLayout<N> layout = {PLANES, GROUPS};
+        const StageLayout<N> layout = {PLANES, qparams_size(FORM, GROUPS)};
 #pragma unroll
         for (uint32_t half = 0; half < 2; half++) {
-            uint2 words[PLANES], qparams[GROUPS / 4];
+            uint2 words[PLANES];
 #pragma unroll
             for (uint32_t plane = 0; plane < PLANES; plane++) {
                 words[plane] = shared_load_2(stage + layout.codes(half, plane) + threadIdx.x * 16 + slice * 8);
             }
-#pragma unroll
-            for (uint32_t i = 0; i < GROUPS / 4; i++) {
-                qparams[i] = shared_load_2(stage + layout.scales(half) + (2 * feature() + slice) * GROUPS * 2 + i * 8);
-            }
-            dequantize_slice<T, FORM == QUANT_LUT4>(to, half, words, qparams, table);
+            dequantize_slice<T, FORM, GROUPS>(to, half, words, stage + layout.scales(half) + feature() * layout.qparams, slice, table);
         }
     }
 
@@ -134,6 +130,8 @@ template <class T, uint32_t N> struct QuantizedAccumulator {
             dispatch_groups<QUANT_INT4>(coding, tile, ring);
         } else if (coding.form == QUANT_INT8) {
             dispatch_groups<QUANT_INT8>(coding, tile, ring);
+        } else if (coding.form == QUANT_E2M1) {
+            dispatch_groups<QUANT_E2M1>(coding, tile, ring);
         } else {
             dispatch_groups<QUANT_LUT4>(coding, tile, ring);
         }
@@ -186,7 +184,7 @@ template <class T, uint32_t N> __device__ __forceinline__ void linear_many_packe
     extern __shared__ __align__(1024) uint8_t memory[];
     const GemmSm90 &p = a.gemm.p;
     const QuantFormat &coding = a.quantization.coding;
-    const StageLayout<N> layout = {coding.form == QUANT_INT8 ? 2u : 1u, 4u << coding.halves};
+    const StageLayout<N> layout = {coding.form == QUANT_INT8 ? 2u : 1u, qparams_size(coding.form, 4u << coding.halves)};
     const uint32_t group = __shfl_sync(0xffffffff, threadIdx.x / 128, 0); // makes it warp-uniform for the compiler
     Ring ring = {shared_address(memory), p.stages, N * LINE, layout.bytes()};
     if (threadIdx.x < p.stages) {

@@ -19,11 +19,20 @@ template <class T> __device__ __forceinline__ uint2 load_x_fragment(const T *row
 }
 
 // A lane's quantized weights and scales for one 128-element chunk of two output features.
-template <uint32_t PLANES, uint32_t GROUPS> struct QuantChunk {
-    uint32_t words[2][PLANES][4], scales[2][GROUPS];
+template <uint32_t FORM, uint32_t GROUPS> struct QuantChunk {
+    static constexpr uint32_t PLANES = FORM == QUANT_INT8 ? 2 : 1, SCALE_WORDS = qparams_size(FORM, GROUPS) / 4;
+    uint32_t words[2][PLANES][4], scales[2][SCALE_WORDS];
+
+    __device__ __forceinline__ QuantParams qparams(uint32_t i, uint32_t group) const {
+        if constexpr (FORM == QUANT_E2M1) {
+            return QuantParams(scales[i][group / 4], group % 4, GROUPS == 8);
+        } else {
+            return QuantParams(scales[i][group]);
+        }
+    }
 
     // `pitch`: stride between the scales of consecutive chunks.
-    __device__ __forceinline__ void read(const uint4 *const (&codes)[2], const uint4 *const (&scales)[2], uint32_t pitch, uint32_t chunk,
+    __device__ __forceinline__ void read(const uint4 *const (&codes)[2], const uint32_t *const (&scales)[2], uint32_t pitch, uint32_t chunk,
                                          uint32_t chunks) {
 #pragma unroll
         for (uint32_t i = 0; i < 2; i++) {
@@ -34,10 +43,15 @@ template <uint32_t PLANES, uint32_t GROUPS> struct QuantChunk {
                 words[i][plane][0] = v.x, words[i][plane][1] = v.y, words[i][plane][2] = v.z, words[i][plane][3] = v.w;
             }
 #pragma unroll
-            for (uint32_t g = 0; g < GROUPS; g += 4) {
-                const uint4 v = valid ? scales[i][uint64_t(chunk) * pitch + g / 4] : uint4{0, 0, 0, 0};
-                this->scales[i][g] = v.x, this->scales[i][g + 1] = v.y;
-                this->scales[i][g + 2] = v.z, this->scales[i][g + 3] = v.w;
+            for (uint32_t g = 0; g < SCALE_WORDS; g += SCALE_WORDS < 4 ? 1 : 4) {
+                const uint64_t at = uint64_t(chunk) * pitch + g;
+                if constexpr (SCALE_WORDS < 4) {
+                    this->scales[i][g] = valid ? scales[i][at] : 0;
+                } else {
+                    const uint4 v = valid ? *reinterpret_cast<const uint4 *>(scales[i] + at) : uint4{0, 0, 0, 0};
+                    this->scales[i][g] = v.x, this->scales[i][g + 1] = v.y;
+                    this->scales[i][g + 2] = v.z, this->scales[i][g + 3] = v.w;
+                }
             }
         }
     }
@@ -59,22 +73,25 @@ __device__ __forceinline__ void gemv_rows(const QuantizedGemv &p, uint32_t rows,
     constexpr bool HALF = __is_same(T, __half);
     constexpr uint32_t EXPONENT = HALF ? 0x64006400 : 0x43004300, ONES = HALF ? 0x3c003c00 : 0x3f803f80;
     // NIBBLES: per decoded weight. PLANES: nibbles per stored weight.
-    constexpr uint32_t NIBBLES = FORM == QUANT_INT4 ? 1 : 2, PLANES = FORM == QUANT_INT8 ? 2 : 1;
+    using Chunk = QuantChunk<FORM, GROUPS>;
+    constexpr uint32_t NIBBLES = FORM == QUANT_INT4 ? 1 : 2, PLANES = Chunk::PLANES;
+    constexpr bool TABLE = FORM == QUANT_LUT4 || FORM == QUANT_E2M1;
     constexpr float MAGIC_BIAS = (HALF ? 1024.0f : 128.0f) * (NIBBLES == 2 ? 17.0f : 1.0f);
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, quad = lane % 4, split = warp % GEMV_SPLITS;
     const uint32_t tile = warp / GEMV_SPLITS * 16, block = blockIdx.x * GEMV_FEATURES, in = p.in_features;
     const uint32_t chunks = (in + QUANT_CHUNK - 1) / QUANT_CHUNK;
     const uint32_t one[4] = {ONES, ONES, ONES, ONES};
-    const uint4 *codes[2], *scales[2];
+    const uint4 *codes[2];
+    const uint32_t *scales[2];
 #pragma unroll
     for (uint32_t i = 0; i < 2; i++) {
         const uint32_t feature = block + tile + lane / 4 + 8 * i;
         const uint64_t at = uint64_t(feature) * chunks;
         const bool valid = feature < p.out_features;
         codes[i] = valid ? reinterpret_cast<const uint4 *>(p.codes) + at * PLANES * 4 + quad : nullptr;
-        scales[i] = valid ? reinterpret_cast<const uint4 *>(p.scales) + feature * GROUPS / 4 : nullptr;
+        scales[i] = valid ? p.scales + feature * Chunk::SCALE_WORDS : nullptr;
     }
-    const uint32_t pitch = qparams_pitch(p.out_features) * GROUPS / 4;
+    const uint32_t pitch = qparams_pitch(p.out_features) * Chunk::SCALE_WORDS;
     for (uint32_t row = 0; row < rows; row += GEMV_ROWS) {
         const uint32_t count = min(rows - row, GEMV_ROWS);
         const T *x[GEMV_ROWS / 8];
@@ -84,14 +101,14 @@ __device__ __forceinline__ void gemv_rows(const QuantizedGemv &p, uint32_t rows,
             x[t] = at < count ? static_cast<const T *>(p.x) + uint64_t(row + at) * p.x_stride : nullptr;
         }
         float sum[GEMV_ROWS / 8][4] = {};
-        QuantChunk<PLANES, GROUPS> now, next;
+        Chunk now, next;
         now.read(codes, scales, pitch, split, chunks);
         for (uint32_t chunk = split; chunk < chunks; chunk += GEMV_SPLITS) {
             next.read(codes, scales, pitch, chunk + GEMV_SPLITS, chunks);
 #pragma unroll
             for (uint32_t step = 0; step < 4; step++) {
                 uint32_t bytes[2][2] = {};
-                if (FORM == QUANT_LUT4) {
+                if (TABLE) {
 #pragma unroll
                     for (uint32_t i = 0; i < 2; i++) {
                         bytes[i][0] = look_up(p.coding.table, now.words[i][0][step]);
@@ -105,7 +122,7 @@ __device__ __forceinline__ void gemv_rows(const QuantizedGemv &p, uint32_t rows,
                     for (uint32_t i = 0; i < NIBBLES * 4; i++) {
                         const uint32_t pair = 2 * half + i / 2 % 2, nibble = i / 4;
                         uint32_t two;
-                        if (FORM == QUANT_LUT4) {
+                        if (TABLE) {
                             two = __byte_perm(bytes[i % 2][0], bytes[i % 2][1], pair * 0x11 | (pair + 4) * 0x1100) >> 4 * nibble;
                         } else {
                             two = now.words[i % 2][nibble % PLANES][step] >> 4 * pair;
@@ -113,7 +130,7 @@ __device__ __forceinline__ void gemv_rows(const QuantizedGemv &p, uint32_t rows,
                         a[nibble][i % 4] = (two & 0x000f000f) | EXPONENT;
                     }
                     const uint32_t group = GROUPS == 8 ? step * 2 + half : step;
-                    const QuantParams left(now.scales[0][group]), right(now.scales[1][group]);
+                    const QuantParams left = now.qparams(0, group), right = now.qparams(1, group);
                     const float offsets[2] = {left.offset - MAGIC_BIAS * left.scale, right.offset - MAGIC_BIAS * right.scale};
 #pragma unroll
                     for (uint32_t t = 0; t < GEMV_ROWS / 8; t++) {
@@ -170,6 +187,8 @@ template <class T> __device__ __forceinline__ void packed_few(const QuantizedGem
         halves ? gemv_rows<T, QUANT_INT4, 8>(p, rows, sums) : gemv_rows<T, QUANT_INT4, 4>(p, rows, sums);
     } else if (p.coding.form == QUANT_INT8) {
         halves ? gemv_rows<T, QUANT_INT8, 8>(p, rows, sums) : gemv_rows<T, QUANT_INT8, 4>(p, rows, sums);
+    } else if (p.coding.form == QUANT_E2M1) {
+        halves ? gemv_rows<T, QUANT_E2M1, 8>(p, rows, sums) : gemv_rows<T, QUANT_E2M1, 4>(p, rows, sums);
     } else {
         halves ? gemv_rows<T, QUANT_LUT4, 8>(p, rows, sums) : gemv_rows<T, QUANT_LUT4, 4>(p, rows, sums);
     }
@@ -182,7 +201,8 @@ struct QuantVec {
     template <class P> __device__ __forceinline__ void read(const P &p, uint32_t feature, uint32_t element) {
         const uint32_t chunks = (p.in_features + QUANT_CHUNK - 1) / QUANT_CHUNK, chunk = element / QUANT_CHUNK;
         const uint32_t planes = p.coding.form == QUANT_INT8 ? 2 : 1, halves = p.coding.halves;
-        both = p.scales[((chunk * qparams_pitch(p.out_features) + feature) * 4 << halves) + (element % QUANT_CHUNK << halves) / 32];
+        const uint32_t group = ((chunk * qparams_pitch(p.out_features) + feature) * 4 << halves) + (element % QUANT_CHUNK << halves) / 32;
+        both = p.coding.form == QUANT_E2M1 ? reinterpret_cast<const uint8_t *>(p.scales)[group] : p.scales[group];
         const uint32_t *const from = p.codes + uint64_t(feature * chunks + chunk) * (planes * PLANE_WORDS) + element / 32 % 4;
 #pragma unroll
         for (uint32_t lane = 0; lane < 4; lane++) {
@@ -194,7 +214,7 @@ struct QuantVec {
         // The float 2^23, whose last mantissa bit is worth 1. Subtracting it is eight times faster than an int-to-float
         // conversion.
         constexpr uint32_t LARGE = 0x4b000000;
-        const QuantParams qparams(both);
+        const QuantParams qparams = p.coding.form == QUANT_E2M1 ? QuantParams(both, 0, p.coding.halves != 0) : QuantParams(both);
         const float scale = qparams.scale * p.unit, offset = qparams.offset * p.unit;
         const uint32_t pair = element / 8 % 4;
         // Extracts the nibbles of four quantized weights, one per byte.
@@ -206,7 +226,7 @@ struct QuantVec {
             uint32_t codes = nibbles(0, lane);
             if (p.coding.form == QUANT_INT8) {
                 codes |= nibbles(1, lane) << 4;
-            } else if (p.coding.form == QUANT_LUT4) {
+            } else if (p.coding.form != QUANT_INT4) {
                 codes = look_up(p.coding.table, __byte_perm(codes | codes >> 4, 0, 0x4420));
             }
 #pragma unroll

@@ -1,7 +1,7 @@
 // Repacks quantized weights at load time, from their file format into the layouts of gemm/quantized.cuh and
 // moe/quantized.cuh. The result has the same bits as crates/cuda/src/gemm/repack.rs gives.
 #include "driver/mma.cuh"
-#include "gemm/quantized.cuh"
+#include "moe/quantized.cuh"
 
 namespace distkv {
 
@@ -76,8 +76,11 @@ __device__ __forceinline__ void read_small_block(AffineStrip &to, uint32_t sourc
         const float scale = exponent == 255 ? NAN : __uint_as_float(exponent == 0 ? 1 << 22 : exponent << 23);
         to.set_nibbles(block, 1), to.share_terms(with_zero(scale * 0.5f, 16));
     } else {
-        to.set_nibbles(block, 8);
-        to.set_terms([&](uint32_t i) { return with_zero(__uint_as_float(block.four(4 * i)) * 0.5f, 16); });
+        to.set_nibbles(block, 6);
+        to.set_terms([&](uint32_t i) {
+            const uint8_t scale = block.bytes[4 + i];
+            return with_zero(((scale & 0x7f) == 0x7f ? NAN : to_float(E4m3{scale})) * __uint_as_float(block.four(0)) * 0.5f, 16);
+        });
     }
 }
 
@@ -117,13 +120,33 @@ __device__ __forceinline__ void read_large_block(AffineStrip &to, uint32_t sourc
 // The bits of |x|. They are ordered like the values, with infinity and NaN above all finite ones.
 __device__ __forceinline__ uint32_t magnitude(float x) { return __float_as_uint(x) & 0x7fffffff; }
 
+// Copies the scales of strip `index` of an FP4 expert's feature from its block.
+template <class T> __device__ __forceinline__ void store_fp4_scales(const RepackQuantized &p, SourceBlock block, uint32_t *feature, uint32_t index) {
+    using Fp4 = Strip<T, QUANT_E2M1>;
+    uint8_t *const scales = reinterpret_cast<uint8_t *>(feature) + Fp4::chunks_bytes(p.coding, p.in_features);
+    uint8_t *const own = scales + Fp4::scale_offset(p.coding, index / 4, index % 4);
+    if (p.coding.halves == 0) {
+        *own = block.bytes[0];
+        return;
+    }
+    *reinterpret_cast<uint16_t *>(own) = uint16_t(block.two(4));
+    if (index == 0) {
+        *reinterpret_cast<float *>(scales) = __uint_as_float(block.four(0)) * 0.5f;
+    }
+}
+
 // Stores strip `index` of a feature, and returns the largest magnitude that the host checks.
-template <class T> __device__ __forceinline__ uint32_t store_strip(const RepackQuantized &p, const AffineStrip &strip, uint32_t feature, uint32_t index) {
+template <class T>
+__device__ __forceinline__ uint32_t store_strip(const RepackQuantized &p, SourceBlock block, const AffineStrip &strip, uint32_t feature, uint32_t index) {
     const uint32_t planes = p.coding.form == QUANT_INT8 ? 2 : 1, groups = 4 << p.coding.halves, step = index % 4;
     const uint32_t chunks = (p.in_features + QUANT_CHUNK - 1) / QUANT_CHUNK;
     const uint64_t chunk = uint64_t(feature) * chunks + index / 4;
-    const bool is_expert = p.terms == nullptr;
-    uint32_t *const words = p.words + chunk * (planes * PLANE_WORDS + (is_expert ? groups : 0));
+    const bool is_expert = p.terms == nullptr, has_inline_scales = is_expert && p.coding.form != QUANT_E2M1;
+    uint32_t *const first = p.words + uint64_t(feature) * p.feature_words;
+    uint32_t *const words = first + index / 4 * (planes * PLANE_WORDS + (has_inline_scales ? groups : 0));
+    if (is_expert && !has_inline_scales) {
+        store_fp4_scales<T>(p, block, first, index);
+    }
     for (uint32_t plane = 0; plane < planes; plane++) {
         if (is_expert) {
             *reinterpret_cast<uint4 *>(words + plane * PLANE_WORDS + step * 4) =
@@ -141,8 +164,10 @@ template <class T> __device__ __forceinline__ uint32_t store_strip(const RepackQ
         if (i <= p.coding.halves) {
             const uint32_t group = (step << p.coding.halves) + i;
             float2 terms = strip.terms[i];
-            if (is_expert) {
+            if (has_inline_scales) {
                 words[planes * PLANE_WORDS + group] = pack<T>(terms.x, terms.y);
+            }
+            if (is_expert) {
                 terms = {to_float(from_float<T>(terms.x)), to_float(from_float<T>(terms.y))};
             } else {
                 p.terms[(chunk * groups + group) * 2] = terms.x, p.terms[(chunk * groups + group) * 2 + 1] = terms.y;
@@ -168,7 +193,7 @@ template <class T> __device__ __forceinline__ void repack_quantized(const Repack
                 return look_up(p.table, __byte_perm(four | four >> 4, 0, 0x4420));
             });
         }
-        largest = max(largest, store_strip<T>(p, strip, uint32_t((p.first + i) / per_feature), uint32_t((p.first + i) % per_feature)));
+        largest = max(largest, store_strip<T>(p, block, strip, uint32_t((p.first + i) / per_feature), uint32_t((p.first + i) % per_feature)));
     }
     largest = __reduce_max_sync(0xffffffff, largest);
     if (threadIdx.x % 32 == 0) {
@@ -189,6 +214,11 @@ extern "C" __global__ void __launch_bounds__(distkv::REPACK_THREADS) repack_scal
         const uint32_t feature = i / p.groups % pitch, group = i / p.groups / pitch * p.groups + i % p.groups;
         const bool inside = feature < p.out_features && group * (QUANT_CHUNK / p.groups) < p.in_features;
         const float *const terms = p.terms + (uint64_t(feature) * chunks * p.groups + group) * 2;
-        p.scales[i] = inside ? pack<__half>(terms[0] / p.unit, terms[1] / p.unit) : 0;
+        if (p.form == QUANT_E2M1) {
+            const float scale = inside ? terms[0] / p.unit : 0.0f;
+            reinterpret_cast<uint8_t *>(p.scales)[i] = p.groups == 8 ? to_e4m3(scale).bits : uint8_t(__float_as_uint(scale) >> 23);
+        } else {
+            p.scales[i] = inside ? pack<__half>(terms[0] / p.unit, terms[1] / p.unit) : 0;
+        }
     }
 }

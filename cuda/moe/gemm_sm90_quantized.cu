@@ -32,10 +32,11 @@ template <class S> struct DequantProducer {
     __device__ __forceinline__ void fetch_ahead(uint32_t in) const {
         const uint32_t stage = S::chunk_bytes(p.coding) / 2, at = in / STEP * stage + AHEAD;
         const uint32_t end = S::SCALES_FOLLOW ? S::chunks_bytes(p.coding, p.in_features) : p.feature_bytes;
-        // FP8 stages are half a line, so the second has nothing to prefetch and takes the next tile's scales.
-        const bool scales = S::SCALES_FOLLOW && in == STEP, beyond = scales || at >= end;
-        const uint32_t offset = scales ? end : beyond ? at - end : at;
-        if (offset % 128 < stage && offset < p.feature_bytes) {
+        // Where the scales follow, a stage is part of a line. Each line's second stage has nothing to prefetch, and takes a
+        // line of the next tile's scales.
+        const bool scales = S::SCALES_FOLLOW && at % 128 == stage, beyond = scales || at >= end;
+        const uint32_t offset = scales ? end + (at - AHEAD - stage) : beyond ? at - end : at;
+        if ((scales || offset % 128 < stage) && offset < p.feature_bytes) {
 #pragma unroll
             for (uint32_t i = 0; i < PER_THREAD; i += 2) {
                 prefetch_l2(feature(beyond ? following : weights, beyond ? following_first : first, i + threadIdx.x % 2) + offset / 128 * 128);

@@ -1,7 +1,7 @@
 // Layout and dequantization of quantized MoE expert weights.
 //
 // An output feature's weights are a sequence of chunks of 128 elements, the last one zero-padded. Scales are stored
-// inline, so a feature is contiguous and can be addressed and copied like an unquantized one. A chunk is
+// with them, so a feature is contiguous and can be addressed and copied like an unquantized one. A chunk is
 //   [plane][4 strips][4 words]  codes as in gemm/quantized.cuh, but a word holds 8 consecutive elements,
 //                               element i at bit 4 * (i / 2) + 16 * (i % 2)
 //   [4 or 8 words]              scale and offset as T, per strip or per half strip
@@ -11,6 +11,9 @@
 // offset, so its place holds the rounding error of the scale, which would otherwise bias a whole block. Their scales, one
 // per chunk or per strip, follow the feature's last chunk and are zero-padded to 16 bytes. The codes are thus a matrix
 // that cuBLASLt can read.
+//
+// FP4 weights keep the file's scales of one byte (gemm/quantized.cuh), which also follow the last chunk and are padded.
+// NVFP4's come after a header of 16 bytes, which begins with half of the tensor's multiplier as f32.
 #pragma once
 #include "driver/e4m3.cuh"
 #include "gemm/dequantize.cuh"
@@ -18,14 +21,12 @@
 namespace distkv {
 
 constexpr uint32_t STRIP = 32;
-// Extends the formats of api.h: a table of E2M1 (FP4) values, which are decoded arithmetically.
-constexpr uint32_t QUANT_E2M1 = 3;
+constexpr uint32_t NVFP4_HEADER = 16; // bytes
 
 template <class T, uint32_t FORM> struct Strip {
     static constexpr uint32_t PLANES = FORM == QUANT_INT8 || FORM == QUANT_E4M3 ? 2 : 1;
-    uint32_t words[4][PLANES], qparams[2];
-
-    static constexpr bool SCALES_FOLLOW = FORM == QUANT_E4M3;
+    static constexpr bool FP4 = FORM == QUANT_E2M1, SCALES_FOLLOW = FP4 || FORM == QUANT_E4M3;
+    uint32_t words[4][PLANES], qparams[2]; // FP4: the strip's one or two scales, and their multiplier
 
     static __device__ __forceinline__ uint32_t chunk_bytes(const QuantFormat &coding) {
         return PLANES * 64 + (SCALES_FOLLOW ? 0 : 16 << coding.halves);
@@ -36,9 +37,27 @@ template <class T, uint32_t FORM> struct Strip {
         return (in_features + QUANT_CHUNK - 1) / QUANT_CHUNK * chunk_bytes(coding);
     }
 
-    // For FP8: the index of a strip's scale in its output feature's row of scales.
-    static __device__ __forceinline__ uint32_t scale_index(const QuantFormat &coding, uint32_t chunk, uint32_t strip) {
-        return coding.halves != 0 ? chunk * 4 + strip : chunk;
+    // The offset of a strip's scale from the end of the chunks, in bytes.
+    static __device__ __forceinline__ uint32_t scale_offset(const QuantFormat &coding, uint32_t chunk, uint32_t strip) {
+        if constexpr (FP4) {
+            return (chunk * 4 + strip << coding.halves) + NVFP4_HEADER * coding.halves;
+        } else {
+            return 4 * (coding.halves != 0 ? chunk * 4 + strip : chunk);
+        }
+    }
+
+    // These two read the scales that follow the chunks: what all strips of a feature share, and one strip's.
+    __device__ __forceinline__ void read_header(const QuantFormat &coding, const uint8_t *header) {
+        if constexpr (FP4) {
+            qparams[1] = coding.halves != 0 ? *reinterpret_cast<const uint32_t *>(header) : __float_as_uint(0.5f);
+        }
+    }
+    __device__ __forceinline__ void read_scale(const QuantFormat &coding, const uint8_t *scale) {
+        if constexpr (FP4) {
+            qparams[0] = coding.halves != 0 ? *reinterpret_cast<const uint16_t *>(scale) : *scale;
+        } else {
+            qparams[0] = qparams[1] = *reinterpret_cast<const uint32_t *>(scale);
+        }
     }
 
     __device__ __forceinline__ void read_codes(const uint8_t *chunk, uint32_t strip) {
@@ -54,8 +73,8 @@ template <class T, uint32_t FORM> struct Strip {
         const uint8_t *const from = feature + chunk * chunk_bytes(coding);
         read_codes(from, strip);
         if constexpr (SCALES_FOLLOW) {
-            const uint32_t at = chunks_bytes(coding, in_features) + 4 * scale_index(coding, chunk, strip);
-            qparams[0] = qparams[1] = *reinterpret_cast<const uint32_t *>(feature + at);
+            const uint8_t *const scales = feature + chunks_bytes(coding, in_features);
+            read_header(coding, scales), read_scale(coding, scales + scale_offset(coding, chunk, strip));
         } else {
             const uint32_t *const src = reinterpret_cast<const uint32_t *>(from + PLANES * 64) + (strip << coding.halves);
             qparams[0] = src[0], qparams[1] = src[coding.halves];
@@ -64,14 +83,17 @@ template <class T, uint32_t FORM> struct Strip {
 
     // Dequantizes to T the 8 weights in 32-bit word `word` of the strip.
     __device__ __forceinline__ uint4 dequantize(const QuantFormat &coding, uint32_t word) const {
-        const Dequantizer<T, T> dequant(qparams[word / 2]);
+        [[maybe_unused]] const Dequantizer<T, T> dequant(qparams[word / 2]);
         const uint32_t codes = words[word][0];
         if constexpr (FORM == QUANT_LUT4) {
             const Lut table(coding.numbers);
             const uint2 a = table.at(codes), b = table.at(codes >> 8);
             return {dequant.of(a.x), dequant.of(a.y), dequant.of(b.x), dequant.of(b.y)};
         } else if constexpr (FORM == QUANT_E2M1) {
-            return {dequant.of(e2m1<0>(codes)), dequant.of(e2m1<4>(codes)), dequant.of(e2m1<8>(codes)), dequant.of(e2m1<12>(codes))};
+            const float wide = fp4_scale(qparams[0], coding.halves & word / 2, coding.halves != 0) * __uint_as_float(qparams[1]);
+            const uint32_t scale = pack<T>(wide, wide);
+            return {dequantize_fp4<T, 0>(codes, scale), dequantize_fp4<T, 4>(codes, scale), dequantize_fp4<T, 8>(codes, scale),
+                    dequantize_fp4<T, 12>(codes, scale)};
         } else if constexpr (FORM == QUANT_E4M3) {
             const auto scaled = [&](uint32_t pair) { return fma2<T>(pair, dequant.scale, mul2<T>(pair, dequant.offset)); };
             const uint32_t last = words[word][1];
@@ -80,15 +102,6 @@ template <class T, uint32_t FORM> struct Strip {
         } else {
             return {dequant.at(words[word], 0), dequant.at(words[word], 4), dequant.at(words[word], 8), dequant.at(words[word], 12)};
         }
-    }
-
-    // Computes the lookup table entry, 2 * value + 16, for the FP4 (E2M1) nibble at BIT of both 16-bit halves. Moving
-    // the nibble into T's lowest exponent bits and highest mantissa bit gives its value times a power of two.
-    template <uint32_t BIT> static __device__ __forceinline__ uint32_t e2m1(uint32_t codes) {
-        constexpr uint32_t TO = Dequantizer<T>::HALF ? 9 : 6, LARGEST_POWER = Dequantizer<T>::HALF ? 0x78007800 : 0x7f007f00;
-        const uint32_t moved = codes << (TO > BIT ? TO - BIT : 0) >> (BIT > TO ? BIT - TO : 0);
-        const uint32_t tiny = masked_or(codes << (12 - BIT), 0x80008000, moved & 0x00070007 << TO);
-        return fma2<T>(tiny, LARGEST_POWER, Dequantizer<T>::SIXTEENS);
     }
 };
 
@@ -100,7 +113,7 @@ template <class T, class F> __device__ __forceinline__ void with_strip(const Qua
         f(Strip<T, QUANT_INT8>());
     } else if (coding.form == QUANT_E4M3) {
         f(Strip<T, QUANT_E4M3>());
-    } else if (coding.floats != 0) {
+    } else if (coding.form == QUANT_E2M1) {
         f(Strip<T, QUANT_E2M1>());
     } else {
         f(Strip<T, QUANT_LUT4>());

@@ -11,9 +11,9 @@
 // Tensor maps, with zero fill and no swizzle: (bytes per feature / 2, features), box (bytes per chunk, 64).
 // Dynamic shared memory: stages * (8192 + 256 * bytes per chunk) bytes.
 //
-// FP8 chunks count as 144 bytes here: the surplus is not used, but spreads the features over the banks. A second tensor
-// map, with box (16, 64), follows each expert's first and loads the scales, [half][64][8 words], which add 4096 bytes to a
-// stage.
+// FP8 chunks count as 144 bytes here, and FP4 chunks as 72: the surplus is not used, but spreads the features over the
+// banks. For both, a second tensor map, with box (16, 64), follows each expert's first and loads the scales,
+// [half][64][32 bytes], which add 4096 bytes to a stage.
 #include "moe/gemv.cuh"
 
 namespace distkv {
@@ -29,7 +29,7 @@ using moe_gemv::RowGroup;
 constexpr uint32_t ROWS = moe_gemv::GROUP<true>, HALF_TILE = 8 * TILED_WARPS;
 constexpr uint32_t CHUNKS = 2, STEP = CHUNKS * QUANT_CHUNK, ROW_BYTES = 2 * STEP; // per stage
 constexpr uint32_t WEIGHTS_WARP = TILED_WARPS, ROWS_WARP = TILED_WARPS + 1;
-constexpr uint32_t SCALES = 4 * CHUNKS; // FP8 scales per feature and stage
+constexpr uint32_t SCALE_BYTES = 32; // per feature and stage, if the scales follow the chunks
 
 struct Work {
     RowGroup parts[moe_gemv::PARTS]; // `weights` is the address of a tensor map
@@ -72,10 +72,13 @@ template <class F> __device__ __forceinline__ void for_each_tile(const MoeTiledG
     }
 }
 
-template <class T> __device__ __forceinline__ void load_weights(const MoeTiledGemv &p, const Work &work, Ring ring) {
-    using Fp8 = Strip<T, QUANT_E4M3>;
-    const bool is_fp8 = p.coding.form == QUANT_E4M3;
-    const uint32_t step_bytes = is_fp8 ? CHUNKS * Fp8::chunk_bytes(p.coding) : ring.feature_bytes;
+// The offset of a stage's scales from the end of a feature's chunks. For NVFP4, the first stage has the header.
+template <class S> __device__ __forceinline__ uint32_t first_scale(const QuantFormat &coding, uint32_t step) {
+    return S::FP4 ? (step * CHUNKS * 4 << coding.halves) / 16 * 16 : S::scale_offset(coding, step * CHUNKS, 0) / SCALE_BYTES * SCALE_BYTES;
+}
+
+template <class S> __device__ __forceinline__ void load_weights(const MoeTiledGemv &p, const Work &work, Ring ring) {
+    const uint32_t step_bytes = CHUNKS * S::chunk_bytes(p.coding);
     for_each_tile(p, work, [&](const RowGroup &part, uint32_t first) {
         const CUtensorMap *const map = reinterpret_cast<const CUtensorMap *>(part.weights);
         for (uint32_t step = 0; step * STEP < p.in_features; step++, ring.advance()) {
@@ -85,9 +88,8 @@ template <class T> __device__ __forceinline__ void load_weights(const MoeTiledGe
             for (uint32_t half = 0; half < 2; half++) {
                 const uint32_t feature = first + half * half_stride(p);
                 tma_load_2d(ring.memory() + ring.weights(half), map, step * step_bytes / 2, feature, ring.full(), EVICT_FIRST);
-                if (is_fp8) {
-                    const uint32_t scale = Fp8::scale_index(p.coding, step * CHUNKS, 0) / SCALES * SCALES;
-                    const uint32_t at = Fp8::chunks_bytes(p.coding, p.in_features) + 4 * scale;
+                if constexpr (S::SCALES_FOLLOW) {
+                    const uint32_t at = S::chunks_bytes(p.coding, p.in_features) + first_scale<S>(p.coding, step);
                     tma_load_2d_cached(ring.memory() + ring.scales(half), map + 1, at / 2, feature, ring.full());
                 }
             }
@@ -113,9 +115,13 @@ __device__ __forceinline__ void load_rows(const MoeTiledGemv &p, const Work &wor
 }
 
 // The lane's feature in each half. A quarter of a warp reads 64 bytes of two features, which must be an odd multiple of
-// 64 bytes apart to use different banks: adjacent ones with groups of 16 weights, and otherwise every second.
+// 64 bytes apart to use different banks: every fourth with FP4, adjacent ones with other groups of 16 weights, and
+// otherwise every second.
 __device__ __forceinline__ uint32_t lane_feature(const MoeTiledGemv &p) {
     const uint32_t quad = threadIdx.x / 4;
+    if (p.coding.form == QUANT_E2M1) {
+        return quad & ~7u | quad % 2 * 4 | quad / 2 % 4;
+    }
     return p.coding.halves != 0 && p.coding.form != QUANT_E4M3 ? quad : quad & ~3u | quad % 2 * 2 | quad / 2 % 2;
 }
 
@@ -125,6 +131,7 @@ __device__ __forceinline__ void multiply_tile(float (&sums)[ROWS / 8][4], const 
     const uint32_t lane = threadIdx.x % 32, strip = lane % 4, row = lane / 4, feature = lane_feature(p) * ring.feature_bytes;
     float odd[N][4] = {}; // a second set of accumulators hides the MMA latency
     uint4 x[N] = {};
+    S halves[2] = {};
 #pragma unroll 1
     for (uint32_t in = 0; in < p.in_features; in += STEP, ring.advance()) {
         mbarrier_wait(ring.full(), ring.parity);
@@ -132,14 +139,15 @@ __device__ __forceinline__ void multiply_tile(float (&sums)[ROWS / 8][4], const 
         const uint8_t *const weights = static_cast<const uint8_t *>(__cvta_shared_to_generic(ring.memory() + feature));
 #pragma unroll
         for (uint32_t chunk = 0; chunk < CHUNKS; chunk++) {
-            S halves[2];
 #pragma unroll
             for (uint32_t half = 0; half < 2; half++) {
                 if constexpr (S::SCALES_FOLLOW) {
-                    const uint32_t scale = lane_feature(p) * SCALES + S::scale_index(p.coding, in / QUANT_CHUNK + chunk, strip) % SCALES;
-                    const void *const at = __cvta_shared_to_generic(ring.memory() + ring.scales(half) + 4 * scale);
+                    const auto scales = static_cast<const uint8_t *>(__cvta_shared_to_generic(ring.memory() + ring.scales(half) + lane_feature(p) * SCALE_BYTES));
+                    if (in == 0 && chunk == 0) {
+                        halves[half].read_header(p.coding, scales);
+                    }
                     halves[half].read_codes(weights + ring.weights(half) + chunk * S::chunk_bytes(p.coding), strip);
-                    halves[half].qparams[0] = halves[half].qparams[1] = *static_cast<const uint32_t *>(at);
+                    halves[half].read_scale(p.coding, scales + (S::scale_offset(p.coding, in / QUANT_CHUNK + chunk, strip) - first_scale<S>(p.coding, in / STEP)));
                 } else {
                     halves[half].read(p.coding, STEP, weights + ring.weights(half), chunk, strip);
                 }
@@ -205,7 +213,7 @@ template <class T> __device__ __forceinline__ void experts_tiled_packed(const Mo
     __shared__ Work work;
     const uint32_t warp = threadIdx.x / 32;
     const Ring ring = {shared_address(work.barriers), shared_address(memory), p.stages, CHUNKS * p.chunk_bytes,
-                       p.coding.form == QUANT_E4M3 ? 4 * SCALES : 0};
+                       p.coding.form == QUANT_E4M3 || p.coding.form == QUANT_E2M1 ? SCALE_BYTES : 0};
     if (threadIdx.x < p.stages) {
         mbarrier_init(ring.full() + threadIdx.x * 8, 1 + 32); // the weights, and each lane's copies of x
         mbarrier_init(ring.empty() + threadIdx.x * 8, TILED_WARPS);
@@ -232,7 +240,7 @@ template <class T> __device__ __forceinline__ void experts_tiled_packed(const Mo
         pdl_wait();
         load_rows(p, work, ring);
     } else if (threadIdx.x % 32 == 0) {
-        load_weights<T>(p, work, ring);
+        with_strip<T>(p.coding, [&](auto strip) { load_weights<decltype(strip)>(p, work, ring); });
     }
 }
 

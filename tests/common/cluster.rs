@@ -184,6 +184,7 @@ impl Setup {
                 free_rows: 0,
                 light_rows: None,
                 max_logits: max_sequences,
+                scores_on_device: false,
                 max_sequences,
                 replicas: self.replicas,
                 move_blocks: self.move_blocks,

@@ -1,6 +1,7 @@
 //! A CPU device whose steps a test can pause or fail, so that an event falls into a known step.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
@@ -98,7 +99,7 @@ impl Storage for Hooked {
         fn load_matrix(parts: &[RawTensor<'_>]) -> Result<Matrix>;
         fn load_vector(parts: &[RawTensor<'_>]) -> Result<Vector>;
         fn buffer(rows: usize, cols: usize) -> Result<Buffer>;
-        fn download(x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
+        fn download_rows(x: &Buffer, rows: Range<usize>, dst: &mut [f32]) -> Result<()>;
         fn upload(src: &[f32], rows: usize, x: &mut Buffer) -> Result<()>;
     }
 }

@@ -28,10 +28,11 @@ const LIMIT: f64 = 1.5e-2;
 const FP8_LIMIT: f64 = 0.1;
 
 /// Types of the gate, up and down projections that cover every quantized layout. In the last, gate and up differ.
-const MIXES: [[DType; 3]; 5] = [
+const MIXES: [[DType; 3]; 6] = [
     [DType::F8E4m3; 3],
     [DType::Q4K, DType::Q4K, DType::Q6K],
     [DType::Mxfp4, DType::Mxfp4, DType::Nvfp4],
+    [DType::Nvfp4, DType::Nvfp4, DType::Mxfp4],
     [DType::Iq4Xs, DType::Iq4Xs, DType::Q3K],
     [DType::Q4_0, DType::Q5_0, DType::Iq2S],
 ];

@@ -34,6 +34,7 @@ const CONFIG: SchedulerConfig = SchedulerConfig {
     free_rows: 0,
     light_rows: None,
     max_logits: 1,
+    scores_on_device: false,
     max_sequences: 1,
     replicas: 1,
     move_blocks: 0,

@@ -59,21 +59,41 @@ fn gemms(settings: &Settings, has_all_features: bool) -> Result<String, String> 
                     (layout.0, outs, random_blocks(&mut random, layout, outs * cols, 1.0))
                 })
                 .collect();
-            let raw = tensors(&parts, cols);
-            let w = raw.iter().flat_map(|part| {
-                let mut values = vec![0.0; part.rows * cols];
-                dequantize_row(part.dtype, part.bytes, &mut values);
-                values
-            });
-            let w: Vec<f32> = w.collect();
-            let what = parts.iter().map(|(dtype, rows, _)| format!("{rows} of {dtype}")).collect::<Vec<_>>().join(", ");
-            check.case(&mut random, rows, &raw, &w, &what)?;
-            check.table(&mut random, &raw[0], &w)?;
+            check_matrix(&mut check, &mut random, rows, &parts, cols)?;
+            count += 1;
+        }
+        // FP4 keeps scales of one byte if the stacked tensors are alike, as when one tensor is divided.
+        let fp4 = TYPES.into_iter().filter(|(dtype, _)| matches!(dtype, DType::Mxfp4 | DType::Nvfp4));
+        for (layout, rows) in fp4.flat_map(|layout| [rows[0], rows[1], rows[4], rows[7]].map(|rows| (layout, rows))) {
+            let (outs, cols) = *[(4, 96), (36, 576), (64, 320), (132, 256)].choose(&mut random).expect("not empty");
+            let bytes = random_blocks(&mut random, layout, 2 * outs * cols, 1.0);
+            let parts: Vec<_> = bytes.chunks(bytes.len() / 2).map(|half| (layout.0, outs, half.to_vec())).collect();
+            check_matrix(&mut check, &mut random, rows, &parts, cols)?;
             count += 1;
         }
         worst = (worst.0.max(check.worst.0), worst.1.max(check.worst.1));
     }
     Ok(format!("{count} random GEMMs, f32 output within {:.1e}, 16-bit within {:.1e}", worst.0, worst.1))
+}
+
+/// Multiplies `rows` rows by the stacked `parts`, and uses the first as an embedding table.
+fn check_matrix(
+    check: &mut GemmCheck,
+    random: &mut ChaCha8Rng,
+    rows: usize,
+    parts: &[(DType, usize, Vec<u8>)],
+    cols: usize,
+) -> Result<(), String> {
+    let raw = tensors(parts, cols);
+    let w = raw.iter().flat_map(|part| {
+        let mut values = vec![0.0; part.rows * cols];
+        dequantize_row(part.dtype, part.bytes, &mut values);
+        values
+    });
+    let w: Vec<f32> = w.collect();
+    let what = parts.iter().map(|(dtype, rows, _)| format!("{rows} of {dtype}")).collect::<Vec<_>>().join(", ");
+    check.case(random, rows, &raw, &w, &what)?;
+    check.table(random, &raw[0], &w)
 }
 
 /// Repacking on the GPU gives the same bits as on the CPU, and refuses the same weights.
@@ -84,6 +104,8 @@ pub fn repack(settings: &Settings) -> Result<String, String> {
     let (mut on_cpu, mut on_gpu) = (device(false)?, device(true)?);
     // Each type alone, and stacked on one that needs a wider format. The last is uploaded in several pieces.
     let mut cases: Vec<_> = TYPES.iter().flat_map(|it| [vec![(*it, 5)], vec![(TYPES[0], 3), (*it, 18)]]).collect();
+    // FP4 with scales of one byte.
+    cases.extend([vec![(TYPES[12], 8), (TYPES[12], 32)], vec![(TYPES[13], 24)]]);
     if !settings.is_short() {
         cases.push(vec![(TYPES[9], 7), (TYPES[9], 45_000)]);
     }

@@ -1,5 +1,6 @@
 //! The device traits of a GPU. Most methods hand their work to the module that launches the kernel.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_compute::device::experts::{Experts, Gating};
@@ -79,7 +80,7 @@ impl Storage for CudaDevice {
         Ok(())
     }
 
-    fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
+    fn download_rows(&mut self, x: &Buffer, rows: Range<usize>, dst: &mut [f32]) -> Result<()> {
         self.context.bind()?;
         self.linears.flush(&self.stream)?;
         self.rows.download(&self.stream, x, rows, dst)?;

@@ -78,7 +78,7 @@ pub use attention::index::selection_bytes;
 pub use attention::pools::memory_reserve;
 pub use buffer::{Buffer, Matrix, Vector, buffer_bytes};
 pub use delta::delta_bytes;
-pub use driver::graphs::{MAX_GRAPHS, graph_batch_sizes};
+pub use driver::graphs::{GraphPeers, GraphState, MAX_GRAPHS, graph_batch_sizes};
 pub use driver::images;
 pub use driver::memory::{ExportableMemory, allocation_bytes};
 pub use element::Element;
@@ -150,6 +150,8 @@ pub struct CudaDevice {
     gathered: bool,
     /// The step runs only the prediction head. The clock counts its time as idle.
     is_head_step: bool,
+    /// The current step counts towards the duration of the model's.
+    is_timed: bool,
     /// Set if all contexts are short: one fused kernel then does RoPE, KV append and attention.
     short: Option<ShortStep>,
     /// The step's first error. Later kernel calls are skipped, and `end_step` returns it.
@@ -248,6 +250,7 @@ impl CudaDevice {
             info: StepInfo::default(),
             gathered: false,
             is_head_step: false,
+            is_timed: false,
             short: None,
             failed: None,
             stream,

@@ -6,7 +6,7 @@ use distkv_kv::pool::KvPool;
 use super::adapters::Adapters;
 use super::attention::shared_prefixes::Sharing;
 use super::attention::short::{NormAddresses, ShortStep};
-use super::driver::graphs::{GraphKey, MAX_GRAPH_ROWS, padded_batch_size};
+use super::driver::graphs::{GraphKey, GraphState, MAX_GRAPH_ROWS, padded_batch_size};
 use super::driver::memory::copy_within;
 use super::{Buffer, CudaDevice, Feature};
 
@@ -21,6 +21,7 @@ impl CudaDevice {
     ) -> Result<Pass> {
         self.kv_loads = self.overlaps.take();
         (self.failed, self.gathered, self.is_head_step) = (None, false, step.head.kind != StepKind::Model);
+        self.is_timed = matches!(step.head.kind, StepKind::Model | StepKind::Outputs);
         self.attention.begin();
         self.context.deferred_free().free_pending();
         // Growing discards all CUDA graphs, so start with room for a step that reads the whole pool.
@@ -71,38 +72,44 @@ impl CudaDevice {
         let verifies = features.has(Feature::Speculation) && logits == rows && self.attention.decodes_all(seq_rows);
         let decodes = self.info.plain_decode || verifies || self.is_head_step && seq_rows == 1;
         let use_graph = features.has(Feature::Graphs) && !is_eager && fits && decodes && small_batch;
-        if use_graph && (lanes.is_empty() || features.has(Feature::DirectExchanges) && self.lanes.supports_capture()?) {
+        let is_suitable = use_graph
+            && (lanes.is_empty() || features.has(Feature::DirectExchanges) && self.lanes.supports_capture()?);
+        if is_suitable {
             // A CUDA graph launches all layers at once.
             self.kv_loads.finish()?;
-            let creditors = lanes.iter().map(|lane| lane.creditor).collect();
-            let key = GraphKey {
-                rows: padded,
-                seq_rows,
-                kind: step.head.kind,
-                has_next_tokens: !step.head.next_tokens.is_empty(),
-                adapted,
-                shares_prefixes,
-                short_split: shares,
-                creditors,
-                free_sms: self.stream.free_sms(),
-            };
-            if self.graphs.begin(&self.stream, key)? {
-                self.end_forward()?;
-                return Ok(Pass::Replayed);
-            }
+        }
+        let key = is_suitable.then(|| GraphKey {
+            rows: padded,
+            seq_rows,
+            kind: step.head.kind,
+            has_next_tokens: !step.head.next_tokens.is_empty(),
+            adapted,
+            shares_prefixes,
+            short_split: shares,
+            creditors: lanes.iter().map(|lane| lane.creditor).collect(),
+            free_sms: self.stream.free_sms(),
+        });
+        let state = self.graphs.begin(&self.stream, key)?;
+        if let GraphState::Captured(_) = state {
+            self.end_forward()?;
+            return Ok(Pass::Replayed);
+        }
+        if state != GraphState::Unsuitable {
             (rows, logits) = (padded, padded);
             if seq_rows > 1 {
                 self.step.generalize(padded);
                 self.sharing.iter_mut().for_each(|sharing| sharing.generalize(padded));
             }
         }
-        self.try_launch(|d| d.ropes.fill(&d.stream, &d.metadata, rows));
+        if step.head.kind != StepKind::Outputs {
+            self.try_launch(|d| d.ropes.fill(&d.stream, &d.metadata, rows));
+        }
         Ok(Pass::Run { rows, logits })
     }
 
     /// Call after a step's last kernel.
     pub(super) fn end_forward(&mut self) -> Result<()> {
-        if self.is_head_step { Ok(()) } else { self.clock.end_forward(&self.stream) }
+        if self.is_timed { self.clock.end_forward(&self.stream) } else { Ok(()) }
     }
 
     /// Call once a step is launched or abandoned.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::{DeviceError, Result};
 
+use super::driver::graphs::GraphPeers;
 use super::driver::memory::{GpuMemory, Pinned};
 use super::driver::{Context, Stream};
 use super::{Buffer, CudaDevice, CudaOptions};
@@ -52,6 +53,11 @@ impl CudaDevice {
     /// From now on, steps and downloads fail once `links` have. The device closes them when it is dropped.
     pub fn set_rank_links(&mut self, links: Arc<dyn RankLinks>) {
         self.rank_links = Some(links);
+    }
+
+    /// The next step is captured or replayed only together with `peers`.
+    pub fn share_next_step(&mut self, peers: Arc<dyn GraphPeers>) {
+        self.graphs.peers = Some(peers);
     }
 
     /// Calls `enqueue` with the `CUstream` of the steps, to add work that may wait for another GPU. Does nothing if the

@@ -3,6 +3,7 @@
 
 #![allow(unsafe_code)]
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_compute::device::{AttentionShape, DeviceError, HeadNorms, Norm, PartOrder, QueryScaling, Result};
@@ -572,13 +573,13 @@ impl RowKernels {
         unsafe { kernel.launch_pdl(stream, grid, &arguments) }
     }
 
-    /// Copies the first `rows` rows of `x` to the host as f32.
-    pub fn download(&mut self, stream: &Stream, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
-        let count = rows * x.cols();
-        assert!(rows <= x.rows() && dst.len() >= count, "download: too many rows");
+    /// Copies `rows` of `x` to the host as f32.
+    pub fn download(&mut self, stream: &Stream, x: &Buffer, rows: Range<usize>, dst: &mut [f32]) -> Result<()> {
+        let count = rows.len() * x.cols();
+        assert!(rows.end <= x.rows() && dst.len() >= count, "download: too many rows");
         let (element, size) = (self.element, if x.is_f32() { 4 } else { self.element.size() });
         let (_, host) = self.staging(count * size)?;
-        x.memory().download(stream, 0, host, 0..count * size)?;
+        x.memory().download(stream, rows.start * x.cols() * size, host, 0..count * size)?;
         stream.synchronize()?;
         let bytes = &host.bytes()[..count * size];
         if x.is_f32() {

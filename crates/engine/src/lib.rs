@@ -6,6 +6,7 @@ pub mod attention;
 pub mod engine;
 pub mod event;
 pub mod node;
+pub mod outputs;
 pub mod parallel;
 pub mod qualify;
 pub mod self_test;

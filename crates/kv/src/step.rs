@@ -239,6 +239,8 @@ pub enum StepKind {
     /// The whole prediction head, on the same kind of rows. Each row has logits, for the token after its own. With
     /// [`HeadKind::SharedKv`], a row has the position of the sequence's newest token, and its runs end before that.
     Draft,
+    /// No layers: only the outputs of further logit rows of the model's latest step.
+    Outputs,
 }
 
 /// What a prediction head adds to a step. The head's KV of a position is computed from the model's hidden state there

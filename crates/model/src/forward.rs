@@ -315,9 +315,18 @@ impl<D: Device> Forward<'_, D> {
     /// Everything after the last layer: the last stage computes the logits of `logit_rows`, whose number the device
     /// may have padded to `count`.
     pub fn finish(&mut self, logit_rows: &[u32], count: usize, state: &mut RowState<D>) {
+        if count > 0 && self.weights.is_last_stage() {
+            let _head = range(c"logits");
+            self.normalize(logit_rows, count, state);
+            self.compute_logits(count);
+        }
+    }
+
+    /// The part of [`finish`](Self::finish) that leaves the final hidden states in `scratch.normed`.
+    pub fn normalize(&mut self, logit_rows: &[u32], count: usize, state: &mut RowState<D>) {
         let Self { weights, device, scratch, collectives, .. } = self;
-        let Some(final_norm) = weights.final_norm.as_ref().filter(|_| count > 0) else { return };
-        let (_head, ranks) = (range(c"logits"), weights.stage_ranks(collectives));
+        let final_norm = weights.final_norm.as_ref().expect("the last stage has the final norm");
+        let ranks = weights.stage_ranks(collectives);
         let stream = &mut Stream { rows: count, residual: &mut scratch.selected, normed: &mut scratch.normed, ranks };
         device.gather(&state.residual, logit_rows, stream.residual);
         if let Some(layer) = weights.layers.last().filter(|_| self.gathers_early) {
@@ -328,7 +337,6 @@ impl<D: Device> Forward<'_, D> {
             Some(reader) => reader.read(*device, final_norm, stream, &mut scratch.layers),
             None => device.rms_norm(stream.residual, count, final_norm.view(), stream.normed),
         }
-        self.compute_logits(count);
     }
 
     /// Applies the LM head to the first `count` normalized rows.

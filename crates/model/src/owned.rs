@@ -79,10 +79,9 @@ impl OwnedTensor {
             }
             (DType::Nvfp4, _) => {
                 let mut bytes = tensor.bytes.to_vec();
-                // A block begins with its two scales.
-                for scale in bytes.chunks_exact_mut(dtype.block_bytes()).flat_map(|block| block[..8].as_chunks_mut().0)
-                {
-                    *scale = (f32::from_le_bytes(*scale) * factor).to_le_bytes();
+                for block in bytes.chunks_exact_mut(dtype.block_bytes()) {
+                    let multiplier = &mut block.as_chunks_mut().0[0];
+                    *multiplier = (f32::from_le_bytes(*multiplier) * factor).to_le_bytes();
                 }
                 Self { dtype, rows, cols, bytes: bytes.into(), scales: None }
             }
@@ -109,7 +108,7 @@ mod tests {
                 scales: Some((block, values)),
             }
         };
-        let nvfp4 = codes.chunks(32).flat_map(|row| [&0.5f32.to_le_bytes(), &3f32.to_le_bytes(), &row[..16]].concat());
+        let nvfp4 = codes.chunks(32).flat_map(|row| [&0.75f32.to_le_bytes(), &row[..18]].concat());
         let nvfp4 = OwnedTensor { dtype: DType::Nvfp4, rows: 8, cols: 32, bytes: nvfp4.collect(), scales: None };
         let dense = |dtype| {
             OwnedTensor::dense(dtype, 32, &codes.iter().map(|code| f32::from(*code) / 4096.0).collect::<Vec<_>>())

@@ -1,8 +1,10 @@
 //! A model on a device, and the order in which a step runs through its layers.
 
+mod outputs;
+
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{self, Device, HeadRows, Pass, SampleRequest, StepInput, StepKind};
+use distkv_compute::device::{self, Device, HeadRows, Pass, StepInput, StepKind};
 use distkv_kv::groups::{LayerGroups, LocalGroups};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
@@ -21,6 +23,8 @@ use super::weights::{LayerParam, WeightSource};
 use crate::allocator::{BufferBytes, Tally};
 use crate::blocks::activations;
 use crate::hook::{LayerHook, SplitHook};
+
+use self::outputs::LatestStep;
 
 pub use super::loader::LoadError;
 
@@ -86,6 +90,7 @@ pub struct Transformer<D: Device> {
     kept: BufferPlan,
     max_rows: usize,
     max_logits: usize,
+    latest: LatestStep,
 }
 
 impl<D: Device> Transformer<D> {
@@ -160,6 +165,7 @@ impl<D: Device> Transformer<D> {
             kept,
             max_rows,
             max_logits,
+            latest: LatestStep::default(),
         })
     }
 
@@ -460,17 +466,20 @@ impl<D: Device> Transformer<D> {
         pool: &KvPool,
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
-        collectives: Option<&mut dyn Collectives<D>>,
+        mut collectives: Option<&mut dyn Collectives<D>>,
     ) -> device::Result<()> {
         let local_groups = self.local_groups(pool.shape());
-        let Self { weights, scratch, state, .. } = self;
+        let Self { weights, scratch, state, latest, .. } = self;
+        latest.begin(step);
         let lanes = hook.begin(device)?;
         let is_local = lanes.is_empty();
+        collectives.iter_mut().for_each(|collectives| collectives.announce_step(device));
         let Pass::Run { rows, logits } = device.begin_step(&weights.positions, step, pool, &lanes)? else {
             return Ok(());
         };
         let (images, collectives) = (step.images, collectives.map(|c| c as _));
         let gathers_early = state.picks.is_empty() && weights.gathers_early(rows, logits, step);
+        latest.gathers_early = gathers_early;
         let mut pass =
             Forward { weights, device, pool, local_groups, images, scratch, collectives, is_local, gathers_early };
         if step.head.kind != StepKind::Model {
@@ -501,7 +510,8 @@ impl<D: Device> Transformer<D> {
         assert!(self.weights.head.is_none(), "steps with a prediction head are not split");
         assert!(halves[1].tokens.len() <= halves[0].tokens.len(), "the second half is the smaller one");
         let local_groups = self.local_groups(pool.shape());
-        let Self { weights, scratch, state, second_half, .. } = self;
+        let Self { weights, scratch, state, second_half, latest, .. } = self;
+        latest.begin(step);
         let mut states = [state, second_half.as_mut().expect("the halves' activations are reserved")];
         let (layers, logits) = (weights.layers.len(), step.logit_rows.len());
         hook.select_half(0);
@@ -509,6 +519,7 @@ impl<D: Device> Transformer<D> {
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
         let (images, gathers_early) =
             (step.images, states[0].picks.is_empty() && weights.gathers_early(step.tokens.len(), logits, step));
+        latest.gathers_early = gathers_early;
         let mut pass = Forward {
             weights,
             device,
@@ -539,33 +550,5 @@ impl<D: Device> Transformer<D> {
         pass.device.join_halves(step, pool, &second.residual, &mut first.residual)?;
         pass.finish(step.logit_rows, logits, first);
         device.end_step()
-    }
-
-    /// Copies the first `rows` rows of the last step's logits to `logits`, `[rows, vocab]`. A share has
-    /// only its [columns](Share::vocab).
-    pub fn logits(&mut self, device: &mut D, rows: usize, logits: &mut [f32]) -> device::Result<()> {
-        device.download(&self.scratch.logits, rows, logits)
-    }
-
-    /// Copies the final hidden states of the last step's first `rows` logit rows to `to`, `[rows, hidden]`.
-    pub fn hidden(&mut self, device: &mut D, rows: usize, to: &mut [f32]) -> device::Result<()> {
-        device.download(&self.scratch.normed, rows, to)
-    }
-
-    /// Calls [`HeadKernels::choose_drafts`](device::HeadKernels::choose_drafts) with the last step's logits.
-    pub fn choose_drafts(&mut self, device: &mut D, depth: usize) -> device::Result<()> {
-        let Scratch { logits, all_logits, .. } = &self.scratch;
-        device.choose_drafts(all_logits.as_ref().map_or(logits, |gathered| &gathered.all), depth)
-    }
-
-    /// Samples tokens from the last step's logits on the device; `Sampling::read_sampled` returns them. Returns false
-    /// if the device leaves sampling to the host. Any rank of the last stage can sample. An earlier stage, which only
-    /// warms up this way, waits for the step and has no tokens.
-    pub fn sample(&mut self, device: &mut D, params: &[SampleRequest<'_>]) -> device::Result<bool> {
-        let Scratch { logits, all_logits, .. } = &mut self.scratch;
-        if !self.weights.is_last_stage() {
-            return device.download(logits, 0, &mut []).map(|()| true);
-        }
-        device.sample(all_logits.as_mut().map_or(logits, |gathered| &mut gathered.all), params)
     }
 }

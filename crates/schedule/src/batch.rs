@@ -54,6 +54,10 @@ pub struct Batch {
     pub runs: Vec<KvRun>,
     pub decoding: u32,
     pub logit_rows: Vec<u32>,
+    /// How many of them the [device scores](crate::interface::SchedulerConfig::scores_on_device).
+    pub(super) device_scores: usize,
+    /// The driver may leave this many of the last ones out of the [`input`](Self::input), to compute them afterwards.
+    pub later_rows: usize,
     pub local_groups: Vec<GroupInput>,
     /// The driver [sets](Self::set_images) these.
     pub(super) images: StepImages,
@@ -87,6 +91,7 @@ impl Batch {
         self.runs.clear();
         self.decoding = 0;
         self.logit_rows.clear();
+        (self.device_scores, self.later_rows) = (0, 0);
         self.local_groups.iter_mut().for_each(GroupInput::clear);
         self.images = StepImages::default();
         self.adapters.clear();
@@ -134,7 +139,7 @@ impl Batch {
             runs: &self.runs,
             decoding: self.decoding,
             eager: false,
-            logit_rows: &self.logit_rows,
+            logit_rows: &self.logit_rows[..self.logit_rows.len() - self.later_rows],
             local_groups: &self.local_groups,
             images: &self.images,
             adapters: &self.adapters,

@@ -17,7 +17,7 @@ use super::batch::{Batch, BatchItem};
 use super::chunk::Chunk;
 use super::fairness::Flow;
 use super::head::{self, DRAFTED};
-use super::interface::{PromptLimits, SchedulerConfig, StepTime};
+use super::interface::{MAX_DEVICE_ALTERNATIVES, PromptLimits, SchedulerConfig, StepTime};
 use super::locate::Locator;
 use super::memory::Memory;
 use super::prompt_cost::PromptWork;
@@ -294,10 +294,14 @@ impl Batcher {
         let size = s.block_tokens();
         let (next, fills_gap, decoding) = (s.next(), !s.progress.gaps.is_empty(), s.is_decoding());
         let (start, scores) = (next.start, s.scores_next());
+        let is_on_device = scores
+            && self.config.scores_on_device
+            && s.params.prompt_logprobs.is_some_and(|alternatives| alternatives <= MAX_DEVICE_ALTERNATIVES);
+        let spare_logits = self.config.max_logits.saturating_sub(batch.logit_rows.len() - batch.device_scores);
         let mut end = start + limit.min(next.len());
         if !decoding {
-            if scores {
-                end = end.min(start + self.config.max_logits.saturating_sub(batch.logit_rows.len()));
+            if scores && !is_on_device {
+                end = end.min(start + spare_logits);
                 if end < next.end && s.progress.turn.is_some() {
                     return 0;
                 }
@@ -316,7 +320,7 @@ impl Batcher {
             }
             end = end_for_images(s, start..end, self.config.max_rows - batch.tokens.len(), memory);
         }
-        if !fills_gap && end == next.end && (s.awaits_mask || batch.logit_rows.len() >= self.config.max_logits) {
+        if !fills_gap && end == next.end && (s.awaits_mask || spare_logits == 0 && !is_on_device) {
             return 0;
         }
         end = memory.allocate(s, start..end);
@@ -354,6 +358,7 @@ impl Batcher {
         let first_logit = batch.logit_rows.len() as u32;
         if scores || !proposal.is_empty() {
             batch.logit_rows.extend(rows.clone());
+            batch.device_scores += if is_on_device { rows.len() } else { 0 };
         } else if ends {
             batch.logit_rows.push(rows.end - 1);
         }

@@ -32,6 +32,9 @@ pub struct SchedulerConfig {
     pub light_rows: Option<usize>,
     /// Most rows of logits per step.
     pub max_logits: usize,
+    /// The device computes a prompt's logprobs, with up to [`MAX_DEVICE_ALTERNATIVES`]. Those rows do not count towards
+    /// `max_logits`: it takes them in as many passes as they need.
+    pub scores_on_device: bool,
     pub max_sequences: usize,
     /// Number of creditors that each borrowed block is written to: 1 or 2.
     pub replicas: usize,
@@ -92,6 +95,8 @@ pub(super) struct PromptLimits {
 
 /// A step that replays more tokens takes no proposal, and thus brings the recurrent state up to date.
 pub(super) const MAX_REPLAYED: usize = 8;
+/// See [`SchedulerConfig::scores_on_device`].
+pub const MAX_DEVICE_ALTERNATIVES: u32 = 20;
 /// The default fraction of its pool that an instance with a model lends.
 pub const DEFAULT_LEND: f64 = 0.5;
 /// The default of [`SchedulerConfig::move_blocks`], in tokens. Lending from six quiet models needs 2,048 or more, but with
@@ -100,9 +105,14 @@ pub const DEFAULT_MOVE_TOKENS: u32 = 4096;
 
 impl SchedulerConfig {
     /// The defaults for CPUs. The cost per token is nearly flat from 32 tokens per step on.
-    pub const CPU: Self =
-        Self { free_rows: 32, light_rows: None, step_time: StepTime::Auto { chunks: 2, backlog_rows: 0 }, ..Self::GPU }
-            .sized(256, 64);
+    pub const CPU: Self = Self {
+        free_rows: 32,
+        light_rows: None,
+        scores_on_device: false,
+        step_time: StepTime::Auto { chunks: 2, backlog_rows: 0 },
+        ..Self::GPU
+    }
+    .sized(256, 64);
 
     /// The defaults for a dense model with 16-bit weights on a GPU. An H200 is compute-bound from about 250 FLOPs per
     /// weight byte, and a step of 128 tokens takes only 1.4 times as long as a step of one.
@@ -113,6 +123,7 @@ impl SchedulerConfig {
         free_rows: 256,
         light_rows: Some(128),
         max_logits: 256,
+        scores_on_device: true,
         max_sequences: 256,
         replicas: 1,
         move_blocks: 4,

@@ -86,6 +86,7 @@ impl World {
             free_rows: 0,
             light_rows: None,
             max_logits: 8,
+            scores_on_device: false,
             max_sequences: 8,
             replicas: 1,
             move_blocks: 4,

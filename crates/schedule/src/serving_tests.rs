@@ -113,6 +113,7 @@ impl Results {
             free_rows: model.free_rows,
             light_rows: model.light_rows,
             max_logits: 256,
+            scores_on_device: false,
             max_sequences: 256,
             replicas: 1,
             move_blocks: 0,

@@ -55,6 +55,7 @@ impl World {
             free_rows: 0,
             light_rows: None,
             max_logits: 8,
+            scores_on_device: false,
             max_sequences: 8,
             replicas: 1,
             move_blocks: 4,
@@ -393,4 +394,21 @@ impl Locator for OwnTiers {
         load.retain(|(_, ranges)| !ranges.is_empty());
         Locations { pin: Vec::new(), load }
     }
+}
+
+#[test]
+fn a_device_scores_whole_chunks_and_delays_no_other_prompt() {
+    for (scores_on_device, alternatives, rows) in [(true, 20, 48), (true, 21, 8), (false, 0, 8)] {
+        let mut world = World::with(SchedulerConfig { scores_on_device, ..World::config() }, 64, 0);
+        let (prompt, prompt_logprobs) = (Vec::from_iter(0..48).into(), Some(alternatives));
+        world.scheduler.add(NewSequence { id: 1, prompt, limit: 50, prompt_logprobs, ..NewSequence::default() });
+        world.scheduler.poll_batch(world.now, &mut world.batch);
+        assert_eq!([world.batch.tokens.len(), world.batch.logit_rows.len()], [rows; 2]);
+    }
+    let mut world = World::with(SchedulerConfig { scores_on_device: true, ..World::config() }, 64, 0);
+    let prompt = Vec::from_iter(0..20).into();
+    world.scheduler.add(NewSequence { id: 1, prompt, limit: 50, prompt_logprobs: Some(0), ..NewSequence::default() });
+    world.add(2, 30, 2);
+    world.step();
+    assert_eq!(world.rows, [(1, 20), (2, 30)].into());
 }

@@ -310,6 +310,7 @@ impl Config {
                 free_rows: 0,
                 light_rows: None,
                 max_logits: 16,
+                scores_on_device: seed % 4 == 1,
                 max_sequences: 8,
                 replicas: if rng.random_bool(0.2) { 2 } else { 1 },
                 move_blocks: 4,

@@ -1,12 +1,13 @@
 //! A rank's process. It reads its [`Job`] and then the NCCL id from standard input, as lines of JSON.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use distkv_compute::device::{DeviceError, SampleRequest, SampledToken, Sampling, StepInput};
 use distkv_cuda::driver::launch_log::{self, LaunchLog};
-use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
+use distkv_cuda::{CudaDevice, CudaOptions, Element, Feature, Features, GraphPeers, GraphState};
 use distkv_engine::engine::by_hand::ByHand;
 use distkv_engine::self_test::step::{BLOCK_TOKENS, Step};
 use distkv_kv::groups::LocalGroups;
@@ -174,6 +175,15 @@ pub fn logits_of_one_device(job: &Job) -> Result<Vec<Vec<f32>>> {
     Ok(rows)
 }
 
+/// A rank that is always in this state.
+struct Peer(GraphState);
+
+impl GraphPeers for Peer {
+    fn agree(&self, own: GraphState) -> Result<GraphState, DeviceError> {
+        Ok(own.common(self.0))
+    }
+}
+
 struct Rank {
     nccl: Nccl,
     handle: NcclHandle,
@@ -238,6 +248,22 @@ impl Rank {
         Ok(rows)
     }
 
+    /// A graph is replayed only if a further rank of the stage has it too, and captured again if that one has lost it.
+    fn follow_a_peer(&mut self) -> Result<()> {
+        use GraphState::{Captured, Cold, Unsuitable, Warm};
+        let (_log, step) = (LaunchLog::start(), steps(self.share.config.vocab).pop().expect("there are steps"));
+        // The third of these steps captures the graph.
+        for (state, replays) in
+            [(Unsuitable, false), (Cold, false), (Warm, false), (Captured(3), true), (Captured(1), false)]
+        {
+            self.nccl.graph_peers = Some(Arc::new(Peer(state)));
+            self.step(&step)?;
+            let has_replayed = launch_log::take().iter().all(|kernel| kernel.starts_with("sample"));
+            ensure!(has_replayed == replays, "beside a rank in the state {state:?}, replaying was {has_replayed}");
+        }
+        Ok(())
+    }
+
     fn decode(&mut self, position: usize) -> Result<()> {
         self.step(&Step::new(&tokens(self.share.config.vocab), &[(0, position..position + 1)], false)).map(drop)
     }
@@ -288,7 +314,7 @@ pub fn main() {
         Err(error) => return answer(Err::<(), _>(error)),
     };
     match job.task {
-        Task::Logits | Task::Eager => answer(rank.logits()),
+        Task::Logits | Task::Eager => answer(rank.logits().and_then(|rows| rank.follow_a_peer().map(|()| rows))),
         Task::Check => unreachable!("it has no model"),
         Task::Hang => answer(rank.capture()),
         Task::Abort => answer(rank.abort()),

@@ -249,6 +249,7 @@ impl EngineOptions {
             light_rows,
             step_time: defaults.step_time.overridden(self.max_inter_token(), self.chunk_tokens.is_some()),
             max_logits,
+            scores_on_device: defaults.scores_on_device,
             max_sequences,
             replicas: self.kv_replicas as usize,
             move_blocks: (self.move_tokens as usize).div_ceil(self.block_tokens),

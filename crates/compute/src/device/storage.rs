@@ -1,5 +1,7 @@
 //! A device's memory: weights in its own layouts, and activation buffers.
 
+use std::ops::Range;
+
 use super::Result;
 use super::tensor::RawTensor;
 
@@ -51,8 +53,13 @@ pub trait Storage: Send {
         Ok(())
     }
 
-    /// Waits for all earlier kernels and copies `rows` rows to the host.
-    fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
+    /// Waits for all earlier kernels and copies `rows` to the host.
+    fn download_rows(&mut self, x: &Self::Buffer, rows: Range<usize>, dst: &mut [f32]) -> Result<()>;
+
+    /// Downloads the first `rows` rows.
+    fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
+        self.download_rows(x, 0..rows, dst)
+    }
 
     /// Copies `rows` rows from the host, in order with the kernels.
     fn upload(&mut self, src: &[f32], rows: usize, x: &mut Self::Buffer) -> Result<()>;

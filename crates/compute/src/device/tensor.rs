@@ -64,7 +64,8 @@ pub enum DType {
     Iq3S,
     /// 32 FP4 (E2M1) values that share a power-of-two scale (OCP microscaling).
     Mxfp4,
-    /// NVFP4 as the loader repacks it: 32 FP4 (E2M1) values and one f32 scale per 16.
+    /// NVFP4 as the loader repacks it: an f32 multiplier, two E4M3 scales, and 16 FP4 (E2M1) values for each. All
+    /// blocks of a tensor have the same multiplier.
     Nvfp4,
     /// 4-bit integers with separately stored scales and zero points (GPTQ, AWQ and others). No device accepts this
     /// type: the loader converts it first.
@@ -115,7 +116,7 @@ impl DType {
             Self::Iq3Xxs => 98,
             Self::Iq3S => 110,
             Self::Mxfp4 => 17,
-            Self::Nvfp4 => 24,
+            Self::Nvfp4 => 22,
         }
     }
 

@@ -49,7 +49,8 @@ impl Clock {
 
     /// Call after the sampling kernels.
     pub fn end(&mut self, stream: &Stream) -> Result<()> {
-        self.marked = [self.marked[1], self.steps];
+        // A step samples once in each pass over its outputs.
+        self.marked = [self.marked[usize::from(self.marked[1] != self.steps)], self.steps];
         self.ended[self.steps % 2].record(stream)
     }
 

@@ -1,6 +1,7 @@
 //! The cache of CUDA graphs for decode steps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use distkv_compute::device::{DeviceError, Result, StepKind};
 use distkv_kv::rblock::InstanceId;
@@ -37,7 +38,56 @@ pub struct GraphKey {
 enum Entry {
     /// A step with this key has run without a CUDA graph, so lazy allocation and autotuning are done.
     Warm,
-    Graph(Graph),
+    /// With the number of the step that has captured it.
+    Graph(Graph, u32),
+}
+
+/// How far a device has come with the CUDA graph of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum GraphState {
+    /// The step cannot be a graph, and its rows are not padded.
+    Unsuitable,
+    /// No such step has run, so this one is launched eagerly.
+    Cold,
+    /// The step can be captured.
+    Warm,
+    /// The graph that was captured in the step with this number can be replayed.
+    Captured(u32),
+}
+
+impl GraphState {
+    /// The state that ranks act on, two of which are in these. NCCL needs them to pad and to capture together, and to
+    /// replay the graphs of the same capture.
+    pub fn common(self, other: Self) -> Self {
+        if self == other { self } else { self.min(other).min(Self::Warm) }
+    }
+
+    pub fn to_bits(self) -> u32 {
+        match self {
+            Self::Unsuitable => 0,
+            Self::Cold => 1,
+            Self::Warm => 2,
+            Self::Captured(step) => step | CAPTURED,
+        }
+    }
+
+    pub fn from_bits(bits: u32) -> Self {
+        match bits {
+            CAPTURED.. => Self::Captured(bits - CAPTURED),
+            2 => Self::Warm,
+            1 => Self::Cold,
+            _ => Self::Unsuitable,
+        }
+    }
+}
+
+/// Marks the bits of [`GraphState::Captured`]; the numbers of steps are smaller.
+const CAPTURED: u32 = 1 << 31;
+
+/// The ranks whose collectives are in the same CUDA graphs.
+pub trait GraphPeers: Send + Sync {
+    /// Returns the [common](GraphState::common) state of all ranks, which call this once in each step.
+    fn agree(&self, own: GraphState) -> Result<GraphState>;
 }
 
 /// The captured CUDA graphs, and the key of the capture in progress.
@@ -47,6 +97,10 @@ pub struct GraphCache {
     /// The entries that a full cache does not evict.
     kept: BTreeSet<GraphKey>,
     capturing: Option<GraphKey>,
+    /// Set if the next step runs together with other ranks.
+    pub peers: Option<Arc<dyn GraphPeers>>,
+    /// Counts such steps, so all ranks have the same number.
+    shared_steps: u32,
 }
 
 /// The batch size of the CUDA graph that runs a decode step of `rows` rows.
@@ -81,7 +135,7 @@ impl GraphCache {
 
     /// The number of captured graphs.
     pub fn count(&self) -> usize {
-        self.entries.values().filter(|entry| matches!(entry, Entry::Graph(_))).count()
+        self.entries.values().filter(|entry| matches!(entry, Entry::Graph(..))).count()
     }
 
     /// Protects the present entries from eviction. They must leave room for others.
@@ -90,19 +144,32 @@ impl GraphCache {
         self.kept = self.entries.keys().cloned().collect();
     }
 
-    /// Begins a step. Returns true if a CUDA graph was replayed. Otherwise the caller launches the kernels: eagerly the
-    /// first time that `key` is seen, and into a capture the second time.
-    pub fn begin(&mut self, stream: &Stream, key: GraphKey) -> Result<bool> {
-        match self.entries.get(&key) {
-            Some(Entry::Graph(graph)) => {
-                stream.launch(graph)?;
-                return Ok(true);
-            }
-            Some(Entry::Warm) => {
+    /// Begins a step, which has a `key` if it can be a graph. Unless this replays one, the caller launches the kernels:
+    /// eagerly the first time that `key` is seen, and into a capture the second time.
+    pub fn begin(&mut self, stream: &Stream, key: Option<GraphKey>) -> Result<GraphState> {
+        let own = match key.as_ref().map(|key| self.entries.get(key)) {
+            None => GraphState::Unsuitable,
+            Some(None) => GraphState::Cold,
+            Some(Some(Entry::Warm)) => GraphState::Warm,
+            Some(Some(Entry::Graph(_, step))) => GraphState::Captured(*step),
+        };
+        let mut state = own;
+        if let Some(peers) = self.peers.take() {
+            self.shared_steps = (self.shared_steps + 1) % CAPTURED;
+            state = own.common(peers.agree(own)?);
+        }
+        let Some(key) = key else { return Ok(state) };
+        match (state, self.entries.get(&key)) {
+            (GraphState::Captured(_), Some(Entry::Graph(graph, _))) => stream.launch(graph)?,
+            (GraphState::Warm, _) => {
+                if own != state {
+                    // The graph that this replaces may still be running.
+                    stream.synchronize()?;
+                }
                 stream.begin_capture()?;
                 self.capturing = Some(key);
             }
-            None => {
+            (GraphState::Cold, None) => {
                 if self.entries.len() >= MAX_GRAPHS {
                     // A graph's last launch may still be running.
                     stream.synchronize()?;
@@ -110,8 +177,9 @@ impl GraphCache {
                 }
                 self.entries.insert(key, Entry::Warm);
             }
+            _ => {}
         }
-        Ok(false)
+        Ok(state)
     }
 
     /// The batch size of the step being captured, if any.
@@ -129,7 +197,27 @@ impl GraphCache {
         }
         let graph = graph?;
         stream.launch(&graph)?;
-        self.entries.insert(key, Entry::Graph(graph));
+        self.entries.insert(key, Entry::Graph(graph, self.shared_steps));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::GraphState::{self, *};
+
+    #[test]
+    fn ranks_replay_only_the_graphs_of_one_capture() {
+        for (states, common) in [
+            ([Captured(7); 3], Captured(7)),
+            ([Captured(7), Captured(7), Captured(9)], Warm),
+            ([Captured(7), Warm, Captured(7)], Warm),
+            ([Captured(7), Warm, Cold], Cold),
+            ([Unsuitable, Captured(7), Cold], Unsuitable),
+        ] {
+            let sent = states.map(|state| GraphState::from_bits(state.to_bits()));
+            assert_eq!(sent.into_iter().reduce(GraphState::common), Some(common));
+            assert_eq!(sent.into_iter().rev().reduce(GraphState::common), Some(common));
+        }
     }
 }

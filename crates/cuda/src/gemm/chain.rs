@@ -55,8 +55,18 @@ const RELAY_HEAD: usize = 128;
 pub(crate) const PACE: f64 = 0.955;
 
 /// Kernel name suffixes, one per weight layout.
-const KINDS: [&str; 8] =
-    ["", "_fp8", "_codes4_by32", "_codes4_by16", "_codes8_by32", "_codes8_by16", "_places4_by32", "_places4_by16"];
+const KINDS: [&str; 10] = [
+    "",
+    "_fp8",
+    "_codes4_by32",
+    "_codes4_by16",
+    "_codes8_by32",
+    "_codes8_by16",
+    "_places4_by32",
+    "_places4_by16",
+    "_fp4_by32",
+    "_fp4_by16",
+];
 
 /// A matrix's memory layout, as the kernel sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,8 +75,8 @@ struct WeightLayout {
     kind: usize,
     /// Input features per brick (a 4 KiB tile of weights).
     span: usize,
-    /// Quantization groups per 128 elements; 0 unless scales and offsets are loaded with the weights.
-    groups: usize,
+    /// Bytes of scales and offsets per 128 elements; 0 unless they are loaded with the weights.
+    scale_bytes: usize,
     /// Bytes per output feature.
     row: usize,
 }
@@ -77,18 +87,18 @@ impl WeightLayout {
         let ins = weight.ins();
         let Some(codes) = weight.quantized() else {
             let (kind, span) = if weight.fp8().is_some() { (1, 128) } else { (0, 64) };
-            return ins.is_multiple_of(span).then_some(Self { kind, span, groups: 0, row: ins / span * 128 });
+            return ins.is_multiple_of(span).then_some(Self { kind, span, scale_bytes: 0, row: ins / span * 128 });
         };
         let form = ins.is_multiple_of(64).then_some(codes.form)?;
         let (bits, by) = (form.bits as usize, form.shared);
-        let codes = if form.table.is_some() { 2 } else { usize::from(bits == 8) };
+        let codes = if form.table.is_some() { 2 + usize::from(form.is_fp4) } else { usize::from(bits == 8) };
         let kind = 2 + 2 * codes + usize::from(by == 16);
-        Some(Self { kind, span: 1024 / bits, groups: 128 / by, row: ins.div_ceil(128) * 16 * bits })
+        Some(Self { kind, span: 1024 / bits, scale_bytes: form.scale_bytes(128), row: ins.div_ceil(128) * 16 * bits })
     }
 
     /// Bytes per brick (weight tile), including its quantization scales and offsets.
     fn brick(&self) -> u32 {
-        BRICK + (32 * self.span / 128 * self.groups * 4) as u32
+        BRICK + (32 * self.span / 128 * self.scale_bytes) as u32
     }
 }
 
@@ -382,7 +392,7 @@ fn maps(element: Element, weight: &Matrix, end: Epilogue, tiling: &Tiling) -> Re
     let weights = TensorMap::new(element, &Tensor { address, dims, strides, box_dims: piece, swizzle, promotion })?;
     let Some(codes) = weight.quantized() else { return Ok((weights, weights)) };
     // The scales of 16 output features and 128 input features are contiguous.
-    let (run, units) = (16 * layout.groups * 4, outs.div_ceil(16));
+    let (run, units) = (16 * layout.scale_bytes, outs.div_ceil(16));
     let (bytes, chunks) = (run as u64, weight.ins().div_ceil(128) as u64);
     let (elements, deep) = (run as u32 / 2, depth * layout.span as u32 / 128);
     let (dims, strides, piece): (&[u64], &[u64], &[u32]) = match end {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use distkv_compute::device::cpu::affine::{self, CodeFormat, RUN};
-use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_compute::device::tensor::RawTensor;
 use distkv_compute::device::{DeviceError, Result};
 
 use super::job::{Epilogue, LinearOp};
@@ -31,7 +31,7 @@ const STAGING_BYTES: usize = 32 << 20;
 pub struct QuantParams {
     /// Scales and offsets.
     pub scales: GpuMemory,
-    /// Multiplier that restores the scales and offsets, which were normalized to fit f16.
+    /// Multiplier that restores the scales and offsets, which were normalized to fit f16 or a byte.
     pub unit: f32,
     pub form: CodeFormat,
 }
@@ -42,13 +42,13 @@ pub fn coding(element: Element, form: CodeFormat) -> api::QuantFormat {
     let numbers = [0, 1].map(|byte| table.map(|number| element.downcast(number.into()).to_le_bytes()[byte]));
     api::QuantFormat {
         form: match (form.bits, form.table) {
+            _ if form.is_fp4 => api::QUANT_E2M1,
             (_, Some(_)) => api::QUANT_LUT4,
             (4, None) => api::QUANT_INT4,
             _ => api::QUANT_INT8,
         },
         halves: (form.shared == RUN).into(),
-        floats: affine::code_format(DType::Mxfp4).is_some_and(|e2m1| e2m1.table == form.table).into(),
-        reserved: 0,
+        reserved: [0; 2],
         table: bytemuck::cast(table),
         numbers: bytemuck::cast(numbers),
     }

@@ -68,7 +68,8 @@ impl QuantizedTiling {
 
     /// Bytes per pipeline stage: activations, codes, and scales with their offsets.
     fn stage_bytes(&self) -> usize {
-        CHUNK * (2 * HEIGHTS[self.height] + FEATURES * self.form.bits as usize / 8 + FEATURES * 4 / self.form.shared)
+        let scales = self.form.scale_bytes(FEATURES * CHUNK).next_multiple_of(1024);
+        CHUNK * (2 * HEIGHTS[self.height] + FEATURES * self.form.bits as usize / 8) + scales
     }
 
     /// Number of pipeline stages.
@@ -88,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    const INT4: CodeFormat = CodeFormat { bits: 4, shared: 32, table: None };
+    const INT4: CodeFormat = CodeFormat { bits: 4, shared: 32, table: None, is_fp4: false };
 
     #[test]
     fn llama_3_8b_keeps_most_sms_busy_at_256_rows() {
@@ -107,7 +108,7 @@ mod tests {
             blocks in 2..=132usize,
         ) {
             let shape = Shape { rows, ins: 32 * strips, features, ragged: false, may_split };
-            let tiling = QuantizedTiling::best(shape, CodeFormat { bits, shared, table: None }, blocks);
+            let tiling = QuantizedTiling::best(shape, CodeFormat { bits, shared, ..INT4 }, blocks);
             prop_assert!(tiling.shared() <= SHARED && tiling.stages() >= 3 && tiling.band() > 0);
             prop_assert!(tiling.rows() <= HEIGHTS[tiling.height] && (1..=blocks).contains(&tiling.grid(blocks)));
             prop_assert!(tiling.splits <= shape.ins.div_ceil(CHUNK));

@@ -2,6 +2,7 @@
 
 use distkv_compute::device::cpu::affine::{self, CodeFormat, RUN, Terms};
 use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_compute::e4m3;
 use half::f16;
 use rayon::prelude::*;
 
@@ -14,6 +15,8 @@ pub const CHUNK: usize = 128;
 pub const STRIP: usize = 32;
 /// Output features whose scales TMA loads together.
 pub const FEATURES: usize = 16;
+/// Bytes before the scales of an NVFP4 expert's output feature.
+const NVFP4_HEADER: usize = 16;
 /// Scales and offsets are normalized to at most this (f16's limit is 65504), so that small ones keep their precision.
 const LARGEST: f32 = 16384.0;
 
@@ -32,14 +35,33 @@ pub struct Packing {
     /// Use the MoE layout.
     expert: bool,
     chunks: usize,
+    /// The multiplier of a matrix's E4M3 scales.
+    nvfp4_unit: Option<f32>,
 }
 
 impl Packing {
     /// The packing that can represent each of the stacked tensors; `None` if one is not quantized.
     pub fn of(parts: &[RawTensor<'_>], expert: bool) -> Option<Self> {
         let forms = parts.iter().map(|part| affine::code_format(part.dtype));
-        let form = forms.reduce(|a, b| Some(common_format(a?, b?)))??;
-        Some(Self { form, expert, chunks: parts[0].cols.div_ceil(CHUNK) })
+        let mut form = forms.reduce(|a, b| Some(common_format(a?, b?)))??;
+        let mut nvfp4_unit = None;
+        if form.is_fp4 && !expert {
+            // TMA loads the scales of a matrix's second half from a multiple of 16 bytes.
+            form.is_fp4 = parts.iter().map(|part| part.rows).sum::<usize>().is_multiple_of(8);
+            if form.is_fp4 && form.shared == RUN {
+                let mut units = parts.iter().map(|part| half_multiplier(part.bytes));
+                nvfp4_unit = units.next().filter(|first| first.is_normal() && units.all(|other| other == *first));
+                form.is_fp4 = nvfp4_unit.is_some();
+            }
+        }
+        Some(Self { form, expert, chunks: parts[0].cols.div_ceil(CHUNK), nvfp4_unit })
+    }
+
+    /// The divisor of a matrix's scales and offsets, given the `largest` offset or range; `None` if that is not finite.
+    /// Except for NVFP4, it is the power of two that makes them and the weights fit f16.
+    pub fn unit(&self, largest: f32) -> Option<f32> {
+        let power = if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 };
+        largest.is_finite().then_some(self.nvfp4_unit.unwrap_or(power))
     }
 
     /// Number of u32 that hold the quantized weights of a whole matrix. TMA loads 256 4-bit weights at once, even at
@@ -62,12 +84,28 @@ impl Packing {
     pub fn groups(&self) -> usize {
         self.chunks * CHUNK / self.form.shared
     }
+
+    /// Bytes of scales and offsets per output feature.
+    pub fn scale_bytes(&self) -> usize {
+        self.form.scale_bytes(self.chunks * CHUNK)
+    }
+
+    /// Number of u32 from one output feature to the next. An expert's include the scales.
+    pub fn feature_words(&self) -> usize {
+        let header = if self.form.is_fp4 && self.form.shared == RUN { NVFP4_HEADER } else { 0 };
+        self.words() + if self.expert { (header + self.scale_bytes()).next_multiple_of(16) / 4 } else { 0 }
+    }
+}
+
+/// Half of the multiplier of the NVFP4 tensor that begins with `bytes`, since the kernels double FP4 values.
+fn half_multiplier(bytes: &[u8]) -> f32 {
+    bytes.first_chunk().map_or(1.0, |multiplier| f32::from_le_bytes(*multiplier)) / 2.0
 }
 
 /// The size of an expert's packed matrix, whose tensors have `outs` rows and are all FP8 or all quantized.
 pub fn expert_bytes(outs: usize, parts: &[RawTensor<'_>]) -> usize {
     let words = match Packing::of(parts, true) {
-        Some(packing) => packing.words() + packing.groups(),
+        Some(packing) => packing.feature_words(),
         None => fp8_feature_words(parts[0].cols, fp8_scaling(parts)),
     };
     4 * outs * words
@@ -76,9 +114,13 @@ pub fn expert_bytes(outs: usize, parts: &[RawTensor<'_>]) -> usize {
 /// About the size of a matrix on a GPU that has all features. Only the type, the shape and the scales' blocks are read.
 pub fn matrix_bytes(tensor: RawTensor<'_>, is_expert: bool) -> usize {
     let tensor = RawTensor { dtype: if tensor.dtype == DType::Int4 { DType::Q4_1 } else { tensor.dtype }, ..tensor };
-    match tensor.dtype {
-        DType::F8E4m3 if !is_expert => tensor.rows * tensor.cols,
-        dtype if dtype == DType::F8E4m3 || affine::code_format(dtype).is_some() => expert_bytes(tensor.rows, &[tensor]),
+    match (tensor.dtype, affine::code_format(tensor.dtype)) {
+        (DType::F8E4m3, _) if !is_expert => tensor.rows * tensor.cols,
+        (_, Some(form)) if !is_expert => {
+            let padded = tensor.cols.next_multiple_of(CHUNK);
+            tensor.rows * (padded * form.bits as usize / 8 + form.scale_bytes(padded))
+        }
+        (DType::F8E4m3, _) | (_, Some(_)) => expert_bytes(tensor.rows, &[tensor]),
         _ => 2 * tensor.rows * tensor.cols,
     }
 }
@@ -97,12 +139,36 @@ pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32
         all_finite &= bits & infinite != infinite;
         u32::from(bits)
     };
+    if packing.form.is_fp4 {
+        // An offset exceeds every weight of its group.
+        terms.iter().for_each(|terms| _ = downcast(terms.offset));
+        return all_finite.then(|| (pack_fp4_expert(parts, &packing, &codes), ExpertFormat::Codes(packing.form)));
+    }
     let chunks = codes.chunks_exact(CHUNK * packing.form.bits as usize / 32);
     for (codes, terms) in chunks.zip(terms.chunks_exact(CHUNK / packing.form.shared)) {
         words.extend_from_slice(codes);
         words.extend(terms.iter().map(|terms| downcast(terms.scale) | downcast(terms.offset) << 16));
     }
     all_finite.then_some((words, ExpertFormat::Codes(packing.form)))
+}
+
+/// Follows each output feature's `codes` with the scales of its blocks.
+fn pack_fp4_expert(parts: &[RawTensor<'_>], packing: &Packing, codes: &[u32]) -> Vec<u32> {
+    let size = parts[0].dtype.block_bytes();
+    let rows: Vec<_> = parts.iter().flat_map(|part| part.bytes.chunks_exact(part.cols / STRIP * size)).collect();
+    let mut words = vec![0; rows.len() * packing.feature_words()];
+    let features = (words.par_chunks_mut(packing.feature_words()), codes.par_chunks(packing.words()), rows);
+    features.into_par_iter().for_each(|(to, codes, row)| {
+        to[..codes.len()].copy_from_slice(codes);
+        let (scales, blocks): (&mut [u8], _) = (bytemuck::cast_slice_mut(&mut to[codes.len()..]), row.chunks(size));
+        if packing.form.shared == RUN {
+            scales[..4].copy_from_slice(&half_multiplier(row).to_le_bytes());
+            scales[NVFP4_HEADER..].chunks_mut(2).zip(blocks).for_each(|(to, block)| to.copy_from_slice(&block[4..6]));
+        } else {
+            scales.iter_mut().zip(blocks).for_each(|(to, block)| *to = block[0]);
+        }
+    });
+    words
 }
 
 /// True if `part` is FP8, its rows are whole strips, and no strip spans two scales.
@@ -192,13 +258,15 @@ fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Packing, Vec<u32
 pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Repacked> {
     let (packing, codes, terms) = pack_parts(parts, false)?;
     let (form, outs) = (packing.form, parts.iter().map(|part| part.rows).sum::<usize>());
-    let unit = unit(largest(&terms, form)?)?;
-    let groups = CHUNK / form.shared;
-    let mut scales = vec![0; packing.chunks * outs.next_multiple_of(FEATURES) * groups];
-    scales.par_chunks_exact_mut(outs.next_multiple_of(FEATURES) * groups).enumerate().for_each(|(chunk, scales)| {
-        for (scales, terms) in scales.chunks_exact_mut(groups).zip(terms.chunks_exact(packing.groups())) {
-            let terms = &terms[chunk * groups..][..groups];
-            scales.iter_mut().zip(terms).for_each(|(to, terms)| *to = pack_scale_and_offset(terms, unit));
+    let unit = packing.unit(largest(&terms, form)?)?;
+    let (groups, bytes, pitch) = (CHUNK / form.shared, form.scale_bytes(CHUNK), outs.next_multiple_of(FEATURES));
+    let mut scales = vec![0; packing.chunks * pitch * bytes / 4];
+    scales.par_chunks_exact_mut(pitch * bytes / 4).enumerate().for_each(|(chunk, scales)| {
+        let features = bytemuck::cast_slice_mut::<u32, u8>(scales).chunks_exact_mut(bytes);
+        for (scales, terms) in features.zip(terms.chunks_exact(packing.groups())) {
+            for (to, terms) in scales.chunks_exact_mut(bytes / groups).zip(&terms[chunk * groups..]) {
+                to.copy_from_slice(&pack_terms(terms, unit, form).to_le_bytes()[..bytes / groups]);
+            }
         }
     });
     Some(Repacked { codes, scales, unit, form })
@@ -208,9 +276,9 @@ pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Repacked> {
 fn common_format(a: CodeFormat, b: CodeFormat) -> CodeFormat {
     let shared = a.shared.min(b.shared);
     match (a.table, b.table) {
-        _ if (a.bits, a.table) == (b.bits, b.table) => CodeFormat { shared, ..a },
+        _ if (a.bits, a.table) == (b.bits, b.table) => CodeFormat { shared, is_fp4: a.is_fp4 && a == b, ..a },
         // Lookup table entries are bytes, so 8-bit quantized weights can hold them directly.
-        _ => CodeFormat { bits: 8, shared, table: None },
+        _ => CodeFormat { bits: 8, shared, table: None, is_fp4: false },
     }
 }
 
@@ -221,16 +289,14 @@ fn largest(terms: &[Terms], form: CodeFormat) -> Option<f32> {
     terms.iter().all(|t| t.scale.is_finite() && t.offset.is_finite()).then_some(largest)
 }
 
-/// The divisor of scales and offsets that makes them and the weights fit f16, given the `largest` offset or range. It
-/// is a power of two, so that the division is exact.
-pub fn unit(largest: f32) -> Option<f32> {
-    largest.is_finite().then(|| if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 })
-}
-
-/// A quantization scale and its offset as two f16 in one u32.
-fn pack_scale_and_offset(terms: &Terms, unit: f32) -> u32 {
+/// A quantization scale and its offset as two f16, or the byte of an FP4 scale.
+fn pack_terms(terms: &Terms, unit: f32, form: CodeFormat) -> u32 {
     let half = |x: f32| u32::from(f16::from_f32(x / unit).to_bits());
-    half(terms.scale) | half(terms.offset) << 16
+    match (form.is_fp4, form.shared) {
+        (true, RUN) => e4m3::from_f32(terms.scale / unit).into(),
+        (true, _) => (terms.scale / unit).to_bits() >> 23,
+        _ => half(terms.scale) | half(terms.offset) << 16,
+    }
 }
 
 /// Packs a tensor's rows on all cores.

@@ -10,7 +10,7 @@ use distkv_compute::device::{DeviceError, Result};
 
 use super::load::Loader;
 use super::quantized::{QuantParams, check, coding, non_finite_error};
-use super::repack::{CHUNK, FEATURES, Packing, STRIP, unit};
+use super::repack::{CHUNK, FEATURES, Packing, STRIP};
 use crate::api;
 use crate::buffer::{ExpertFormat, Layout, Matrix, Region};
 use crate::driver::kernels::{Grid, Kernel, Kernels};
@@ -80,12 +80,12 @@ impl Repacker {
         let (outs, ins, packing) = (check(parts)?, parts[0].cols, Packing::of(parts, false).expect("supported"));
         let words = |count: usize, what| GpuMemory::new(&self.context, 4 * count, what);
         let codes = Arc::new(words(packing.matrix_words(outs), "weights")?);
-        let scales = words(outs.next_multiple_of(FEATURES) * packing.groups(), "weights")?;
+        let scales = words(outs.next_multiple_of(FEATURES) * packing.scale_bytes() / 4, "weights")?;
         let terms = Arc::new(words(2 * outs * packing.groups(), "loading weights")?);
         codes.fill(stream, 0)?;
         self.largest.fill_range(stream, OF_MATRIX..OF_MATRIX + 4, 0)?;
         self.send(loader, stream, parts, packing, codes.address(), Some(&terms))?;
-        let unit = unit(self.read_largest(stream, OF_MATRIX)?).ok_or_else(|| non_finite_error(&parts[0]))?;
+        let unit = packing.unit(self.read_largest(stream, OF_MATRIX)?).ok_or_else(|| non_finite_error(&parts[0]))?;
         let arguments = api::RepackScales {
             terms: terms.address(),
             scales: scales.address(),
@@ -93,8 +93,10 @@ impl Repacker {
             in_features: ins as u32,
             out_features: outs as u32,
             groups: (CHUNK / packing.form.shared) as u32,
+            form: coding(self.element, packing.form).form,
+            reserved: 0,
         };
-        let grid = Grid::new((scales.len() / 4).div_ceil(THREADS as usize), THREADS);
+        let grid = Grid::new((outs * packing.groups()).div_ceil(THREADS as usize), THREADS);
         // SAFETY: both buffers were allocated for this shape, and `terms` lives until the kernel has finished.
         unsafe { self.repack_scales.launch(stream, grid, &arguments)? };
         stream.synchronize()?;
@@ -110,9 +112,9 @@ impl Repacker {
         region: Region,
     ) -> Result<Matrix> {
         let (outs, ins, packing) = (check(parts)?, parts[0].cols, Packing::of(parts, true).expect("supported"));
-        let bytes = 4 * outs * (packing.words() + packing.groups());
+        let bytes = 4 * outs * packing.feature_words();
         assert!(bytes == region.range.len(), "the expert's region has the wrong size");
-        if !ins.is_multiple_of(CHUNK) {
+        if !ins.is_multiple_of(CHUNK) || packing.form.is_fp4 {
             region.memory.fill_range(stream, region.range.clone(), 0)?;
         }
         self.send(loader, stream, parts, packing, region.address(), None)?;
@@ -151,6 +153,8 @@ impl Repacker {
                 source: source(part.dtype).expect("supported"),
                 block_bytes: part.dtype.block_bytes() as u32,
                 block_strips: (part.dtype.block_len() / STRIP) as u32,
+                feature_words: packing.feature_words() as u32,
+                reserved: 0,
                 expands: table.is_some().into(),
                 table: bytemuck::cast(table.unwrap_or_default()),
                 coding: coding(self.element, packing.form),

@@ -29,6 +29,7 @@ const ROWS_BYTES: usize = 8192;
 fn stage_bytes(form: Option<ExpertFormat>, feature_bytes: usize, ins: usize) -> (usize, usize) {
     match form {
         Some(ExpertFormat::Fp8(_)) => (144, 32),
+        Some(ExpertFormat::Codes(form)) if form.is_fp4 => (72, 32),
         _ => (feature_bytes / ins.div_ceil(CHUNK), 0),
     }
 }
@@ -48,7 +49,7 @@ impl TiledGemv {
         Ok(Some(Self { element: options.element, kernel }))
     }
 
-    /// The TMA tensor map of a quantized expert's matrix, followed for FP8 by the map of its scales.
+    /// The TMA tensor map of a quantized expert's matrix, followed for FP8 and FP4 by the map of its scales.
     pub fn maps(&self, matrix: &Matrix) -> Result<Vec<TensorMap>> {
         let bytes = matrix.feature_bytes();
         let map = |box_bytes: usize| {

@@ -55,9 +55,11 @@ impl<B: Backend> Worker<B> {
     /// Logits that are not finite give token 0, which verification then rejects.
     fn choose_on_host(&mut self, batch: &mut Batch, index: usize, depth: usize) -> Result<(), StepError> {
         let (items, vocab) = (&batch.head_steps[index].items, self.backend.own().model.config().vocab);
-        self.backend.read_draft_logits(items.len(), &mut self.logits)?;
+        let logits = &mut self.outputs.logits;
+        logits.resize(logits.len().max(items.len() * vocab), 0.0);
+        self.backend.read_draft_logits(items.len(), logits)?;
         let mut tokens = Vec::with_capacity(items.len());
-        for (item, row) in items.iter().zip(self.logits.chunks_exact(vocab)) {
+        for (item, row) in items.iter().zip(logits.chunks_exact(vocab)) {
             if let Some(tap) = &mut self.draft_tap {
                 let verified = batch.items.iter().find(|it| it.seq == item.seq).expect("the batch verifies each draft");
                 tap(item.seq, verified.end(), depth, row);

@@ -14,6 +14,7 @@ mod masks;
 mod preparer;
 mod queue_limit;
 mod requests;
+mod results;
 mod routing;
 mod scores;
 mod shared;

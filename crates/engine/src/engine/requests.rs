@@ -47,11 +47,13 @@ pub(super) struct Client {
 }
 
 /// A step's result for one sequence.
-pub(super) enum Computed<'a> {
-    /// Its rows of logits, `[item.logits, vocab]`.
-    Logits(&'a mut [f32]),
-    /// The device's results for [its prompt](scores::requests), and for its [next tokens](Clients::sample_requests).
-    Sampled { scores: Vec<SampledToken>, tokens: std::vec::IntoIter<SampledToken> },
+pub(super) struct Computed<'a> {
+    /// The last of its rows of logits: those that the host scores or samples from.
+    pub logits: &'a mut [f32],
+    /// Set if the device has [scored its prompt](scores::requests).
+    pub scores: Option<Vec<SampledToken>>,
+    /// Set if the device has sampled its [next tokens](Clients::sample_requests).
+    pub tokens: Option<std::vec::IntoIter<SampledToken>>,
 }
 
 pub(super) struct Clients {
@@ -240,10 +242,9 @@ impl Clients {
         }
     }
 
-    /// True if the host needs a sequence's rows of logits, for an embedding or for logprobs that a device lacks.
-    pub(super) fn wants_logits(&self, item: &BatchItem) -> bool {
-        let wants = |client: &Client| client.max_tokens == 0 || client.sampler.needs_host();
-        !item.logits.is_empty() && self.by_seq.get(&item.seq).is_some_and(wants)
+    /// True if the sequence's tokens need logprobs that a device lacks.
+    pub(super) fn needs_host(&self, seq: SeqId) -> bool {
+        self.by_seq.get(&seq).is_some_and(|client| client.sampler.needs_host())
     }
 
     /// True if the item's rows of logits are for its prompt's logprobs.
@@ -253,28 +254,25 @@ impl Clients {
         scores && !item.logits.is_empty()
     }
 
-    /// The sampling requests of the items that reach the end of their sequence, each with the item's index: one, and one
-    /// more for each proposed token. A request that allows no token fails here.
-    pub(super) fn sample_requests(
+    /// The sampling requests of items that reach the end of their sequence: one, and one more for each proposed token. A
+    /// request that allows no token fails here.
+    pub(super) fn sample_requests<'a>(
         &mut self,
-        items: &[BatchItem],
+        items: impl Iterator<Item = &'a BatchItem>,
         vocab: usize,
-    ) -> (Vec<usize>, Vec<SampleRequest<'_>>) {
+    ) -> Vec<SampleRequest<'_>> {
         let mut index = BTreeMap::new();
-        for (i, item) in items.iter().enumerate().filter(|(_, item)| item.ends) {
+        for item in items {
             match self.by_seq.get(&item.seq).map(|client| client.sampler.check(vocab)) {
-                Some(Ok(())) => drop(index.insert(item.seq, i)),
+                Some(Ok(())) => drop(index.insert(item.seq, item)),
                 Some(Err(error)) => self.fail(item.seq, RequestError::Internal(error.to_string())),
                 None => {}
             }
         }
-        let mut requests = (Vec::new(), Vec::new());
-        for (i, client) in self.by_seq.iter_mut().filter_map(|(seq, client)| Some((*index.get(seq)?, client))) {
-            let BatchItem { logits, proposal, .. } = &items[i];
-            client.look_ahead(proposal);
-            requests.extend(
-                client.sample_requests(logits.end - 1 - proposal.len() as u32, vocab).map(|request| (i, request)),
-            );
+        let mut requests = Vec::with_capacity(index.len());
+        for (item, client) in self.by_seq.iter_mut().filter_map(|(seq, client)| Some((index.get(seq)?, client))) {
+            client.look_ahead(&item.proposal);
+            requests.extend(client.sample_requests(item.logits.end - 1 - item.proposal.len() as u32, vocab));
         }
         requests
     }
@@ -320,7 +318,7 @@ impl Clients {
             }
         }
         for row in (0..=item.proposal.len()).filter(|_| item.ends) {
-            let first = item.logits.len() - 1 - item.proposal.len();
+            let first = (computed.logits.len() / vocab).saturating_sub(1 + item.proposal.len());
             self.add_routing(item, routing, certain + row, Some(&sequence.tokens));
             let is_last = end + row + 1 >= sequence.params.limit;
             match self.emit(item.seq, &mut computed, (first + row) * vocab..(first + row + 1) * vocab, is_last) {
@@ -357,12 +355,10 @@ impl Clients {
                 return ControlFlow::Break(Verdict::Over);
             }
         };
-        let sampled = match computed {
-            Computed::Logits(logits) => client.sampler.sample_allowed(&mut logits[row], allowed),
-            Computed::Sampled { tokens, .. } => match tokens.next() {
-                Some(sampled) => client.sampler.accept(sampled),
-                None => return ControlFlow::Break(Verdict::Continues),
-            },
+        let sampled = match computed.tokens.as_mut().map(Iterator::next) {
+            None => client.sampler.sample_allowed(&mut computed.logits[row], allowed),
+            Some(Some(sampled)) => client.sampler.accept(sampled),
+            Some(None) => return ControlFlow::Break(Verdict::Continues),
         };
         let (id, logprobs) = match sampled {
             Ok(sampled) => sampled,

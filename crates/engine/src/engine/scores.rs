@@ -4,11 +4,12 @@ use distkv_compute::device::{SampleRequest, SampledToken};
 use distkv_model::sampler::{self, MAX_DEVICE_LOGPROBS, MAX_LOGPROBS, SampleError, TokenLogprobs};
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::wire::{MAX_ALTERNATIVES, Score};
+use distkv_schedule::interface::MAX_DEVICE_ALTERNATIVES;
 use distkv_schedule::sequence::Sequence;
 
 use super::requests::Computed;
 
-const _: () = assert!(MAX_LOGPROBS as usize == MAX_ALTERNATIVES);
+const _: () = assert!(MAX_LOGPROBS as usize == MAX_ALTERNATIVES && MAX_DEVICE_LOGPROBS == MAX_DEVICE_ALTERNATIVES);
 
 /// The position of the item's first row of logits, and the tokens that follow its rows within the prompt.
 fn scored<'a>(item: &BatchItem, sequence: &'a Sequence) -> (usize, impl Iterator<Item = u32> + use<'a>) {
@@ -32,12 +33,12 @@ pub(super) fn of_step(
 ) -> Result<(usize, Vec<TokenLogprobs>), SampleError> {
     let ((first, next), alternatives) = (scored(item, sequence), sequence.params.prompt_logprobs.unwrap_or(0));
     let of_device = |row: SampledToken| row.token.and(row.logprobs).map(Into::into).ok_or(SampleError::NotFinite);
-    let rows: Result<_, _> = match computed {
-        Computed::Logits(logits) => {
-            let rows = logits.chunks_exact(vocab).zip(next);
+    let rows: Result<_, _> = match computed.scores.take() {
+        Some(scores) => scores.into_iter().map(of_device).collect(),
+        None => {
+            let rows = computed.logits.chunks_exact(vocab).zip(next);
             rows.map(|(row, next)| sampler::prompt_logprobs(row, next, alternatives)).collect()
         }
-        Computed::Sampled { scores, .. } => scores.drain(..).map(of_device).collect(),
     };
     Ok((first, rows?))
 }

@@ -1,6 +1,5 @@
 //! A node's [`Executor`]: computes the steps on the backend, and gives their results to the clients.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant};
 use distkv_cluster::lane::iteration::{Failure, Iteration};
 use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{SampleRequest, SampledToken, Sampling, Steps};
+use distkv_compute::device::{Sampling, Steps};
 use distkv_kv::error::MemoryError;
 use distkv_kv::tiers::{Load, Loaded, Source};
 use distkv_model::load::ScoreHead;
@@ -25,12 +24,14 @@ use super::command::{Command, ControlPlane};
 use super::head_steps::DraftTap;
 use super::host_loads::HostLoads;
 use super::images::Images;
-use super::requests::{Clients, Computed, LogitTap};
+use super::requests::{Clients, LogitTap};
+use super::results::{ResultPlan, SampledBy, only_embeds};
 use super::scores;
 use super::shared::Shared;
 use super::slots::AdapterSlots;
 use super::speculation::Speculation;
 use super::timing::{Timing, Work};
+use crate::outputs::{OutputCounts, StepOutputs, Wanted};
 use crate::transfer::{Done, TransferService};
 
 pub(super) struct Worker<B> {
@@ -49,9 +50,8 @@ pub(super) struct Worker<B> {
     /// `None` without a vision tower.
     pub images: Option<Images>,
     pub slots: AdapterSlots,
-    pub logits: Vec<f32>,
-    /// Final hidden states, for embeddings.
-    pub hidden: Vec<f32>,
+    /// Of the step whose results are delivered next.
+    pub outputs: StepOutputs,
     pub score_head: Option<Arc<ScoreHead>>,
     pub tap: Option<LogitTap>,
     pub draft_tap: Option<DraftTap>,
@@ -64,7 +64,8 @@ pub(super) struct Worker<B> {
 }
 
 pub(super) struct Ticket {
-    results: Results,
+    plan: ResultPlan,
+    counts: OutputCounts,
     work: Work,
     /// Tokens that have been delivered.
     prompt_tokens: usize,
@@ -74,23 +75,6 @@ pub(super) struct Ticket {
     /// If a request wants its experts: the number of rows in each half of the step, and the experts of all of them.
     routed_rows: Vec<usize>,
     routing: Vec<u16>,
-}
-
-enum Results {
-    /// The host reads this many rows of logits, and samples from them.
-    Logits {
-        rows: usize,
-        with_hidden: bool,
-    },
-    /// A device computes one result for each entry.
-    Sampling(Vec<Purpose>),
-    Sampled(BTreeMap<Purpose, Vec<SampledToken>>),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Purpose {
-    Score(SeqId),
-    Token(SeqId),
 }
 
 impl<B: Backend> Executor for Worker<B> {
@@ -197,34 +181,32 @@ impl<B: Backend> Executor for Worker<B> {
 
     fn request_results(&mut self, iteration: &Iteration) -> Result<Launched<Ticket>, StepError> {
         let _sample = range(c"choose");
-        let (Self { backend, properties, clients, tap, has_late_mask, .. }, Batch { items, logit_rows, .. }) =
+        let (Self { backend, properties, clients, tap, has_late_mask, outputs, .. }, batch) =
             (&mut *self, &iteration.batch);
-        let (mut sampled, mut has_scores) = (None, false);
-        if B::Device::SAMPLES_ON_DEVICE
-            && tap.is_none()
-            && !items.iter().any(|item| clients.wants_logits(item))
-            && let Some((mut purposes, mut requests)) = score_requests(clients, iteration)
-        {
-            has_scores = !requests.is_empty();
-            let (indices, for_tokens) = clients.sample_requests(items, backend.own().model.config().vocab);
-            purposes.extend(indices.iter().map(|&index| Purpose::Token(items[index].seq)));
-            requests.extend(for_tokens);
-            sampled = backend.sample(&requests)?.then_some(purposes);
-        }
-        // The next step must wait for this one in two cases. The scheduler may free the blocks of a sequence whose mask
-        // is late, and it needs to know which prompt positions have been scored.
-        let is_sampling = sampled.is_some() && properties.stages == 1 && !*has_late_mask && !has_scores;
-        let with_hidden = items.iter().any(|item| clients.embeds(item.seq));
-        if sampled.is_none() {
-            backend.request_logits(with_hidden)?;
-        }
-        let results = sampled.map_or(Results::Logits { rows: logit_rows.len(), with_hidden }, Results::Sampling);
+        let (items, later_rows) = (&batch.items, &batch.logit_rows[batch.logit_rows.len() - batch.later_rows..]);
+        // Such a step has left all its logit rows for later.
+        let skips_head = !later_rows.is_empty() && later_rows.len() == batch.logit_rows.len();
+        let sampler = match tap {
+            Some(_) => SampledBy::Tapped,
+            None if B::Device::SAMPLES_ON_DEVICE && !skips_head => SampledBy::Device,
+            None => SampledBy::Host,
+        };
+        let vocab = backend.own().model.config().vocab;
+        let (plan, requests) = ResultPlan::new((batch, &iteration.scheduler), clients, sampler, vocab);
+        let samples = (sampler == SampledBy::Device).then_some(&requests[..]);
+        let wanted = Wanted { later_rows, skips_head, logits: &plan.logits, hidden: &plan.hidden, samples };
+        backend.request_outputs(&wanted, outputs)?;
+        let counts = wanted.counts();
+        // The next step waits for one whose rows the host reads, or whose tokens a later pass has overwritten. The
+        // scheduler may also free the blocks of a sequence whose mask is late, and must know which positions are scored.
+        let is_one_pass = samples.is_some() && counts.logits + counts.hidden + later_rows.len() == 0;
+        let is_sampling = is_one_pass && properties.stages == 1 && !*has_late_mask && !plan.has_scores;
         // The cost of a migration cannot be told from the times of steps that overlap.
         let work = self.timing.work(&iteration.batch, iteration.has_migrated() && self.properties.times_steps);
         let wants_routing = items.iter().any(|item| self.clients.wants_routing(item));
         let routed_rows = iteration.batch.half_rows().map(|rows| rows.len()).filter(|_| wants_routing).collect();
         let (scores, routing) = (None, Vec::new());
-        let ticket = Ticket { results, work, prompt_tokens: 0, generated_tokens: 0, scores, routed_rows, routing };
+        let ticket = Ticket { plan, counts, work, prompt_tokens: 0, generated_tokens: 0, scores, routed_rows, routing };
         Ok(Launched { ticket, is_sampling })
     }
 
@@ -233,16 +215,7 @@ impl<B: Backend> Executor for Worker<B> {
     }
 
     fn poll_results(&mut self, ticket: &mut Ticket) -> Option<Result<(), StepError>> {
-        let read = match ticket.results {
-            Results::Logits { rows, with_hidden } => {
-                self.backend.read_logits(rows, &mut self.logits, with_hidden.then_some(&mut self.hidden))
-            }
-            Results::Sampling(ref purposes) => {
-                let read = self.read_tokens(purposes, &ticket.work);
-                read.map(|sampled| ticket.results = Results::Sampled(sampled))
-            }
-            Results::Sampled(_) => Ok(()),
-        };
+        let read = self.read_outputs(ticket);
         Some(
             read.and_then(|()| self.backend.own_mut().read_routing(&ticket.routed_rows))
                 .map(|routing| ticket.routing = routing),
@@ -257,20 +230,12 @@ impl<B: Backend> Executor for Worker<B> {
         tokens: &mut Vec<u32>,
     ) -> Verdict {
         let (vocab, width) = (self.backend.own().model.config().vocab, self.backend.own().model.config().hidden);
-        let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
+        let mut computed = ticket.plan.computed(item, &mut self.outputs, vocab);
         if let Some(tap) = self.tap.as_mut().filter(|_| item.seq != HELPED) {
             // A later step repeats the positions of rejected tokens.
             let first = item.position as usize + item.rows.len() - item.logits.len();
-            logits.chunks_exact(vocab).zip(first..).for_each(|(row, position)| tap(item.seq, position, row));
+            computed.logits.chunks_exact(vocab).zip(first..).for_each(|(row, position)| tap(item.seq, position, row));
         }
-        let mut computed = match &mut ticket.results {
-            Results::Sampled(sampled) => {
-                let [scores, tokens] =
-                    [Purpose::Score, Purpose::Token].map(|of| sampled.remove(&of(item.seq)).unwrap_or_default());
-                Computed::Sampled { scores, tokens: tokens.into_iter() }
-            }
-            _ => Computed::Logits(logits),
-        };
         if item.seq == HELPED {
             // After an error, the runner computes these rows itself, and tells its client.
             let scored = scores::of_step(item, sequence, &mut computed, vocab).ok();
@@ -282,7 +247,7 @@ impl<B: Backend> Executor for Worker<B> {
             ticket.prompt_tokens += item.end().min(sequence.params.prompt_len).saturating_sub(start);
         }
         let verdict = if item.ends && self.clients.embeds(item.seq) {
-            let row = &self.hidden[(item.logits.end as usize - 1) * width..][..width];
+            let row = ticket.plan.hidden(item, &self.outputs, width);
             self.clients
                 .embedded(item.seq, self.score_head.as_ref().map_or_else(|| row.into(), |head| head.logits(row)))
         } else {
@@ -313,16 +278,6 @@ impl<B: Backend> Executor for Worker<B> {
     }
 }
 
-/// The requests for the logprobs of the step's prompts. `None` if a device cannot compute them.
-fn score_requests<'a>(clients: &Clients, iteration: &Iteration) -> Option<(Vec<Purpose>, Vec<SampleRequest<'a>>)> {
-    let mut all = (Vec::new(), Vec::new());
-    for item in iteration.batch.items.iter().filter(|item| clients.scores(item)) {
-        let Some(sequence) = iteration.scheduler.get(item.seq) else { continue };
-        all.extend(scores::requests(item, sequence)?.into_iter().map(|request| (Purpose::Score(item.seq), request)));
-    }
-    Some(all)
-}
-
 impl<B: Backend> Worker<B> {
     fn forward(&mut self, Iteration { batch, scheduler, .. }: &mut Iteration) -> Result<(), StepError> {
         self.with_host_loads(HostLoads::order_step)?;
@@ -332,6 +287,9 @@ impl<B: Backend> Worker<B> {
             images.fill(batch);
         }
         self.slots.fill(batch, scheduler);
+        let skips_head = self.tap.is_none() && only_embeds(batch, &self.clients);
+        let in_step = if skips_head { 0 } else { self.backend.own().model.max_logits() };
+        batch.later_rows = batch.logit_rows.len().saturating_sub(in_step);
         let Some(turn) = &batch.turn else { return self.backend.forward(batch) };
         let is_cancelled = || turn.seq == HELPED && self.shared.lock_queue().submitted() > 0;
         let (computed, waited) = self.backend.take_turn(batch, &self.transfers, &is_cancelled);
@@ -345,21 +303,16 @@ impl<B: Backend> Worker<B> {
         computed
     }
 
-    /// Waits for the results of a device, one for each of `purposes`.
-    fn read_tokens(
-        &mut self,
-        purposes: &[Purpose],
-        work: &Work,
-    ) -> Result<BTreeMap<Purpose, Vec<SampledToken>>, StepError> {
-        let mut sampled = BTreeMap::<_, Vec<_>>::new();
-        let tokens = self.backend.read_tokens(purposes.len())?;
-        purposes.iter().zip(tokens).for_each(|(purpose, token)| sampled.entry(*purpose).or_default().push(token));
-        match self.properties.times_steps.then(|| self.backend.own_mut().device.step_time()) {
+    fn read_outputs(&mut self, Ticket { counts, work, .. }: &Ticket) -> Result<(), StepError> {
+        self.backend.read_outputs(*counts, &mut self.outputs)?;
+        match (self.properties.times_steps && counts.samples.is_some())
+            .then(|| self.backend.own_mut().device.step_time())
+        {
             Some(Ok(Some(time))) => self.timing.observe_device(work, time.computed, time.idle),
             Some(Err(error)) => tracing::debug!(%error, "cannot read the time of a step"),
             _ => {}
         }
-        Ok(sampled)
+        Ok(())
     }
 
     /// The callback that puts a transfer's result into this engine's queue, as a `command`.

@@ -133,6 +133,7 @@ impl ModelParts {
             free_rows: chunk_rows,
             light_rows: None,
             max_logits: 1,
+            scores_on_device: false,
             max_sequences: 1,
             replicas: 1,
             move_blocks: 0,

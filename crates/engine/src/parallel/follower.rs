@@ -16,15 +16,16 @@ use distkv_model::transformer::Transformer;
 use super::group::LEADER;
 use super::links::Queue;
 use super::loans::LeaseCopy;
-use super::order::{self, Order};
+use super::order::{self, Order, OutputOrder};
 use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
 use super::reload::Reloader;
-use super::sampling::{SamplingOrder, encode_tokens};
+use super::sampling::encode_tokens;
 use super::step::{Limits, Step};
 use super::watch::Ending;
 use crate::attention::debtor::Debtor;
+use crate::outputs::StepOutputs;
 
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(200);
@@ -46,7 +47,7 @@ pub struct Follower<'a, D: Device> {
 impl<D: Device> Follower<'_, D> {
     /// Executes the leader's orders until the instance ends.
     pub fn run(mut self) -> Result<Infallible, Ending> {
-        let (mut logit_rows, mut placements, mut reported) = (0, Placements::default(), 0);
+        let (mut outputs, mut placements, mut reported) = (StepOutputs::default(), Placements::default(), 0);
         let mut page_tables = PageTables::new(self.rank.group.layout.pipeline, self.share.model().has_head());
         loop {
             let interval = if placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
@@ -59,18 +60,17 @@ impl<D: Device> Follower<'_, D> {
             if let Some(message) = message {
                 let order = Order::decode(&message, &self.limits).map_err(|e| self.rank.group.malformed(LEADER, e))?;
                 let _watched = crate::watchdog::watching("a step");
-                self.execute(order, &mut placements, &mut page_tables, &mut logit_rows)?;
+                self.execute(order, &mut placements, &mut page_tables, &mut outputs)?;
             }
         }
     }
 
-    /// `logit_rows` is their number in the latest step.
     fn execute(
         &mut self,
         order: Order,
         placements: &mut Placements,
         page_tables: &mut PageTables,
-        logit_rows: &mut usize,
+        outputs: &mut StepOutputs,
     ) -> Result<(), Ending> {
         let Self { rank, device, model, pool, debtor, leases, .. } = self;
         match order {
@@ -105,7 +105,6 @@ impl<D: Device> Follower<'_, D> {
                 rank.forward(device, model, pool, &step.input(), debtor, is_remote)?;
                 debtor.end_step(&streaming);
                 self.report();
-                *logit_rows = step.input().logit_rows.len();
             }
             Order::Adapter(slot, bytes) => {
                 let adapter = self.targets.as_ref().ok_or("adapters are off".into()).and_then(|it| it.decode(&bytes));
@@ -118,13 +117,18 @@ impl<D: Device> Follower<'_, D> {
                 // The leader has the same outcome, and reports it.
                 drop(reloader.execute(task, device, model, Some(&rank.group))?);
             }
-            Order::Logits(_) | Order::Sample(_) | Order::DraftLogits if !self.share.is_last_stage() => {
+            Order::Outputs(_) | Order::DraftLogits if !self.share.is_last_stage() => {
                 return Err(rank.group.malformed(LEADER, "only the last stage has logits"));
             }
             Order::ChooseDrafts(_) | Order::Drafts(_) if !(D::SAMPLES_ON_DEVICE && self.share.config.has_head()) => {
                 return Err(rank.group.malformed(LEADER, "this rank chooses no drafts"));
             }
-            Order::DraftLogits => self.send_logits(Queue::Drafts, *logit_rows, false)?,
+            Order::DraftLogits => {
+                let rows = model.logit_rows();
+                outputs.logits.resize(rows * model.logit_columns(), 0.0);
+                model.logits(device, rows, &mut outputs.logits).map_err(|error| rank.group.watch().fail(error))?;
+                rank.group.send_values(LEADER, Queue::Drafts, &outputs.logits);
+            }
             Order::ChooseDrafts(depth) => {
                 model.choose_drafts(device, depth).map_err(|it| rank.group.watch().fail(it))?
             }
@@ -132,17 +136,7 @@ impl<D: Device> Follower<'_, D> {
                 let tokens = device.read_drafts(&rows).map_err(|error| rank.group.watch().fail(error))?;
                 rank.group.links.send(LEADER, Queue::Drafts, distkv_codec::to_vec(&tokens));
             }
-            Order::Logits(with_hidden) => self.send_logits(Queue::Data, *logit_rows, with_hidden)?,
-            Order::Sample(requests) => {
-                let requests: Vec<_> = requests.iter().map(SamplingOrder::view).collect();
-                if requests.iter().any(|request| request.row as usize >= *logit_rows) {
-                    return Err(rank.group.malformed(LEADER, "a sampled row has no logits"));
-                }
-                let mut tokens = Vec::new();
-                let sampled = model.sample(device, &requests).and_then(|_| device.read_sampled(&mut tokens));
-                sampled.map_err(|error| rank.group.watch().fail(error))?;
-                rank.group.links.send(LEADER, Queue::Data, encode_tokens(tokens));
-            }
+            Order::Outputs(order) => self.send_outputs(&order, outputs)?,
         }
         Ok(())
     }
@@ -154,15 +148,20 @@ impl<D: Device> Follower<'_, D> {
         self.rank.group.links.send(LEADER, Queue::Reports, report);
     }
 
-    fn send_logits(&mut self, queue: Queue, rows: usize, with_hidden: bool) -> Result<(), Ending> {
-        let (Self { rank: Rank { group, .. }, device, model, share, .. }, values) = (self, &mut Vec::new());
-        values.resize(rows * share.vocab.len(), 0.0);
-        model.logits(device, rows, values).map_err(|error| group.watch().fail(error))?;
-        group.send_values(LEADER, queue, values);
-        if with_hidden && group.layout.tensor_rank(group.index) == 0 {
-            values.resize(rows * share.config.hidden, 0.0);
-            model.hidden(device, rows, values).map_err(|error| group.watch().fail(error))?;
-            group.send_values(LEADER, queue, values);
+    fn send_outputs(&mut self, order: &OutputOrder, outputs: &mut StepOutputs) -> Result<(), Ending> {
+        let (Self { rank, device, model, share, pool, .. }, samples) = (self, order.samples());
+        let wanted = order.wanted(samples.as_deref(), [model.step_rows(), model.logit_rows()]);
+        let wanted = wanted.map_err(|error| rank.group.malformed(LEADER, error))?;
+        rank.start_outputs((device, model, pool), &wanted, outputs)?;
+        let group = &rank.group;
+        outputs.finish(device).map_err(|error| group.watch().fail(error))?;
+        let logits = &outputs.logits[..wanted.logits.len() * share.vocab.len()];
+        let hidden = &outputs.hidden[..wanted.hidden.len() * share.config.hidden];
+        for values in [logits, hidden].into_iter().filter(|values| !values.is_empty()) {
+            group.send_values(LEADER, Queue::Data, values);
+        }
+        if group.layout.tensor_rank(group.index) == 0 {
+            group.links.send(LEADER, Queue::Data, encode_tokens(std::mem::take(&mut outputs.tokens)));
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! A rank's connections to the rest of its instance.
 
 use std::ops::Range;
+use std::sync::{Arc, Mutex};
 
 use distkv_model::share::Layout;
 use serde::Serialize;
@@ -12,6 +13,7 @@ use super::links::{Links, Patience, Queue};
 use super::shm_exchange::ShmExchange;
 use super::watch::{Ending, Watch};
 use crate::attention::fallback::{Cause, Fallback};
+use crate::updates::lock;
 
 /// The leader's index in its instance.
 pub(super) const LEADER: usize = 0;
@@ -29,7 +31,7 @@ pub struct Group {
     // Dropped before `shm`, so that peers learn why this rank leaves before they miss it.
     pub(super) links: Links,
     /// Set if the stage has several ranks, all on one host.
-    shm: Option<ShmExchange>,
+    pub(super) shm: Option<Arc<Mutex<ShmExchange>>>,
     /// What a collective sends, and what it receives.
     pub(super) values: [Vec<f32>; 2],
 }
@@ -61,6 +63,7 @@ impl Group {
         let peers = stage.map(|(other, member)| member.peer(other, member.all_reduce.as_deref())).collect();
         let shm = common.all_reduce.filter(|_| !spans_hosts);
         let shm = shm.map(|shm| ShmExchange::connect(shm, greeting, peers, links.watch().clone())).transpose()?;
+        let shm = shm.map(|shm| Arc::new(Mutex::new(shm)));
         let mut group = Self { layout, index, members, transport, hidden: 0, links, shm, values: Default::default() };
         // A rank that fails from now on can tell the leader why.
         group.agree((), |_| Ok(()))?;
@@ -186,8 +189,8 @@ impl Group {
         to: impl Fn(usize) -> &'a [f32],
         mut take: impl FnMut(usize, usize, &[f32]),
     ) -> Result<(), Ending> {
-        if let Some(shm) = &mut self.shm {
-            return shm.exchange(ranks, to, take);
+        if let Some(shm) = &self.shm {
+            return lock(shm).exchange(ranks, to, take);
         }
         let others = ranks.clone().filter(|other| *other != self.index);
         others.for_each(|other| self.links.send(other, Queue::Sums, encode_values(to(other))));

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use distkv_cluster::lane::debtor::{BlockMove, RemotePart};
-use distkv_compute::device::{Device, SampleRequest, SampledToken, StepInput, StepKind};
+use distkv_compute::device::{Device, StepInput, StepKind};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
@@ -17,23 +17,15 @@ use distkv_model::transformer::Transformer;
 use super::group::LEADER;
 use super::lanes::RankLanes;
 use super::links::Queue;
-use super::order::Order;
+use super::order::{Order, OutputOrder};
 use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
 use super::reload::Task;
-use super::sampling::SamplingOrder;
 use super::sampling::decode_tokens;
 use super::watch::{Ending, Watch};
 use crate::attention::debtor::Debtor;
-
-/// What the leader wants of a step.
-pub enum Wanted<'a> {
-    /// The logits, and with `true` the final hidden states. Read them with [`Leader::read_logits`].
-    Logits(bool),
-    /// At least one, and only if the device samples. Read them with [`Leader::read_tokens`].
-    Tokens(&'a [SampleRequest<'a>]),
-}
+use crate::outputs::{OutputCounts, StepOutputs, Wanted};
 
 pub struct Leader<D: Device> {
     pub rank: Rank<D>,
@@ -57,6 +49,8 @@ pub struct Leader<D: Device> {
     pub(super) placements: Placements,
     /// The batches of placements that each follower's creditors have acknowledged.
     pub(super) acknowledged: Vec<u64>,
+    /// The leader's own part, if it is in the last stage.
+    outputs: StepOutputs,
     values: Vec<f32>,
 }
 
@@ -77,6 +71,7 @@ impl<D: Device> Leader<D> {
             page_tables: PageTables::new(layout.pipeline, partition.share(LEADER).model().has_head()),
             placements: Placements::default(),
             acknowledged: vec![0; layout.ranks() - 1],
+            outputs: StepOutputs::default(),
             values: Vec::new(),
         }
     }
@@ -140,20 +135,16 @@ impl<D: Device> Leader<D> {
     }
 
     /// Call this after each [`start`](Self::start) of the model's step.
-    pub fn ask(&mut self, device: &mut D, model: &mut Transformer<D>, wanted: Wanted<'_>) -> Result<(), Ending> {
-        let (group, sampler) = (&self.rank.group, self.columns[0].0);
-        match wanted {
-            Wanted::Tokens(requests) if sampler == LEADER => {
-                model.sample(device, requests).map_err(|error| group.watch().fail(error))?;
+    pub fn ask(&mut self, own: (&mut D, &mut Transformer<D>, &KvPool), wanted: &Wanted<'_>) -> Result<(), Ending> {
+        let sampler = self.columns[0].0;
+        for &(to, _) in self.columns.iter().filter(|(index, _)| *index != LEADER) {
+            // The other ranks of the stage only compute passes, and have columns of the logits.
+            let part = if to == sampler { wanted } else { &Wanted { hidden: &[], samples: None, ..*wanted } };
+            if to == sampler || !wanted.later_rows.is_empty() || !wanted.logits.is_empty() {
+                self.rank.group.links.send(to, Queue::Data, Order::Outputs(OutputOrder::new(part)).encode());
             }
-            Wanted::Tokens(requests) => group.links.send(
-                sampler,
-                Queue::Data,
-                Order::Sample(requests.iter().map(SamplingOrder::new).collect()).encode(),
-            ),
-            Wanted::Logits(with_hidden) => self.tell_last_stage(&Order::Logits(with_hidden)),
         }
-        Ok(())
+        if sampler == LEADER { self.rank.start_outputs(own, wanted, &mut self.outputs) } else { Ok(()) }
     }
 
     fn tell_last_stage(&self, order: &Order) {
@@ -193,7 +184,13 @@ impl<D: Device> Leader<D> {
         logits: &mut [f32],
     ) -> Result<(), Ending> {
         self.tell_last_stage(&Order::DraftLogits);
-        self.gather_logits(device, model, Queue::Drafts, rows, logits)
+        if self.columns[0].0 == LEADER {
+            self.outputs.logits.resize(rows * model.logit_columns(), 0.0);
+            model
+                .logits(device, rows, &mut self.outputs.logits)
+                .map_err(|error| self.rank.group.watch().fail(error))?;
+        }
+        self.gather_logits(model.config().vocab, Queue::Drafts, rows, logits)
     }
 
     /// Waits for all ranks' exchanges in the oldest step in flight, whose results must be read next. Afterwards `debtor`
@@ -204,56 +201,46 @@ impl<D: Device> Leader<D> {
         if self.stages() == 1 { self.watch().check() } else { self.lanes(debtor).collect_reports(orders) }
     }
 
-    pub fn read_tokens(&mut self, device: &mut D, count: usize, vocab: usize) -> Result<Vec<SampledToken>, Ending> {
-        let (group, sampler, mut tokens) = (&self.rank.group, self.columns[0].0, Vec::new());
-        if sampler == LEADER {
-            return device.read_sampled(&mut tokens).map(|()| tokens).map_err(|error| group.watch().fail(error));
-        }
-        decode_tokens(&group.links.receive(sampler, Queue::Data)?, count, vocab)
-            .map_err(|e| group.malformed(sampler, e))
-    }
-
-    fn gather_logits(
+    /// Waits for what was [asked](Self::ask) of the oldest step in flight.
+    pub fn read_outputs(
         &mut self,
         device: &mut D,
-        model: &mut Transformer<D>,
-        queue: Queue,
-        rows: usize,
-        logits: &mut [f32],
+        model: &Transformer<D>,
+        counts: OutputCounts,
+        outputs: &mut StepOutputs,
     ) -> Result<(), Ending> {
-        let (Self { rank: Rank { group, .. }, columns, values, .. }, vocab) = (self, model.config().vocab);
+        let (sampler, vocab) = (self.columns[0].0, model.config().vocab);
+        if counts.logits > 0 {
+            outputs.logits.resize(outputs.logits.len().max(counts.logits * vocab), 0.0);
+            self.gather_logits(vocab, Queue::Data, counts.logits, &mut outputs.logits)?;
+        }
+        let group = &self.rank.group;
+        if sampler == LEADER {
+            self.outputs.finish(device).map_err(|error| group.watch().fail(error))?;
+            std::mem::swap(&mut self.outputs.hidden, &mut outputs.hidden);
+            std::mem::swap(&mut self.outputs.tokens, &mut outputs.tokens);
+            return Ok(());
+        }
+        if counts.hidden > 0 {
+            group.receive_values(sampler, Queue::Data, counts.hidden * model.config().hidden, &mut outputs.hidden)?;
+        }
+        let tokens = decode_tokens(&group.links.receive(sampler, Queue::Data)?, counts.samples.unwrap_or(0), vocab);
+        outputs.tokens = tokens.map_err(|error| group.malformed(sampler, error))?;
+        Ok(())
+    }
+
+    /// Joins the columns of `rows` rows that the ranks of the last stage have downloaded.
+    fn gather_logits(&mut self, vocab: usize, queue: Queue, rows: usize, logits: &mut [f32]) -> Result<(), Ending> {
+        let Self { rank: Rank { group, .. }, columns, outputs, values, .. } = self;
         for (index, columns) in &*columns {
-            if *index == LEADER {
-                values.resize(rows * columns.len(), 0.0);
-                model.logits(device, rows, values).map_err(|error| group.watch().fail(error))?;
-            } else {
+            if *index != LEADER {
                 group.receive_values(*index, queue, rows * columns.len(), values)?;
             }
-            for (row, part) in logits.chunks_exact_mut(vocab).zip(values.chunks_exact(columns.len())) {
+            let parts = if *index == LEADER { &outputs.logits } else { &*values }.chunks_exact(columns.len());
+            for (row, part) in logits.chunks_exact_mut(vocab).zip(parts).take(rows) {
                 row[columns.clone()].copy_from_slice(part);
             }
         }
         Ok(())
-    }
-
-    /// `hidden` must be given if it was wanted.
-    pub fn read_logits(
-        &mut self,
-        device: &mut D,
-        model: &mut Transformer<D>,
-        rows: usize,
-        logits: &mut [f32],
-        hidden: Option<&mut Vec<f32>>,
-    ) -> Result<(), Ending> {
-        self.gather_logits(device, model, Queue::Data, rows, logits)?;
-        let (group, width) = (&self.rank.group, model.config().hidden);
-        match (hidden, self.columns[0].0) {
-            (None, _) => Ok(()),
-            (Some(hidden), LEADER) => {
-                hidden.resize(rows * width, 0.0);
-                model.hidden(device, rows, hidden).map_err(|error| group.watch().fail(error))
-            }
-            (Some(hidden), index) => group.receive_values(index, Queue::Data, rows * width, hidden),
-        }
     }
 }

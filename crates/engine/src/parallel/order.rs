@@ -2,13 +2,14 @@
 
 use distkv_cluster::lane::debtor::{BlockMove, RemotePart};
 use distkv_codec::{Result, ensure};
-use distkv_compute::device::MAX_DRAFTS;
+use distkv_compute::device::{MAX_DRAFTS, SampleRequest};
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::reload::Task;
 use super::sampling::SamplingOrder;
 use super::step::{Limits, PackedStep};
+use crate::outputs::Wanted;
 
 /// A follower does on its lanes what the leader does on its own. It answers `Open`, `Write` and `Step` with the
 /// [`Losses`] since its last report.
@@ -24,11 +25,10 @@ pub(super) enum Order {
         parts: Vec<RemotePart>,
         streaming: Vec<BlockMove>,
     },
-    /// The last stage sends its logits of the latest step, and with `true` the final hidden states.
-    Logits(bool),
-    /// The last stage's first rank samples from the latest step, and sends the tokens.
-    Sample(Vec<SamplingOrder>),
-    /// Like `Logits`, after a step that drafts.
+    /// A rank of the last stage sends its columns of the wanted logits, and the hidden states, if there are any. The
+    /// stage's first rank then sends the sampled tokens, even if there are none.
+    Outputs(OutputOrder),
+    /// The last stage sends all its logits of the latest step, which has drafted.
     DraftLogits,
     /// The last stage's first rank chooses the tokens of the latest step, which has drafted at this depth.
     ChooseDrafts(usize),
@@ -37,6 +37,46 @@ pub(super) enum Order {
     /// The [encoded](distkv_model::adapter::Adapter::encode) adapter for a slot.
     Adapter(usize, Vec<u8>),
     Reload(Task),
+}
+
+/// An owned [`Wanted`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct OutputOrder {
+    later_rows: Vec<u32>,
+    skips_head: bool,
+    logits: Vec<u32>,
+    hidden: Vec<u32>,
+    samples: Option<Vec<SamplingOrder>>,
+}
+
+impl OutputOrder {
+    pub fn new(&Wanted { later_rows, skips_head, logits, hidden, samples }: &Wanted<'_>) -> Self {
+        let samples = samples.map(|samples| samples.iter().map(SamplingOrder::new).collect());
+        Self { later_rows: later_rows.into(), skips_head, logits: logits.into(), hidden: hidden.into(), samples }
+    }
+
+    pub fn samples(&self) -> Option<Vec<SampleRequest<'_>>> {
+        self.samples.as_ref().map(|samples| samples.iter().map(SamplingOrder::view).collect())
+    }
+
+    /// Accepts only the outputs of a step with these numbers of rows and logit rows. `samples` are [its own](Self::samples).
+    pub fn wanted<'a>(
+        &'a self,
+        samples: Option<&'a [SampleRequest<'a>]>,
+        [rows, logit_rows]: [usize; 2],
+    ) -> Result<Wanted<'a>> {
+        let Self { later_rows, skips_head, logits, hidden, .. } = self;
+        let ascends_below = |list: &[u32], end: usize| {
+            list.is_sorted_by(|a, b| a < b) && list.last().is_none_or(|last| (*last as usize) < end)
+        };
+        ensure(ascends_below(later_rows, rows), "later rows are not in the step")?;
+        let outputs = logit_rows + later_rows.len();
+        let with_logits = if *skips_head { logit_rows } else { outputs };
+        let sampled = Vec::from_iter(samples.into_iter().flatten().map(|request| request.row));
+        let have_logits = ascends_below(logits, with_logits) && ascends_below(&sampled, with_logits);
+        ensure(have_logits && ascends_below(hidden, outputs), "a wanted row has no output")?;
+        Ok(Wanted { later_rows, skips_head: *skips_head, logits, hidden, samples })
+    }
 }
 
 /// Lost creditors, and why.
@@ -54,21 +94,15 @@ impl Order {
             Self::Write(moves) | Self::Place(moves) | Self::Step { streaming: moves, .. } => {
                 ensure(moves.iter().all(|moved| moved.local < limits.blocks), "a moved block is outside the pool")?;
             }
-            Self::Sample(requests) => {
-                ensure(requests.len() <= limits.logits, "there are more sampling requests than logits")?;
-                ensure(requests.iter().all(SamplingOrder::is_valid), "a random number is out of range")?;
+            Self::Outputs(OutputOrder { samples, .. }) => {
+                ensure(samples.iter().flatten().all(SamplingOrder::is_valid), "a random number is out of range")?;
             }
             Self::ChooseDrafts(depth) => ensure(*depth < MAX_DRAFTS, "there are too many drafts")?,
             Self::Drafts(rows) => ensure(
                 rows.len() <= MAX_DRAFTS && rows.iter().all(|it| *it <= limits.logits),
                 "there are too many drafts",
             )?,
-            Self::DraftLogits
-            | Self::Open(..)
-            | Self::Close(_)
-            | Self::Logits(_)
-            | Self::Adapter(..)
-            | Self::Reload(_) => {}
+            Self::DraftLogits | Self::Open(..) | Self::Close(_) | Self::Adapter(..) | Self::Reload(_) => {}
         }
         Ok(order)
     }

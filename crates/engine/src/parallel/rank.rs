@@ -10,6 +10,7 @@ use distkv_model::transformer::Transformer;
 use super::group::Group;
 use super::watch::Ending;
 use crate::attention::debtor::Debtor;
+use crate::outputs::{StepOutputs, Wanted};
 
 pub struct Rank<D: Device> {
     pub group: Group,
@@ -31,12 +32,9 @@ impl<D: Device> Rank<D> {
         if step.head.kind != StepKind::Model && !model.config().has_head() {
             return Ok(());
         }
-        // A stage's ranks must capture their graphs together, but each may lose a lane at any time.
+        // Each rank of a stage may lose a lane at any time, and all would have to capture their graphs again.
         let step = &StepInput { eager: is_remote && self.group.layout.tensor > 1, ..*step };
-        let collectives: &mut dyn Collectives<D> = match &mut self.collectives {
-            Some(own) => &mut **own,
-            None => &mut self.group,
-        };
+        let collectives = self.collectives();
         if step.tokens.iter().any(|token| token & CHOSEN != 0) {
             collectives.share_sampled(device);
         }
@@ -44,5 +42,23 @@ impl<D: Device> Rank<D> {
         hook.as_mut().finish(device);
         computed.map_err(|error| self.group.watch().fail(error))?;
         self.group.watch().check()
+    }
+
+    /// See [`StepOutputs::start`].
+    pub(super) fn start_outputs(
+        &mut self,
+        own: (&mut D, &mut Transformer<D>, &KvPool),
+        wanted: &Wanted<'_>,
+        outputs: &mut StepOutputs,
+    ) -> Result<(), Ending> {
+        outputs.start(own, Some(self.collectives()), wanted).map_err(|error| self.group.watch().fail(error))?;
+        self.group.watch().check()
+    }
+
+    fn collectives(&mut self) -> &mut dyn Collectives<D> {
+        match &mut self.collectives {
+            Some(own) => &mut **own,
+            None => &mut self.group,
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The exchange of values between a stage's CPU ranks, over shared memory and on their own threads.
+//! The exchange of values between a stage's ranks, over shared memory and on their own threads.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -99,6 +99,7 @@ impl Step {
             StepKind::Model => true,
             StepKind::HeadKv => logit_rows.is_empty(),
             StepKind::Draft => logit_rows.len() == rows,
+            StepKind::Outputs => false,
         };
         let are_known = head.next_tokens.iter().all(|token| (*token as usize) < limits.vocab);
         ensure(head.fits(rows, limits.saved_rows) && has_logits && are_known, "the head's rows do not match the step")?;

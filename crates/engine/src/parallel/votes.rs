@@ -1,13 +1,20 @@
-//! The decisions of ranks that warm up [in lockstep](distkv_model::transformer::Transformer::run_in_lockstep).
+//! What ranks decide together: how they warm up [in lockstep](distkv_model::transformer::Transformer::run_in_lockstep),
+//! and whether a step is a CUDA graph.
 
 use std::ops::Range;
+use std::sync::{Arc, Mutex};
 
 use distkv_compute::device::{DeviceError, Result};
+use distkv_cuda::{GraphPeers, GraphState};
 use distkv_model::share::Peers;
 
 use super::group::{Group, LEADER};
 use super::links::{RankCaller, Topic};
+use super::shm_exchange::ShmExchange;
 use super::watch::Ending;
+use crate::updates::lock;
+
+const MALFORMED: &str = "it received a malformed vote";
 
 struct Votes {
     caller: RankCaller,
@@ -28,7 +35,7 @@ impl Votes {
     /// The lesser of `own` and the vote of rank `from`.
     fn receive(&self, own: usize, from: usize) -> std::result::Result<usize, Ending> {
         let bytes = self.caller.collect(Topic::Votes, from)?.try_into();
-        let bytes = bytes.map_err(|_| self.caller.watch.fail("it received a malformed vote"))?;
+        let bytes = bytes.map_err(|_| self.caller.watch.fail(MALFORMED))?;
         Ok(u64::from_le_bytes(bytes).min(own as u64) as usize)
     }
 }
@@ -52,5 +59,40 @@ impl Peers for Votes {
     fn begin_step(&mut self) -> Result<()> {
         self.caller.watch.note_progress();
         self.caller.watch.check().map_err(lost)
+    }
+}
+
+/// The ranks of a stage. Any of them may have discarded a graph, so each tells all others of its own.
+struct StageVotes {
+    ranks: Range<usize>,
+    own: usize,
+    /// A stage that spans hosts uses the links.
+    shm: Option<Arc<Mutex<ShmExchange>>>,
+    caller: RankCaller,
+}
+
+/// `None` if the rank is alone in its stage.
+pub fn graph_peers(group: &Group) -> Option<Arc<dyn GraphPeers>> {
+    let (own, first) = (group.index, group.index - group.layout.tensor_rank(group.index));
+    let (ranks, shm, caller) = (first..first + group.layout.tensor, group.shm.clone(), group.links.caller.clone());
+    (ranks.len() > 1).then(|| Arc::new(StageVotes { ranks, own, shm, caller }) as _)
+}
+
+impl GraphPeers for StageVotes {
+    fn agree(&self, own: GraphState) -> Result<GraphState> {
+        let mut common = own;
+        let mut count = |bits: u32| common = common.common(GraphState::from_bits(bits));
+        if let Some(shm) = &self.shm {
+            let vote = [f32::from_bits(own.to_bits())];
+            lock(shm).exchange(self.ranks.clone(), |_| &vote, |_, _, vote| count(vote[0].to_bits())).map_err(lost)?;
+        } else {
+            let others = self.ranks.clone().filter(|rank| *rank != self.own);
+            others.clone().for_each(|to| self.caller.post(Topic::Votes, to, own.to_bits().to_le_bytes().into()));
+            for from in others {
+                let vote = self.caller.collect(Topic::Votes, from).map_err(lost)?.try_into();
+                count(u32::from_le_bytes(vote.map_err(|_| lost(self.caller.watch.fail(MALFORMED)))?));
+            }
+        }
+        Ok(common)
     }
 }

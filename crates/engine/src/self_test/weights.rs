@@ -49,6 +49,7 @@ pub fn random_blocks(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize])
     let mut bytes: Vec<u8> = (0..len / dtype.block_len() * dtype.block_bytes()).map(|_| random.random()).collect();
     // A super-block's scale multiplies its sub-block scales.
     let max_scale = gain * if dtype.block_len() == 32 { 0.02 } else { 0.0004 };
+    let multiplier = (dtype == DType::Nvfp4).then(|| gain * random.random_range(0.5..1.0) / 30_000.0);
     for block in bytes.chunks_exact_mut(dtype.block_bytes()) {
         for &at in halves {
             let half = f16::from_f32(random.random_range(-max_scale..max_scale));
@@ -59,11 +60,11 @@ pub fn random_blocks(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize])
             DType::Mxfp4 => block[0] = random.random_range(116..122u8).saturating_add_signed(gain.log2().round() as i8),
             // Each of the last four 16-bit words holds four bits of the scale.
             DType::Iq1M => block[55] = block[55] & 0x8f | 0x10,
-            DType::Nvfp4 => {
-                let scales: [f32; 2] = random.random();
-                block[..8].copy_from_slice(scales.map(|scale| (gain * scale / 100.0).to_le_bytes()).as_flattened());
-            }
             _ => {}
+        }
+        if let Some(multiplier) = multiplier {
+            block[..4].copy_from_slice(&multiplier.to_le_bytes());
+            block[4..6].fill_with(|| e4m3::from_f32(random.random_range(0.0..e4m3::MAX)));
         }
     }
     bytes

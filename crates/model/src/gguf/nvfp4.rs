@@ -1,8 +1,7 @@
 //! GGUF's NVFP4: blocks of 64 FP4 values with one scale per 16, and a companion tensor with a global scale per matrix
-//! or per expert. Repacking folds the global scale into the block scales.
+//! or per expert. Repacking copies the global scale into each block.
 
 use distkv_compute::device::tensor::DType;
-use distkv_compute::e4m3;
 
 use crate::gguf_file::{Gguf, NVFP4_BLOCK as BLOCK, Tensor};
 use crate::weights::par_fill_rows;
@@ -54,11 +53,11 @@ pub fn repack(matrix: Matrix, bytes: &[u8]) -> (DType, Vec<u8>) {
             // In each group of 16 FP4 values, the first eight are the low nibbles of eight bytes, the rest the high
             // nibbles.
             let code = |k: usize| codes[i % 2 * 16 + k / 16 * 8 + k % 8] >> (k / 8 % 2 * 4) & 15;
-            let (header, nibbles) = out.split_at_mut(8);
-            for (half, to) in header.as_chunks_mut::<4>().0.iter_mut().enumerate() {
+            let (header, nibbles) = out.split_at_mut(6);
+            header[..4].copy_from_slice(&matrix.global_scale.to_le_bytes());
+            for (to, scale) in header[4..].iter_mut().zip(&scales[i % 2 * 2..]) {
                 // The E4M3 block scales are unsigned, and the NaN encoding means 0.
-                let scale = e4m3::to_f32(scales[i % 2 * 2 + half] & 0x7f);
-                *to = (if scale.is_nan() { 0.0 } else { scale * matrix.global_scale }).to_le_bytes();
+                *to = (scale & 0x7f) % 0x7f;
             }
             for (k, byte) in nibbles.iter_mut().enumerate() {
                 *byte = code(k) | code(k + 16) << 4;

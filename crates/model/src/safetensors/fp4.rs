@@ -12,7 +12,7 @@
 use std::ops::Range;
 
 use distkv_compute::device::tensor::DType;
-use distkv_compute::{e2m1, e4m3};
+use distkv_compute::e2m1;
 use safetensors::Dtype;
 
 use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors};
@@ -27,8 +27,6 @@ const BLOCK: usize = 32;
 enum ScaleKind {
     /// One FP8 scale per 16 elements, multiplied by this per-tensor scale.
     Multiplied(f32),
-    /// One FP8 scale per 16 elements, divided by this per-tensor scale.
-    Divided(f32),
     /// One power-of-two scale per 32 elements, stored as its exponent (MXFP4).
     Exponents,
 }
@@ -75,9 +73,8 @@ pub(super) fn find(
     } else {
         let piece = tensors.required(&scales, &[Dtype::F8_E4M3], &[out_features, in_features / 16])?;
         let global = name(if by_compressor { "_global_scale" } else { "_scale_2" });
-        let scale_kind = if by_compressor { ScaleKind::Divided } else { ScaleKind::Multiplied }(
-            tensors.scalar(&global, 2 * location.first / out_features)?,
-        );
+        let stored = tensors.scalar(&global, 2 * location.first / out_features)?;
+        let scale_kind = ScaleKind::Multiplied(if by_compressor { stored.recip() } else { stored });
         (scale_kind, piece, vec![codes, scales, global])
     };
     let weight =
@@ -96,21 +93,17 @@ impl Fp4Weight {
         let stored = self.first + rows.start..self.first + rows.end;
         let [codes, scales] = [self.codes, self.scales].map(|it| it.rows(inputs, self.out_features, stored.clone()));
         let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
-        // An NVFP4 block begins with the f32 scales of its two 16-element halves.
-        let fill_nvfp4 = |first: usize, out: &mut [u8], value: &dyn Fn(f32) -> f32| {
+        let fill_nvfp4 = |first: usize, out: &mut [u8], multiplier: f32| {
             for (block, out) in (first..).zip(out.chunks_exact_mut(size)) {
-                let (header, nibbles) = out.split_at_mut(size - e2m1::BLOCK_BYTES);
-                for (half, scale) in header.as_chunks_mut::<4>().0.iter_mut().enumerate() {
-                    scale.copy_from_slice(&value(e4m3::to_f32(scales[2 * block + half])).to_le_bytes());
-                }
-                nibbles.copy_from_slice(&e2m1::deinterleave(&codes.as_chunks().0[block]));
+                out[..4].copy_from_slice(&multiplier.to_le_bytes());
+                out[4..6].copy_from_slice(&scales[2 * block..][..2]);
+                out[6..].copy_from_slice(&e2m1::deinterleave(&codes.as_chunks().0[block]));
             }
         };
         let bytes = par_fill_rows(rows.len(), blocks * size, &|row, out| {
             let first = row * blocks;
             match self.scale_kind {
-                ScaleKind::Multiplied(global) => fill_nvfp4(first, out, &|scale| scale * global),
-                ScaleKind::Divided(global) => fill_nvfp4(first, out, &|scale| scale / global),
+                ScaleKind::Multiplied(multiplier) => fill_nvfp4(first, out, multiplier),
                 ScaleKind::Exponents => {
                     e2m1::fill_mxfp4(&codes[first * e2m1::BLOCK_BYTES..], &scales[first..], out);
                 }

@@ -395,7 +395,7 @@ fn fp4_weights_are_read() {
                     let (code, scale) = (byte(at / 2) >> (4 * (at % 2)) & 15, scale_code(at / tool.scales.1));
                     let scale = match &tool.global {
                         Some(("_scale_2", _, all)) => distkv_compute::e4m3::to_f32(scale) * all,
-                        Some((_, _, all)) => distkv_compute::e4m3::to_f32(scale) / all,
+                        Some((_, _, all)) => distkv_compute::e4m3::to_f32(scale) * all.recip(),
                         None => 2f32.powi(i32::from(scale) - 127),
                     };
                     let size = E2M1[usize::from(code & 7)] * scale;

@@ -10,6 +10,11 @@ use crate::allocator::Allocator;
 
 /// Failures are recorded by the implementation and reported after the step, so these methods return nothing.
 pub trait Collectives<D: Device> {
+    /// Called before the device begins a step that all ranks of the stage run.
+    fn announce_step(&mut self, device: &mut D) {
+        let _ = device;
+    }
+
     /// Sums `x`, `[rows, cols]`, over the ranks of the stage. All ranks must get the same bits, or they could route a
     /// row to different experts. `rows` includes the device's padding, and the call may be captured in a CUDA graph.
     /// Without `cols`, `x` is as wide as the residual stream.

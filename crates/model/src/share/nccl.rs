@@ -4,8 +4,8 @@
 //! so waits cannot form a cycle. A send holds up its stream until the next stage receives, but not the host.
 //!
 //! Collectives are captured in the CUDA graphs of decode steps. NCCL then needs all ranks of the stage to capture and
-//! replay together, which they do if they run the same steps with the same [`settings`]. Hidden states travel outside
-//! the graphs and without padding, so stages need not agree on either.
+//! replay together, so they [agree](GraphPeers) on it in each step. Hidden states travel outside the graphs and without
+//! padding, so stages need not agree on either.
 #![allow(unsafe_code)]
 
 mod check;
@@ -14,7 +14,7 @@ mod teams;
 use std::sync::Arc;
 
 use distkv_compute::device::{DeviceError, LayerKernels, PartOrder, Result, Storage};
-use distkv_cuda::{Buffer, CudaDevice, Element, Feature, Part, RankLinks};
+use distkv_cuda::{Buffer, CudaDevice, Element, Feature, GraphPeers, Part, RankLinks};
 use distkv_fabric::nccl::instance::{self, Communicators, DataType, Elements, Operation};
 
 use self::teams::Teams;
@@ -25,7 +25,11 @@ pub use self::check::check_nccl;
 const CLOSED: &str = "the GPU was closed";
 
 /// One rank's NCCL communicators.
-pub struct Nccl(Teams);
+pub struct Nccl {
+    teams: Teams,
+    /// Without them, the ranks of a stage must never differ in their CUDA graphs.
+    pub graph_peers: Option<Arc<dyn GraphPeers>>,
+}
 
 /// Lets any thread check and abort a rank's communicators.
 #[derive(Clone, Default)]
@@ -83,7 +87,7 @@ fn check_options(device: &CudaDevice, layout: Layout) -> Result<()> {
     let problem = if layout.tensor > 2 && options.batch_invariant {
         "--batch-invariant with a tensor-parallel size above 2, because NCCL's order of summation depends on the batch"
     } else if layout.tensor > 1 && options.lending.reserved_sms > 0 {
-        "--reserve-sms with tensor parallelism, because the ranks would not capture their CUDA graphs together"
+        "--reserve-sms with tensor parallelism, because all ranks would capture their CUDA graphs again whenever one lends"
     } else {
         return Ok(());
     };
@@ -113,7 +117,7 @@ impl Nccl {
     ) -> Result<Self> {
         check_options(device, layout)?;
         device.stream().context().bind()?;
-        let nccl = Self(Teams::open(id, (layout, token_ranks), index, handle.clone())?);
+        let nccl = Self { teams: Teams::open(id, (layout, token_ranks), index, handle.clone())?, graph_peers: None };
         device.set_rank_links(Arc::new(handle.clone()));
         let ready = nccl.compare_settings(device).and_then(|()| nccl.warm_up(device, hidden, token_ranks));
         ready.inspect_err(|error| handle.abort(&error.to_string()))?;
@@ -122,9 +126,9 @@ impl Nccl {
 
     /// Each rank fills one row of a table, and an all-reduce gives them all rows.
     fn compare_settings(&self, device: &mut CudaDevice) -> Result<()> {
-        let (own, ranks) = (settings(device), self.0.layout.tensor);
+        let (own, ranks) = (settings(device), self.teams.layout.tensor);
         let (mut table, mut x) = (vec![own.map(|_| 0.0); ranks], device.buffer_f32(ranks, own.len())?);
-        table[self.0.layout.tensor_rank(self.0.index)] = own.map(|(_, value)| value as f32);
+        table[self.teams.layout.tensor_rank(self.teams.index)] = own.map(|(_, value)| value as f32);
         device.upload(&mut x, table.as_flattened())?;
         self.enqueue(device, Operation::Sum, &x, ranks);
         device.download(&x, ranks, table.as_flattened_mut())?;
@@ -148,10 +152,12 @@ impl Nccl {
             own.iter().flat_map(|own| [Operation::GatherFrom, Operation::ScatterTo].map(|it| it(own.address()))),
         );
         for rows in (0..=max_rows.next_power_of_two().ilog2()).map(|power| max_rows.min(1 << power)) {
-            for operation in self.0.receive().into_iter().chain(collectives.iter().copied()).chain(self.0.send()) {
+            for operation in
+                self.teams.receive().into_iter().chain(collectives.iter().copied()).chain(self.teams.send())
+            {
                 self.enqueue(device, operation, &x, rows);
                 device.stream().synchronize()?;
-                self.0.check()?;
+                self.teams.check()?;
             }
         }
         Ok(())
@@ -166,7 +172,7 @@ impl Nccl {
         };
         let elements = Elements { address: x.address(), count: rows * x.cols(), data_type };
         // SAFETY: `x` holds the elements, and callers name only a part that holds its share of them. Only this stream accesses activations, and freeing them waits for it.
-        device.communicate(|stream| unsafe { self.0.enqueue(operation, elements, stream) });
+        device.communicate(|stream| unsafe { self.teams.enqueue(operation, elements, stream) });
     }
 }
 
@@ -180,6 +186,10 @@ fn own_address(Parts { place, own, all, staging, .. }: &Parts<'_, CudaDevice>, r
 }
 
 impl Collectives<CudaDevice> for Nccl {
+    fn announce_step(&mut self, device: &mut CudaDevice) {
+        self.graph_peers.iter().for_each(|peers| device.share_next_step(peers.clone()));
+    }
+
     fn all_reduce(&mut self, device: &mut CudaDevice, x: &mut Buffer, rows: usize, _: Option<usize>) {
         self.enqueue(device, Operation::Sum, x, rows);
     }
@@ -225,14 +235,14 @@ impl Collectives<CudaDevice> for Nccl {
         let (address, count) = device.sampled_tokens();
         let elements = Elements { address, count, data_type: DataType::U32 };
         // SAFETY: the device keeps the tokens, and only this stream accesses them.
-        device.communicate(|stream| unsafe { self.0.enqueue(Operation::Broadcast, elements, stream) });
+        device.communicate(|stream| unsafe { self.teams.enqueue(Operation::Broadcast, elements, stream) });
     }
 
     fn receive_hidden(&mut self, device: &mut CudaDevice, x: &mut Buffer, rows: usize) {
-        self.enqueue(device, self.0.receive().expect("an earlier stage sends hidden states"), x, rows);
+        self.enqueue(device, self.teams.receive().expect("an earlier stage sends hidden states"), x, rows);
     }
 
     fn send_hidden(&mut self, device: &mut CudaDevice, x: &Buffer, rows: usize) {
-        self.enqueue(device, self.0.send().expect("a later stage receives hidden states"), x, rows);
+        self.enqueue(device, self.teams.send().expect("a later stage receives hidden states"), x, rows);
     }
 }

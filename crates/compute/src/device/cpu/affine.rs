@@ -1,7 +1,7 @@
 //! Decodes GGUF and similar quantized blocks into a common affine form, for devices that keep weights quantized: an
 //! integer *code* per weight, and scales and offsets shared by consecutive weights.
 
-use super::quant::{IQ4, MXFP4, half_at, iq4_xs_scale, k_scale_min, mx_scale, q3_k_scale};
+use super::quant::{IQ4, MXFP4, half_at, iq4_xs_scale, k_scale_min, mx_scale, nvfp4_scale, q3_k_scale};
 use super::{codebooks, ternary};
 use crate::device::tensor::DType;
 
@@ -24,6 +24,15 @@ pub struct CodeFormat {
     pub shared: usize,
     /// Lookup table for 4-bit quantized weights, in formats whose values are not evenly spaced.
     pub table: Option<[u8; 16]>,
+    /// The format is FP4, in which one byte gives a scale and its offset.
+    pub is_fp4: bool,
+}
+
+impl CodeFormat {
+    /// Bytes of a device's scales and offsets for this many weights: two 16-bit floats per group, or one byte.
+    pub fn scale_bytes(&self, weights: usize) -> usize {
+        weights / self.shared * if self.is_fp4 { 1 } else { 4 }
+    }
 }
 
 /// Zero points of the lookup tables, which [`Terms::offset`] cancels. Powers of two keep it as exact as the scale.
@@ -59,7 +68,7 @@ pub const fn code_format(dtype: DType) -> Option<CodeFormat> {
             (4, shared, Some(numbers(*values, 1.0, GRID_ZERO)))
         }
     };
-    Some(CodeFormat { bits, shared, table })
+    Some(CodeFormat { bits, shared, table, is_fp4: matches!(dtype, DType::Mxfp4 | DType::Nvfp4) })
 }
 
 /// Destination of a decoded block.
@@ -172,7 +181,7 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
         DType::Iq4Nl => to.nibbles(&block[2..], |_| from(d, IQ4_ZERO)),
         DType::Iq4Xs => to.nibbles(&block[8..], |j| from(iq4_xs_scale(block, j / 2), IQ4_ZERO)),
         DType::Mxfp4 => to.nibbles(&block[1..], |_| from(mx_scale(block[0]) / 2.0, E2M1_ZERO)),
-        DType::Nvfp4 => to.nibbles(&block[8..], |j| from(f32::from_le_bytes(block.as_chunks().0[j]) / 2.0, E2M1_ZERO)),
+        DType::Nvfp4 => to.nibbles(&block[6..], |j| from(nvfp4_scale(block, j) / 2.0, E2M1_ZERO)),
         _ => {
             // Codebook entries cover eight or four elements, so decode eight at a time.
             for (i, to) in to.codes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
@@ -228,7 +237,7 @@ mod tests {
             (Iq3S, &[0]),
         ];
         for (dtype, halves) in types {
-            let CodeFormat { bits, shared, table } = code_format(dtype).unwrap();
+            let CodeFormat { bits, shared, table, .. } = code_format(dtype).unwrap();
             for _ in 0..50 {
                 let mut block: Vec<u8> = (0..dtype.block_bytes()).map(|_| random() as u8).collect();
                 for &at in halves {
@@ -239,9 +248,10 @@ mod tests {
                     // The scale is stored as four bits in each of the last four u16 words.
                     Iq1M => block[55] = block[55] & 15 | 0x30,
                     Mxfp4 => block[0] = (110 + random() % 30) as u8,
-                    Nvfp4 => (0..2).for_each(|i| {
-                        block[4 * i..4 * i + 4].copy_from_slice(&(0.1 + random() as f32 / 1e9).to_le_bytes());
-                    }),
+                    Nvfp4 => {
+                        block[..4].copy_from_slice(&(0.1 + random() as f32 / 1e9).to_le_bytes());
+                        block[4..6].iter_mut().for_each(|scale| *scale %= 0x7f);
+                    }
                     _ => {}
                 }
                 let len = dtype.block_len();

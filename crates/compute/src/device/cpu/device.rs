@@ -1,5 +1,7 @@
 //! The device traits of the CPU. Most methods hand their work to the module that has the kernel.
 
+use std::ops::Range;
+
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::step::TokenPart;
@@ -78,9 +80,9 @@ impl Storage for CpuDevice {
         x.cols() * size_of::<f32>()
     }
 
-    fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
-        let len = rows * x.cols();
-        dst[..len].copy_from_slice(&x.as_slice()[..len]);
+    fn download_rows(&mut self, x: &Buffer, rows: Range<usize>, dst: &mut [f32]) -> Result<()> {
+        let len = rows.len() * x.cols();
+        dst[..len].copy_from_slice(&x.as_slice()[rows.start * x.cols()..][..len]);
         Ok(())
     }
 

@@ -103,8 +103,9 @@ pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> 
         DType::Iq4Xs => put(136, &[0]),
         DType::Mxfp4 => bytes.as_chunks_mut::<17>().0.iter_mut().for_each(|block| block[0] = 115 + block[0] % 8),
         DType::Nvfp4 => {
-            for (block, x) in bytes.as_chunks_mut::<24>().0.iter_mut().zip(noise(seed + 1, len)) {
-                block[..8].copy_from_slice(&[x / 64.0, x / -48.0].map(f32::to_le_bytes).concat());
+            for (block, x) in bytes.as_chunks_mut::<22>().0.iter_mut().zip(noise(seed + 1, len)) {
+                block[..4].copy_from_slice(&(1f32 / 3000.0).to_le_bytes());
+                block[4..6].copy_from_slice(&[x * 47.0, x * -62.0].map(crate::e4m3::from_f32));
             }
         }
     }

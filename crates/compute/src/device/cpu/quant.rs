@@ -38,7 +38,7 @@ pub fn dequantize_row(dtype: DType, bytes: &[u8], out: &mut [f32]) {
         DType::Iq3S => blocks::<110, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
         DType::Int4 => unreachable!("Int4 rows cannot be dequantized without their separate scales"),
         DType::Mxfp4 => blocks::<17, 32>(bytes, out, |block, out| table(mx_scale(block[0]), &block[1..], &MXFP4, out)),
-        DType::Nvfp4 => blocks::<24, 32>(bytes, out, nvfp4),
+        DType::Nvfp4 => blocks::<22, 32>(bytes, out, nvfp4),
     }
 }
 
@@ -125,11 +125,16 @@ fn table(scale: f32, codes: &[u8], values: &[f32; 16], out: &mut [f32]) {
     }
 }
 
-fn nvfp4(block: &[u8; 24], out: &mut [f32; 32]) {
+fn nvfp4(block: &[u8; 22], out: &mut [f32; 32]) {
+    let scales = [0, 1].map(|half| nvfp4_scale(block, half));
     for (i, x) in out.iter_mut().enumerate() {
-        let scale = f32::from_le_bytes(block.as_chunks().0[i / 16]);
-        *x = scale * MXFP4[nibble(&block[8..], i) as usize];
+        *x = scales[i / 16] * MXFP4[nibble(&block[6..], i) as usize];
     }
+}
+
+/// The scale of one half of an NVFP4 block, times the tensor's multiplier.
+pub(super) fn nvfp4_scale(block: &[u8], half: usize) -> f32 {
+    crate::e4m3::to_f32(block[4 + half]) * f32::from_le_bytes(block.as_chunks().0[0])
 }
 
 /// Decodes an E8M0 scale (a power of two); 255 is NaN.

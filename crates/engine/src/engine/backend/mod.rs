@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use distkv_cluster::lane::iteration::Lanes;
 use distkv_cluster::step_loop::{Ended, StepError};
-use distkv_compute::device::{Device, DeviceError, SampleRequest, SampledToken};
+use distkv_compute::device::{Device, DeviceError};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_model::adapter::Adapter;
@@ -19,6 +19,7 @@ use distkv_schedule::batch::Batch;
 use super::command::GrantedLoan;
 use super::turn::TurnError;
 use crate::attention::debtor::{Debtor, DebtorEnd};
+use crate::outputs::{OutputCounts, StepOutputs, Wanted};
 use crate::parallel::reload::{Outcome, Reloader, Task};
 use crate::transfer::TransferService;
 use crate::updates;
@@ -86,9 +87,6 @@ pub trait Backend: Lanes<End = DebtorEnd> + Send + 'static {
         is_cancelled: &dyn Fn() -> bool,
     ) -> (Result<(), StepError>, Result<Duration, TurnError>);
 
-    /// Starts sampling from the newest step's logits. Returns false if the host must read them instead.
-    fn sample(&mut self, requests: &[SampleRequest<'_>]) -> Result<bool, StepError>;
-
     /// After a step that drafts, on a device that samples: see
     /// [`HeadKernels::choose_drafts`](distkv_compute::device::HeadKernels::choose_drafts).
     fn choose_drafts(&mut self, depth: usize) -> Result<(), StepError>;
@@ -99,14 +97,11 @@ pub trait Backend: Lanes<End = DebtorEnd> + Send + 'static {
     /// Waits for the `rows` rows of logits of the newest step, which has drafted.
     fn read_draft_logits(&mut self, rows: usize, logits: &mut [f32]) -> Result<(), StepError>;
 
-    /// Announces that the host will read the newest step's logits.
-    fn request_logits(&mut self, with_hidden: bool) -> Result<(), StepError>;
+    /// Asks for the results of the newest step. With one stage, this may begin to fill `outputs`.
+    fn request_outputs(&mut self, wanted: &Wanted<'_>, outputs: &mut StepOutputs) -> Result<(), StepError>;
 
-    /// Waits for the `count` tokens of the oldest step in flight.
-    fn read_tokens(&mut self, count: usize) -> Result<Vec<SampledToken>, StepError>;
-
-    /// Waits for the `rows` rows of logits of the oldest step in flight, and for their hidden states if they were requested.
-    fn read_logits(&mut self, rows: usize, logits: &mut [f32], hidden: Option<&mut Vec<f32>>) -> Result<(), StepError>;
+    /// Waits until `outputs` has the results of the oldest step in flight.
+    fn read_outputs(&mut self, counts: OutputCounts, outputs: &mut StepOutputs) -> Result<(), StepError>;
 }
 
 impl<D: Device> Own<D> {

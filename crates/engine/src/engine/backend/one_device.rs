@@ -6,7 +6,7 @@ use distkv_cluster::lane::debtor::{self, BlockMove, RemotePart};
 use distkv_cluster::lane::iteration::Lanes;
 use distkv_cluster::step_loop::{Ended, StepError};
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{Device, DeviceError, SampleRequest, SampledToken};
+use distkv_compute::device::{Device, DeviceError};
 use distkv_model::adapter::Adapter;
 use distkv_schedule::batch::Batch;
 
@@ -14,6 +14,7 @@ use super::{Backend, Own, Properties, of_device, pass_name};
 use crate::attention::debtor::DebtorEnd;
 use crate::engine::command::GrantedLoan;
 use crate::engine::turn::{TurnError, TurnHook};
+use crate::outputs::{OutputCounts, StepOutputs, Wanted};
 use crate::parallel::reload::{Outcome, Reloader, Task};
 use crate::transfer::TransferService;
 use crate::updates;
@@ -89,10 +90,6 @@ impl<D: Device + 'static> Backend for OneDevice<D> {
         (computed, waited)
     }
 
-    fn sample(&mut self, requests: &[SampleRequest<'_>]) -> Result<bool, StepError> {
-        self.0.model.sample(&mut self.0.device, requests).map_err(of_device)
-    }
-
     fn choose_drafts(&mut self, depth: usize) -> Result<(), StepError> {
         self.0.model.choose_drafts(&mut self.0.device, depth).map_err(of_device)
     }
@@ -102,25 +99,16 @@ impl<D: Device + 'static> Backend for OneDevice<D> {
     }
 
     fn read_draft_logits(&mut self, rows: usize, logits: &mut [f32]) -> Result<(), StepError> {
-        self.read_logits(rows, logits, None)
+        self.0.model.logits(&mut self.0.device, rows, logits).map_err(of_device)
     }
 
-    fn request_logits(&mut self, _: bool) -> Result<(), StepError> {
-        Ok(())
+    fn request_outputs(&mut self, wanted: &Wanted<'_>, outputs: &mut StepOutputs) -> Result<(), StepError> {
+        let Own { device, model, pool, .. } = &mut self.0;
+        outputs.start((device, model, pool), None, wanted).map_err(of_device)
     }
 
-    fn read_tokens(&mut self, count: usize) -> Result<Vec<SampledToken>, StepError> {
-        let mut tokens = Vec::with_capacity(count);
-        self.0.device.read_sampled(&mut tokens).map(|()| tokens).map_err(of_device)
-    }
-
-    fn read_logits(&mut self, rows: usize, logits: &mut [f32], hidden: Option<&mut Vec<f32>>) -> Result<(), StepError> {
-        let Own { device, model, .. } = &mut self.0;
-        if let Some(hidden) = hidden {
-            hidden.resize(rows * model.config().hidden, 0.0);
-            model.hidden(device, rows, hidden).map_err(of_device)?;
-        }
-        model.logits(device, rows, &mut logits[..rows * model.config().vocab]).map_err(of_device)
+    fn read_outputs(&mut self, _: OutputCounts, outputs: &mut StepOutputs) -> Result<(), StepError> {
+        outputs.finish(&mut self.0.device).map_err(of_device)
     }
 }
 

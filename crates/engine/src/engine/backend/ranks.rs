@@ -6,7 +6,7 @@ use distkv_cluster::lane::debtor::{self, BlockMove, RemotePart};
 use distkv_cluster::lane::iteration::Lanes;
 use distkv_cluster::step_loop::{Ended, StepError};
 use distkv_compute::device::nvtx::range;
-use distkv_compute::device::{Device, DeviceError, SampleRequest, SampledToken};
+use distkv_compute::device::{Device, DeviceError};
 use distkv_kv::groups::slices::of_tensor_ranks;
 use distkv_model::adapter::Adapter;
 use distkv_schedule::batch::Batch;
@@ -15,8 +15,9 @@ use super::{Backend, Own, Properties, pass_name};
 use crate::attention::debtor::DebtorEnd;
 use crate::engine::command::GrantedLoan;
 use crate::engine::turn::{TurnError, TurnHook};
+use crate::outputs::{OutputCounts, StepOutputs, Wanted};
 use crate::parallel::reload::{Outcome, Reloader, Task};
-use crate::parallel::{Ending, Leader, RankLanes, Wanted};
+use crate::parallel::{Ending, Leader, RankLanes};
 use crate::transfer::TransferService;
 use crate::updates;
 
@@ -34,10 +35,6 @@ fn ended(ending: Ending) -> Ended {
 impl<D: Device> Ranks<D> {
     fn lanes(&mut self) -> RankLanes<'_, D> {
         self.leader.lanes(&mut self.own.debtor)
-    }
-
-    fn ask(&mut self, wanted: Wanted<'_>) -> Result<(), StepError> {
-        Ok(self.leader.ask(&mut self.own.device, &mut self.own.model, wanted).map_err(ended)?)
     }
 }
 
@@ -112,10 +109,6 @@ impl<D: Device + 'static> Backend for Ranks<D> {
         (computed.map_err(|ending| ended(ending).into()), waited)
     }
 
-    fn sample(&mut self, requests: &[SampleRequest<'_>]) -> Result<bool, StepError> {
-        if requests.is_empty() { Ok(false) } else { self.ask(Wanted::Tokens(requests)).map(|()| true) }
-    }
-
     fn choose_drafts(&mut self, depth: usize) -> Result<(), StepError> {
         Ok(self.leader.choose_drafts(&mut self.own.device, &mut self.own.model, depth).map_err(ended)?)
     }
@@ -129,20 +122,15 @@ impl<D: Device + 'static> Backend for Ranks<D> {
         Ok(leader.read_draft_logits(device, model, rows, logits).map_err(ended)?)
     }
 
-    fn request_logits(&mut self, with_hidden: bool) -> Result<(), StepError> {
-        self.ask(Wanted::Logits(with_hidden))
+    fn request_outputs(&mut self, wanted: &Wanted<'_>, _: &mut StepOutputs) -> Result<(), StepError> {
+        let Self { own: Own { device, model, pool, .. }, leader } = self;
+        Ok(leader.ask((device, model, pool), wanted).map_err(ended)?)
     }
 
-    fn read_tokens(&mut self, count: usize) -> Result<Vec<SampledToken>, StepError> {
+    fn read_outputs(&mut self, counts: OutputCounts, outputs: &mut StepOutputs) -> Result<(), StepError> {
         let Self { own: Own { device, model, debtor, .. }, leader } = self;
         leader.finish(debtor).map_err(ended)?;
-        Ok(leader.read_tokens(device, count, model.config().vocab).map_err(ended)?)
-    }
-
-    fn read_logits(&mut self, rows: usize, logits: &mut [f32], hidden: Option<&mut Vec<f32>>) -> Result<(), StepError> {
-        let Self { own: Own { device, model, debtor, .. }, leader } = self;
-        leader.finish(debtor).map_err(ended)?;
-        Ok(leader.read_logits(device, model, rows, logits, hidden).map_err(ended)?)
+        Ok(leader.read_outputs(device, model, counts, outputs).map_err(ended)?)
     }
 }
 

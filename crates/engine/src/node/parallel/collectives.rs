@@ -9,7 +9,7 @@ use distkv_model::share::{Collectives, Nccl, NcclHandle, Share};
 
 use crate::node::StartError;
 use crate::node::device::EngineDevice;
-use crate::parallel::{Ending, Group, Watch};
+use crate::parallel::{Ending, Group, Watch, graph_peers};
 
 const NCCL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a rank has to exit by itself after its instance has failed.
@@ -39,7 +39,9 @@ impl RankDevice for CudaDevice {
         std::thread::Builder::new().name("nccl".into()).spawn(move || watchdog(&watched.0, &watched.1))?;
         let id: Vec<u8> = group.agree((), |_| Ok(Nccl::unique_id(self, layout)?))?;
         let connect = || Nccl::connect(self, &id, layout, group.index, share.config.hidden, handle);
-        Ok(Some(Box::new(group.watch().within(limit, "connecting NCCL", connect)?)))
+        let mut nccl = group.watch().within(limit, "connecting NCCL", connect)?;
+        nccl.graph_peers = graph_peers(group);
+        Ok(Some(Box::new(nccl)))
     }
 }
 

@@ -68,9 +68,9 @@ impl<D: Probed> Storage for Probe<D> {
     }
 
     /// The `Transformer` downloads only its logits.
-    fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
+    fn download_rows(&mut self, x: &Self::Buffer, rows: Range<usize>, dst: &mut [f32]) -> Result<()> {
         self.attempt(|probe| {
-            probe.device.download(&x.lock(), rows, dst)?;
+            probe.device.download_rows(&x.lock(), rows, dst)?;
             probe.measure(Stage::Logits, (dst, KvDtype::F32), &[], x.cols, x.cols).map(drop)
         });
         self.failure.take().map_or(Ok(()), Err)
