@@ -54,13 +54,16 @@ static std::vector<float> expert_output(const Expert &expert, const Element *x, 
 
 // Runs the projection that `of` describes with the tiled kernel. x is valid only once the previous kernel has finished.
 static void launch_tiled(uint32_t seed, const MoeGemv &of, bool is_gated, uint32_t x_rows, std::vector<Element> &out) {
-    const uint32_t chunk_bytes = of.feature_bytes / ((of.in_features + 127) / 128), stages = pick(2, MOE_TILED_MAX_STAGES + 1);
-    std::vector<CUtensorMap> maps(of.experts);
+    const uint32_t chunk_bytes = of.coding.form == QUANT_E2M1 ? 72 : of.feature_bytes / ((of.in_features + 127) / 128), stages = pick(2, MOE_TILED_MAX_STAGES + 1);
+    std::vector<CUtensorMap> maps(2 * of.experts);
     std::vector<uint64_t> weights(of.weights, of.weights + 2 * of.experts);
     for (uint32_t i = 0; i < of.experts; i++) {
-        maps[i] = matrix(reinterpret_cast<const void *>(weights[2 * i]), {of.feature_bytes / 2, of.out_features}, {of.feature_bytes / 2}, {chunk_bytes, 64});
-        maps[i].swizzle = 2; // none
-        weights[2 * i] = reinterpret_cast<uint64_t>(&maps[i]);
+        // The second is for scales that follow the codes.
+        for (uint32_t map = 2 * i; map < 2 * i + 2; map++) {
+            maps[map] = matrix(reinterpret_cast<const void *>(weights[2 * i]), {of.feature_bytes / 2, of.out_features}, {of.feature_bytes / 2}, {map % 2 ? 16 : chunk_bytes, 64});
+            maps[map].swizzle = 2; // none
+        }
+        weights[2 * i] = reinterpret_cast<uint64_t>(&maps[2 * i]);
     }
     std::vector<Element> late(x_rows * of.in_features, {0xffff});
     gpu::previous = [&] { memcpy(late.data(), of.x, 2 * late.size()); };

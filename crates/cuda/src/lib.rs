@@ -150,7 +150,7 @@ pub struct CudaDevice {
     gathered: bool,
     /// The step runs only the prediction head. The clock counts its time as idle.
     is_head_step: bool,
-    /// The current step counts towards the duration of the model's.
+    /// The current step counts towards the duration of the model's. The prediction head's time counts as idle.
     is_timed: bool,
     /// Set if all contexts are short: one fused kernel then does RoPE, KV append and attention.
     short: Option<ShortStep>,

@@ -80,6 +80,10 @@ impl StepOutputs {
     ) -> Result<()> {
         self.tokens.clear();
         self.is_sampling = false;
+        if wanted.samples.is_none() && wanted.logits.is_empty() && wanted.hidden.is_empty() {
+            // Nothing else would wait for the step.
+            model.logits(device, 0, &mut [])?;
+        }
         let mut pass = 0..model.logit_rows();
         self.take((device, model), wanted, &pass)?;
         for rows in wanted.later_rows.chunks(model.max_logits()) {

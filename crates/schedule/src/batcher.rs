@@ -25,7 +25,7 @@ use super::queue::Queue;
 use super::sequence::{BlockWrite, SeqId, Sequence};
 use super::speculation::{self, Budget};
 use super::step_time::{Allowance, StepTimer};
-use super::tuning::chunks::SHORT_CHUNKS;
+use super::tuning::chunks::{MAX_SCORE_PASSES, SHORT_CHUNKS};
 
 /// A sequence that has prompt tokens to compute.
 struct Prefill {
@@ -300,8 +300,9 @@ impl Batcher {
         let spare_logits = self.config.max_logits.saturating_sub(batch.logit_rows.len() - batch.device_scores);
         let mut end = start + limit.min(next.len());
         if !decoding {
-            if scores && !is_on_device {
-                end = end.min(start + spare_logits);
+            if scores {
+                let spare_scores = (MAX_SCORE_PASSES * self.config.max_logits).saturating_sub(batch.device_scores);
+                end = end.min(start + if is_on_device { spare_scores } else { spare_logits });
                 if end < next.end && s.progress.turn.is_some() {
                     return 0;
                 }

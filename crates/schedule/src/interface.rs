@@ -30,10 +30,10 @@ pub struct SchedulerConfig {
     pub free_rows: usize,
     /// A smaller step size that takes little longer than a single row, if the device has one.
     pub light_rows: Option<usize>,
-    /// Most rows of logits per step.
+    /// Most rows of logits that a device holds at a time.
     pub max_logits: usize,
     /// The device computes a prompt's logprobs, with up to [`MAX_DEVICE_ALTERNATIVES`]. Those rows do not count towards
-    /// `max_logits`: it takes them in as many passes as they need.
+    /// `max_logits`: it takes them in several passes.
     pub scores_on_device: bool,
     pub max_sequences: usize,
     /// Number of creditors that each borrowed block is written to: 1 or 2.

@@ -81,6 +81,8 @@ pub mod chunks {
     /// A prompt gets at least the device's free rows divided by this: 32 on a GPU, where attention for fewer rows is bound
     /// by reading the keys, and 4 on a CPU.
     pub const FEWEST_ROWS_DIVISOR: usize = 8;
+    /// The most passes of the LM head for a step's prompt logprobs. With a GPU's defaults, they cover a full chunk.
+    pub const MAX_SCORE_PASSES: usize = 16;
     /// A prompt is short if its context has at most this many full chunks.
     pub const SHORT_CHUNKS: usize = 2;
     /// The time of an efficient chunk is learned from steps within this many such chunks of a prompt's start.

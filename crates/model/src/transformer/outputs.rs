@@ -87,7 +87,7 @@ impl<D: Device> Transformer<D> {
     }
 
     /// Copies the first `rows` rows of the last step's logits to `logits`, `[rows, vocab]`. A share has
-    /// only its [columns](Share::vocab).
+    /// only its [columns](crate::share::Share::vocab).
     pub fn logits(&mut self, device: &mut D, rows: usize, logits: &mut [f32]) -> device::Result<()> {
         self.logits_of(device, 0..rows, logits)
     }
