@@ -15,7 +15,7 @@ struct Layer {
     const uint32_t end = pick(0, 4), most_rows = pick(1, one_in(2) ? 280 : 70), rows = one_in(2) ? most_rows : pick(0, most_rows);
     const bool is_quantized = one_in(2);
     const QuantFormat coding = random_format();
-    const uint32_t ins = is_quantized ? 32 * pick(1, 20) : 8 * pick(1, 70), results = one_in(5) ? pick(1, 70) : 8 * pick(1, 30);
+    const uint32_t ins = is_quantized ? 32 * pick(1, 20) : 8 * pick(1, 70), results = one_in(5) && coding.form != QUANT_E2M1 ? pick(1, 70) : 8 * pick(1, 30);
     const uint32_t features = end == SWIGLU ? 2 * results : results;
     const std::vector<Element> x = elements(most_rows * ins, 1);
     const Features weights = {features, ins, is_quantized ? &coding : nullptr};

@@ -5,7 +5,7 @@ use std::io::Read;
 
 use serde_json::{Value, json};
 
-use super::{AMPERE, complete, distkv, libraries, model_with};
+use super::{AMPERE, HOPPER, complete, distkv, libraries, model_with};
 use crate::common::server::Server;
 
 /// What the software GPU's trace says of a copy to the host.
@@ -17,7 +17,9 @@ fn serve(folder: &tempfile::TempDir, options: &str) -> Server {
     command.arg("serve").args(options.split(' ')).arg(model_with(folder.path(), 2, 64));
     command.args("--port 0 --kv-tokens 1024 --chunk-tokens 32 --max-sequences 8 --kv-dtype f16".split(' '));
     command.args("--logprobs-mode processed_logprobs --max-logprobs 21 --step-timeout-ms 0".split(' '));
-    command.env("LD_LIBRARY_PATH", libraries(AMPERE)).envs([("CUDA_VISIBLE_DEVICES", "0"), ("FAKE_CUDA_TRACE", "1")]);
+    let (gpu, capability) = if options.contains("--batch-invariant") { (HOPPER, "90") } else { (AMPERE, "80") };
+    command.env("FAKE_CUDA_CAPABILITY", capability);
+    command.env("LD_LIBRARY_PATH", libraries(gpu)).envs([("CUDA_VISIBLE_DEVICES", "0"), ("FAKE_CUDA_TRACE", "1")]);
     let mut server = Server::start(command);
     server.said.clear();
     server

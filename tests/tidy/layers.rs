@@ -59,9 +59,11 @@ const IMPORTS: &[(&str, &[&str])] = &[
     // Also a state machine in `cluster`. The part in `engine` reads the files.
     ("updates", &["codec", "kv", "schedule", "device", "model", "watchdog"]),
     ("qualify", &["support", "kv", "device", "cuda", "model", "parallel"]),
+    ("outputs", &["kv", "device", "model"]),
     (
         "parallel",
         &[
+            "outputs",
             "codec",
             "kv",
             "control",
@@ -78,6 +80,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     (
         "engine",
         &[
+            "outputs",
             "kv",
             "control",
             "policy",

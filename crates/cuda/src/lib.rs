@@ -148,7 +148,7 @@ pub struct CudaDevice {
     info: StepInfo,
     /// Set after `gather`: the rest of the step operates only on the rows that produce logits.
     gathered: bool,
-    /// The step runs only the prediction head. The clock counts its time as idle.
+    /// The step runs none of the model's layers: only the prediction head, or a pass over further outputs.
     is_head_step: bool,
     /// The current step counts towards the duration of the model's. The prediction head's time counts as idle.
     is_timed: bool,

@@ -260,7 +260,7 @@ impl HeadRows {
 
     /// Whether all refers to a step of `rows` rows, and to a buffer of `saved_rows` rows.
     pub fn fits(&self, rows: usize, saved_rows: usize) -> bool {
-        let is_model = self.kind == StepKind::Model;
+        let is_model = matches!(self.kind, StepKind::Model | StepKind::Outputs);
         let has_each_row = |list: &[u32]| list.len() == rows || is_model && list.is_empty();
         has_each_row(&self.saved)
             && (self.next_tokens.is_empty() || is_model && has_each_row(&self.next_tokens))

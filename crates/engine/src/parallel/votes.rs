@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use distkv_compute::device::{DeviceError, Result};
-use distkv_cuda::{GraphPeers, GraphState};
-use distkv_model::share::Peers;
+use distkv_model::share::{GraphPeers, GraphState, Peers};
 
 use super::group::{Group, LEADER};
 use super::links::{RankCaller, Topic};

@@ -37,7 +37,7 @@ pub use collectives::{Collectives, GatheredLogits, Parts};
 pub(crate) use cut::Cut;
 pub use layout::{Layout, LayoutError};
 pub use lockstep::{Lockstep, Peers};
-pub use nccl::{Nccl, NcclHandle, check_nccl};
+pub use nccl::{GraphPeers, GraphState, Nccl, NcclHandle, check_nccl};
 pub use partition::{Division, Partition, layouts_that_fit};
 pub(super) use slice::Input;
 pub use stages::max_stages;

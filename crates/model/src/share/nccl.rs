@@ -14,7 +14,8 @@ mod teams;
 use std::sync::Arc;
 
 use distkv_compute::device::{DeviceError, LayerKernels, PartOrder, Result, Storage};
-use distkv_cuda::{Buffer, CudaDevice, Element, Feature, GraphPeers, Part, RankLinks};
+use distkv_cuda::{Buffer, CudaDevice, Element, Feature, Part, RankLinks};
+pub use distkv_cuda::{GraphPeers, GraphState};
 use distkv_fabric::nccl::instance::{self, Communicators, DataType, Elements, Operation};
 
 use self::teams::Teams;
