@@ -176,9 +176,9 @@ fn nvfp4_applies_its_global_scale() {
         let weights = GgufWeights::new(vec![mapping.clone()], &parsed, &config.model, config.params).unwrap();
         let (dtype, bytes) = weights.repacked(Param::Layer(0, LayerParam::Down)).unwrap();
         let rows = weights.repacked_rows(Param::Layer(0, LayerParam::Down), 1..3);
-        assert_eq!(rows, Some((dtype, bytes[48..3 * 48].to_vec())));
+        assert_eq!(rows, Some((dtype, bytes[44..3 * 44].to_vec())));
         let mut row = vec![0.0; 64];
-        dequantize_row(dtype, &bytes[bytes.len() - 48..], &mut row);
+        dequantize_row(dtype, &bytes[bytes.len() - 44..], &mut row);
         row
     };
     assert_eq!(read(&tensors), values);

@@ -243,7 +243,7 @@ fn a_runner_waits_for_each_rounds_logprobs_and_computes_those_that_do_not_arrive
     assert_eq!([step(0, None), step(0, None)], [Some(48..80), None]);
     assert_eq!(step(0, Some(scores(16, 400))), None, "these exceed the prompt");
     assert_eq!([step(0, Some(scores(16, 32))), step(0, None)], [Some(112..144), None]);
-    assert_eq!([step(1, None), step(1, None)], [Some(80..112), Some(112..144)]);
+    assert_eq!([step(1, None), step(1, None)], [Some(80..144), Some(144..208)]);
 }
 
 /// Offers its helper once. Afterwards the ledger shows it busy, so it is offered only as a member of the last ring.
