@@ -41,6 +41,7 @@ class Cluster:
         self._adapters: dict[str, tuple[str, int, object]] = {}
         # Where the node has found the adapters that this object has loaded.
         self._own_roots: dict[str, str | None] = {}
+        self.service_tier: str | None = None
         if url is not None:
             self._connect(url, options)
             self.model = model or self.server.call("/v1/models")["data"][0]["id"]
@@ -62,7 +63,9 @@ class Cluster:
         return self._seed if self._seed is None or os.getpid() == self._owner else (self._seed, os.getpid())
 
     def _connect(self, url: str, options: dict[str, Any]) -> None:
-        key = _api_key(options)
+        key, self.service_tier = _api_key(options), options.pop("service_tier", None)
+        if self.service_tier not in (None, "default", "flex"):
+            raise ValueError(f"`service_tier` must be 'default' or 'flex', but is {self.service_tier!r}")
         for name in (name for name, value in options.items() if value is not None):
             raise unsupported(name, "with a `url`, the running cluster has its own options")
         if not url.startswith(("http://", "https://", "unix:")):

@@ -46,7 +46,7 @@ POOLED_INPUTS = 32
 
 
 class LLM:
-    """Starts a node for `model`, or uses the cluster at `url`.
+    """Starts a node for `model`, or uses the cluster at `url`, with `service_tier="flex"` in the background.
 
     Other keyword arguments are options of vLLM or of `distkv serve`, with underscores for dashes. The node ends with
     `close`, when this object is deleted, or with the script.
@@ -248,7 +248,8 @@ class LLM:
             (route, fields, text), params, adapter = request(index), all_params[index], adapters[index]
             model = adapter.lora_name if adapter else self._cluster.model
             sampling = _requests.sampling(params, route, _requests.derived_seed(self._cluster.seed, ids[index]))
-            body = {**sampling, **fields, **given(model=model, priority=priorities[index])}
+            order = given(priority=priorities[index], service_tier=self._cluster.service_tier)
+            body = {**sampling, **fields, **given(model=model), **order}
             try:
                 reply = await _within_context(connection, route, body)
             except RequestError as error:
@@ -315,7 +316,8 @@ class LLM:
             body = {name: [values[index] for index in batch] for name, values in inputs.items()}
             fields = given(model=adapter.lora_name if adapter else self._cluster.model, **_requests.pooling(params))
             try:
-                reply = await connection.call(route, {**body, **common, **fields})
+                tier = given(service_tier=self._cluster.service_tier)
+                reply = await connection.call(route, {**body, **common, **fields, **tier})
             except RequestError as error:
                 raise RequestError(f"prompts {batch[0]} to {batch[-1]}: {error}", error.code) from None
             results.update({batch[entry["index"]]: read(entry) for entry in reply["data"]})

@@ -103,7 +103,7 @@ def full(is_long: bool) -> list[Step]:
     return [
         on_software_gpu(rust_tests("long" if is_long else "default")),
         on_software_gpu(scenario("chaos", "all features together, under faults", "tests/chaos/run", closing_line)),
-        script("launchers", "jobs under MPI, Slurm and torchrun", f"launchers{long}", unittest, LIGHT),
+        on_software_gpu(script("launchers", "jobs under MPI, Slurm and torchrun", f"launchers{long}", unittest, LIGHT)),
         script("parallel", "parallel instances under mpirun", f"parallel{long}", unittest, LIGHT),
         script("batch", "batch jobs", f"batch{long}", unittest, LIGHT),
         script("prefix-cache", "the prefix cache across tiers and nodes", "prefix-cache", unittest, LIGHT),

@@ -37,6 +37,9 @@ pub struct Args {
     /// Send the requests to the OpenAI-compatible server at this URL; MODEL is then an optional served model name.
     #[arg(long, conflicts_with = "no_model", help_heading = "Batch")]
     url: Option<String>,
+    /// With `flex`, the requests to --url run in what interactive requests leave.
+    #[arg(long, requires = "url", value_name = "TIER", value_parser = ["default", "flex"], help_heading = "Batch")]
+    service_tier: Option<String>,
     /// Requests in flight [default: twice --max-sequences per rank; 256 with --url].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), help_heading = "Batch")]
     concurrency: Option<u32>,
@@ -72,6 +75,7 @@ impl Args {
             trust: self.trust.clone(),
             api_key: self.node.access.api_key.clone(),
             model: self.node.model.explicit_path().map(|name| name.to_string_lossy().into_owned()),
+            service_tier: self.service_tier.clone(),
             concurrency: self.concurrency.map(|n| n as usize),
             request_timeout: Duration::from_secs(self.request_timeout.into()),
             wait_limit: self.wait_limit(),

@@ -34,6 +34,9 @@ pub struct Args {
     /// The keys of a group share a prefix cache.
     #[arg(long, requires = "name")]
     group: Option<String>,
+    /// With `flex`, all its requests run in the background.
+    #[arg(long, requires = "name", value_parser = ["default", "flex"])]
+    tier: Option<String>,
     /// Its limit of concurrent requests at each node, or `none` [default: that of --key-limits].
     #[arg(long, requires = "name", value_name = "N")]
     concurrent: Option<String>,
@@ -58,10 +61,10 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn add(Args { files, name, models, expires, group, concurrent, rpm, tpm }: &Args) -> Result<()> {
+fn add(Args { files, name, models, expires, group, tier, concurrent, rpm, tpm }: &Args) -> Result<()> {
     let [path] = &files[..] else { bail!("--name takes one file") };
-    let fields = ["name", "models", "expires", "group", "concurrent", "rpm", "tpm"];
-    let values = fields.into_iter().zip([name, models, expires, group, concurrent, rpm, tpm]);
+    let fields = ["name", "models", "expires", "group", "tier", "concurrent", "rpm", "tpm"];
+    let values = fields.into_iter().zip([name, models, expires, group, tier, concurrent, rpm, tpm]);
     let words = Vec::from_iter(values.filter_map(|(field, value)| Some(format!("{field}={}", value.as_ref()?))));
     let key = cluster_key::random();
     let line = key_line::write(&key, &words).map_err(anyhow::Error::msg)?;

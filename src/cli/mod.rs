@@ -105,7 +105,8 @@ pub fn read() -> Result<CommandLine, ExitCode> {
 }
 
 /// Parses the arguments and runs the subcommand. An error prints one line on stderr and exits with a nonzero code.
-pub fn main(line: CommandLine) -> ExitCode {
+pub fn main(mut line: CommandLine) -> ExitCode {
+    let other_roles = std::mem::take(&mut line.other_roles);
     let (lines, notes) = line.finish(check_gpu);
     let mut further = parse(lines);
     let cli = further.remove(0);
@@ -138,7 +139,9 @@ pub fn main(line: CommandLine) -> ExitCode {
             };
             let models = Vec::from_iter([*args].into_iter().chain(further.into_iter().map(of_model)));
             if models[0].check {
-                return check(models).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+                let others = other_roles.into_iter().map(|line| parse(line.finish(check_gpu).0));
+                let mut roles = [models].into_iter().chain(others.map(|role| role.into_iter().map(of_model).collect()));
+                return roles.try_for_each(check).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
             }
             return distkv_server::run(models).unwrap_or_else(|error| fail(&error));
         }

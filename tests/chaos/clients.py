@@ -115,6 +115,7 @@ class Load:
             "logprobs": 0,
             "return_tokens_as_token_ids": True,
         }
+        body["service_tier"] = "flex" if body["seed"] % 10 == 0 and not self.name else "auto"
         if rng.random() < 0.4:
             # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
             body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}
@@ -183,6 +184,7 @@ class Load:
         )
         adapters = only or adapters
         options = {name: body[name] for name in ("max_tokens", "n", "temperature", "priority", "stream", "echo")}
+        options |= {"service_tier": "flex"} if body["service_tier"] == "flex" else {}
         options |= {"model": model, "adapters": adapters, "versions": versions} if self.updater else {}
         options |= {"model": model} if self.name else {}
         lengths = [len(choice) for choice in choices]

@@ -51,6 +51,32 @@ fn key_and_priority_reach_the_engine_from_every_route() {
 }
 
 #[test]
+fn a_request_or_its_key_selects_the_background_on_every_route() {
+    let flows = Arc::new(Mutex::new(Vec::new()));
+    let seen = flows.clone();
+    let model = toy::model(move |submitted| {
+        seen.lock().unwrap().push(submitted.request.flow.is_background());
+        submitted.started(0);
+        if submitted.request.max_tokens == 0 {
+            submitted.send(EngineOutput::Embedding(vec![1.0; 4]));
+        }
+        submitted.finish(FinishReason::Stop);
+        Ok(())
+    });
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(keys.path(), "north\nsouth tier=flex\n").unwrap();
+    let state = toy::state(Some(Model { embedding: Some(Default::default()), ..model }));
+    let server = Server::with(state.with_api_key_file(keys.path().to_owned()).unwrap());
+    for (key, tier, is_background) in [("north", "flex", true), ("north", "auto", false), ("south", "default", true)] {
+        for (path, mut body) in routes() {
+            body["service_tier"] = json!(tier);
+            assert_eq!(server.send("POST", path, &[("x-api-key", key)], body.to_string().as_bytes()).status, 200);
+        }
+        assert_eq!(std::mem::take(&mut *flows.lock().unwrap()), [is_background; 6], "{key} {tier}");
+    }
+}
+
+#[test]
 fn a_chat_ends_while_a_request_with_256_prompts_is_still_queued() {
     let real = RealServer::start(65_536);
     let prompts: Vec<String> = (0..256).map(|i| format!("{i} boats")).collect();

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::args::requests::token_count;
 
-const FIELDS: [&str; 7] = ["name", "models", "expires", "group", "concurrent", "rpm", "tpm"];
+const FIELDS: [&str; 8] = ["name", "models", "expires", "group", "tier", "concurrent", "rpm", "tpm"];
 const LIMITS: &str = "concurrent, rpm and tpm";
 const MAX_NAME_BYTES: usize = 128;
 /// The holders of the keys that are not in the file.
@@ -24,6 +24,8 @@ pub struct KeyGrant {
     pub expires: Option<SystemTime>,
     /// The keys of a group share a prefix cache.
     pub group: Option<String>,
+    /// All its requests run in the background.
+    pub is_background: bool,
     pub limits: KeyLimits,
 }
 
@@ -92,6 +94,8 @@ impl KeyGrant {
                 "name" if BUILT_IN_NAMES.contains(&value) => return Err(format!("the name `{value}` is built in")),
                 "name" => grant.name = Some(value.into()),
                 "group" => grant.group = Some(value.into()),
+                "tier" if value == "flex" || value == "default" => grant.is_background = value == "flex",
+                "tier" => return Err("`tier` must be `flex` or `default`".into()),
                 "models" => grant.models = Some(value.split(',').map(|name| name.trim().into()).collect()),
                 "expires" => grant.expires = Some(expiry(value)?),
                 _ => grant.limits.set(field, value)?,
@@ -147,8 +151,9 @@ mod tests {
             assert_eq!(parse(line), Ok(Some(("k#'=", KeyGrant::default()))));
         }
         assert_eq!([parse(" # k"), parse("")], [Ok(None), Ok(None)]);
-        let line = r#"k name="A. O'Neil" models=a,b/c expires=1970-01-02 group=lab rpm=2K tpm=none # x"#;
-        let (_, KeyGrant { name, models, expires, group, limits }) = parse(line).unwrap().unwrap();
+        let line = r#"k name="A. O'Neil" models=a,b/c expires=1970-01-02 group=lab tier=flex rpm=2K tpm=none # x"#;
+        let (_, KeyGrant { name, models, expires, group, is_background, limits }) = parse(line).unwrap().unwrap();
+        assert!(is_background && parse("k tier=SECRET").is_err_and(|error| !error.contains("SECRET")));
         assert_eq!((name.unwrap(), group.unwrap()), ("A. O'Neil".into(), "lab".into()));
         assert_eq!(models.unwrap(), ["a", "b/c"]);
         assert_eq!(expires, Some(SystemTime::UNIX_EPOCH + Duration::from_hours(48)));

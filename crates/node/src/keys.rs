@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use distkv_command::key_line::{KeyGrant, KeyLimits};
 use distkv_engine::engine::Flow;
 use distkv_kv::name::Salt;
+use distkv_schedule::fairness::BACKGROUND;
 use serde::{Deserialize, Serialize};
 
 use crate::accounts::allowance::RateLimits;
@@ -83,9 +84,10 @@ impl Caller {
     };
 
     /// The flow of a new request.
-    pub fn flow(self, priority: i64) -> Flow {
+    pub fn flow(self, priority: i64, is_background: bool) -> Flow {
         let arrived_us = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
-        Flow { tenant: self.tenant, priority, request: rand::random(), arrived_us }
+        let tenant = if is_background { self.tenant | BACKGROUND } else { self.tenant & !BACKGROUND };
+        Flow { tenant, priority, request: rand::random(), arrived_us }
     }
 }
 
@@ -152,6 +154,11 @@ pub struct KeyHolder {
 }
 
 impl KeyHolder {
+    /// True if all requests of the key run in the background.
+    pub fn is_background(&self) -> bool {
+        self.grant.is_background
+    }
+
     pub fn exempt(name: &str) -> Self {
         Self { caller: Caller::EXEMPT, name: name.into(), limits: RateLimits::default(), grant: Arc::default() }
     }

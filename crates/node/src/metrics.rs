@@ -253,6 +253,16 @@ fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Re
     };
     gauge("num_requests_running", "Requests in the running batch", s.running as f64)?;
     gauge("num_requests_waiting", "Requests waiting in the queue", s.waiting as f64)?;
+    gauge(
+        "background_requests_running",
+        "The running requests that are in the background",
+        s.backlog.background.running.into(),
+    )?;
+    gauge(
+        "background_requests_waiting",
+        "The waiting requests that are in the background",
+        s.backlog.background.waiting.into(),
+    )?;
     gauge("kv_cache_usage_perc", "Fraction of local rBlocks in use, from 0 to 1", usage)?;
     encode_common_counters(&mut encoder, "", s)?;
     let mut counter = |name: &str, help: &str, value: u64| {

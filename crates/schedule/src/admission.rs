@@ -16,7 +16,7 @@ use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::{Pending, SeqId, Sequence, State};
 use super::stem::Stem;
-use super::{claims, oversized, pricing};
+use super::{background, claims, oversized, pricing};
 
 /// A prefill of at least this many chunks lasts long enough for other instances to learn of it.
 const ANNOUNCED_CHUNKS: usize = 4;
@@ -54,10 +54,11 @@ impl Headroom {
         let alone = admitted.is_empty();
         // The windows of a prefill chunk take more memory for one step. All sequences share one reserve for that.
         let chunk = if alone { 0 } else { s.blocks.local.chunk_need(memory.chunk_blocks.min(s.need())) };
+        let claimed = claims::hold_against(s, alone, memory) + usize::from(!alone) * memory.returning;
         Self {
             missing: s.need() - s.blocks.full.held(),
             available: memory.available(admitted).saturating_sub(s.local_need() + chunk.min(memory.blocks() / 8)),
-            hold: claims::hold_against(s, alone, memory) + usize::from(!alone) * memory.returning,
+            hold: if s.is_background() { claimed.max(background::hold(alone, memory)) } else { claimed },
             alone,
             must_borrow: memory.must_borrow(s, alone),
         }
@@ -94,7 +95,9 @@ impl Admission {
 
     /// Tells the locator of the long prefills, so that routing can send requests with the same prefix here.
     pub fn announce(&mut self, queue: &Queue, admitted: &[Sequence], memory: &Memory) {
-        let is_long = |s: &&Sequence| s.uncached() / s.block_tokens() >= ANNOUNCED_CHUNKS * memory.chunk_blocks;
+        let is_long = |s: &&Sequence| {
+            s.uncached() / s.block_tokens() >= ANNOUNCED_CHUNKS * memory.chunk_blocks && !s.is_background()
+        };
         let long = || admitted.iter().chain(queue.waiting.iter()).filter(is_long).take(MAX_ANNOUNCED);
         if long().map(|s| s.id).eq(self.announced.iter().copied()) {
             return;
@@ -133,10 +136,13 @@ impl Admission {
                 Some(index) if admitted[index].pending().is_some() => return,
                 Some(index) => admitted.remove(index),
                 None if self.blocked.is_some() || admitted.len() >= memory.config.max_sequences => return,
+                None if background::is_leaving(admitted) => return,
                 None if !queue.waiting.is_empty() && is_exhausted(admitted, memory) => return,
                 None => {
                     let may_try = |s: &&Sequence| {
-                        !competes_for_loan(s, admitted, memory) && !claims::is_unmet(s, admitted, memory)
+                        !competes_for_loan(s, admitted, memory)
+                            && !claims::is_unmet(s, admitted, memory)
+                            && background::may_start(s, admitted, memory)
                     };
                     self.prefer_resident(queue, admitted, memory);
                     let head = queue.head(admitted).filter(may_try);
@@ -152,7 +158,8 @@ impl Admission {
                         let cached = s.blocks.full.stem_blocks().len();
                         if let Some((leader, shared)) = Queue::find_leader(&s, cached, admitted) {
                             withdraw(&mut s, memory);
-                            if queue.followers() >= memory.config.max_sequences {
+                            let alike = queue.following().filter(|(it, _)| it.is_background() == s.is_background());
+                            if alike.count() >= memory.config.max_sequences {
                                 return queue.waiting.push_front(s);
                             }
                             admitted
@@ -171,9 +178,18 @@ impl Admission {
                 }
             };
             let mut headroom = Headroom::of(&s, admitted, memory);
+            let lacking = (headroom.missing + headroom.hold).saturating_sub(headroom.available);
+            if lacking > 0
+                && !s.is_background()
+                && s.pending().is_none()
+                && background::give_up(lacking, admitted, memory)
+            {
+                withdraw(&mut s, memory);
+                return queue.waiting.push_front(s);
+            }
             // With a slower tier, eviction loses nothing.
             let loses_blocks = self.tiers.host.is_none() && self.tiers.disk.is_none();
-            if loses_blocks && !headroom.must_borrow && headroom.fits() {
+            if loses_blocks && !s.is_background() && !headroom.must_borrow && headroom.fits() {
                 let surplus = headroom.available - headroom.missing - headroom.hold;
                 headroom.hold += self.affinity.retained(&mut s, surplus, &*self.locator);
             }
@@ -247,6 +263,7 @@ impl Admission {
         // Without memory to spare, the local hits may be blocks that are promised to others. They must not stay
         // referenced while a pin is pending.
         pin.retain(|_| !memory.is_backfill(s) && (headroom.alone || headroom.available > 0));
+        pin.retain(|pool| !s.is_background() || borrows && background::busy_lenders(memory).all(|it| it != *pool));
         pin.retain(|pool| !pool.is_host_tier() || !borrows || memory.may_use_host_tiers(s, true));
         if pin.is_empty() && load.is_empty() {
             s.progress.trim_gap();

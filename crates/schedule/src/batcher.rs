@@ -7,12 +7,15 @@
 //! first, which minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
 //!
 //! With several stages, a step takes only its share of the decoding sequences.
+//!
+//! All that applies to [background](super::background) sequences only while no others are admitted.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use distkv_kv::step::{AttnSeq, RowSlot};
 
+use super::background::Slack;
 use super::batch::{Batch, BatchItem};
 use super::chunk::Chunk;
 use super::fairness::Flow;
@@ -65,6 +68,9 @@ pub(super) struct Batcher {
     /// Blocks that the step may still take for checkpoints of recurrent states.
     checkpoint_budget: usize,
     proposal_budget: Budget,
+    /// The step is for background sequences, because there are no others.
+    is_background: bool,
+    slack: Slack,
 }
 
 impl Batcher {
@@ -86,6 +92,8 @@ impl Batcher {
             awaited_masks: Vec::new(),
             checkpoint_budget: 0,
             proposal_budget: Budget::default(),
+            is_background: false,
+            slack: Slack::default(),
         }
     }
 
@@ -117,17 +125,57 @@ impl Batcher {
         if admitted.first_mut().is_some_and(|s| s.blocks.local.state().is_some()) {
             self.checkpoint_budget = memory.available(admitted);
         }
+        self.is_background = !admitted.is_empty() && admitted.iter().all(Sequence::is_background);
         self.add_decodes(batch, admitted, memory);
         let skips_prefill = std::mem::take(&mut self.skips_prefill) && batch.decoding > 0;
         self.has_skipped_prefill = skips_prefill && admitted.iter().any(can_prefill);
         if skips_prefill {
             return;
         }
+        if self.has_slack(batch, admitted) {
+            self.add_background_prefill(batch, admitted, memory);
+        }
         self.order_prefills(admitted, queue);
         let (chunk, allowance) = self.prompt_limits(batch, admitted, memory, locator);
         let time = allowance.map_or(Duration::MAX, |it| Duration::from_nanos(it.ns as u64));
         self.limits = PromptLimits { rows: chunk, time };
         self.add_prefills(batch, admitted, allowance, memory);
+    }
+
+    /// Adds background rows to a step of interactive decodes, as far as the [`Slack`] pays for them.
+    fn add_background_decodes(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &Memory) {
+        let Some(longest) = admitted.iter().filter(|s| s.is_background()).map(|s| s.tokens.len()).max() else { return };
+        self.slack.earn(self.timer.decode_ns(), self.timer.ns_of(longest..longest + self.background_chunk()));
+        for s in admitted.iter_mut().filter(|s| s.is_background() && s.is_runnable() && s.is_decoding()) {
+            let rows = s.remaining();
+            if batch.tokens.len() + rows > self.config.max_rows || !self.slack.spend(self.timer.ns_of(s.next())) {
+                break;
+            }
+            // Nobody waits for its tokens, so it verifies no proposal.
+            s.progress.proposal.clear();
+            self.add_rows(batch, s, [rows; 2], memory);
+        }
+    }
+
+    /// The same for the oldest background prompt, in chunks of an efficient size.
+    fn add_background_prefill(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &Memory) {
+        let Some(index) = admitted.iter().position(|s| s.is_background() && can_prefill(s)) else { return };
+        let (next, most) = (admitted[index].next(), self.background_chunk());
+        // The device pads a step to a multiple of that size.
+        let wanted = (most - batch.tokens.len() % most).min(self.config.max_rows - batch.tokens.len()).min(next.len());
+        if wanted > 0 && self.slack.spend(self.timer.ns_of(next.start..next.start + wanted)) {
+            let limit = rows_that_fit(&admitted[index], wanted, admitted, memory);
+            self.add_rows(batch, &mut admitted[index], [limit, wanted], memory);
+        }
+    }
+
+    fn background_chunk(&self) -> usize {
+        self.config.free_rows.clamp(1, self.config.chunk_rows)
+    }
+
+    /// True if the step has nothing but interactive decodes to do.
+    fn has_slack(&self, batch: &Batch, admitted: &[Sequence]) -> bool {
+        !self.is_background && !batch.is_empty() && !admitted.iter().any(|s| !s.is_background() && can_prefill(s))
     }
 
     /// The rows and the time that a step has for prompts, once `batch` has its decodes.
@@ -140,8 +188,10 @@ impl Batcher {
     ) -> (usize, Option<Allowance>) {
         let decoding = (batch.decoding as usize).max(self.has_busy_neighbor.into());
         // A long step would also delay the decodes that follow it through the stages.
-        let is_awaited =
-            decoding > 0 || admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len);
+        // An interactive request may arrive during a background step.
+        let is_awaited = self.is_background
+            || decoding > 0
+            || admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len);
         let has_debtors = !self.order.is_empty() && memory.pool.lent() > 0 && locator.delays_debtors();
         let rule = self.config.step_time.of_step(is_awaited, has_debtors);
         // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
@@ -151,7 +201,11 @@ impl Batcher {
             true => self.chunk.budget(decoding, self.order.len(), left),
             false => self.config.chunk_rows,
         };
-        let backlog = if has_debtors { PromptWork::default() } else { self.short_backlog(decoding, admitted) };
+        let backlog = if has_debtors || self.is_background {
+            PromptWork::default()
+        } else {
+            self.short_backlog(decoding, admitted)
+        };
         let is_all_backlog = backlog.rows >= rows.min(left) as f64 && left > 0;
         (rows, self.timer.allowance(rule, backlog).filter(|_| !is_all_backlog))
     }
@@ -233,9 +287,8 @@ impl Batcher {
     fn add_decodes(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &Memory) {
         let mut ready = std::mem::take(&mut self.decodes);
         ready.clear();
-        ready.extend(
-            (0..admitted.len()).filter(|&index| admitted[index].is_runnable() && admitted[index].is_decoding()),
-        );
+        let is_ready = |s: &Sequence| s.is_runnable() && s.is_decoding() && s.is_background() == self.is_background;
+        ready.extend((0..admitted.len()).filter(|&index| is_ready(&admitted[index])));
         let mut limit = self.config.max_rows;
         if self.chunk.stages > 1 {
             limit = limit.min(self.decode_share(ready.len(), admitted));
@@ -257,6 +310,9 @@ impl Batcher {
                 self.add_rows(batch, &mut admitted[index], [rows; 2], memory);
             }
         }
+        if self.has_slack(batch, admitted) {
+            self.add_background_decodes(batch, admitted, memory);
+        }
         (batch.decoding, self.decodes) = (batch.tokens.len() as u32, ready);
     }
 
@@ -272,7 +328,7 @@ impl Batcher {
     fn order_prefills(&mut self, admitted: &[Sequence], queue: &Queue) {
         self.order.clear();
         for (index, s) in admitted.iter().enumerate() {
-            if can_prefill(s) {
+            if can_prefill(s) && s.is_background() == self.is_background {
                 // A prefix that a follower waits for is as urgent as a prompt of that length.
                 let awaited = queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
                 let tokens = awaited.unwrap_or(usize::MAX).min(s.remaining());

@@ -91,6 +91,10 @@ pub(super) fn plan_spills(queue: &Queue, admitted: &mut [Sequence], memory: &mut
     if admitted.is_empty() || obtainable >= needed + admitted.len().max(2) {
         return;
     }
+    // Background sequences give up their memory before any is borrowed.
+    if admitted.len() > 1 && admitted.iter().any(Sequence::is_background) {
+        return;
+    }
     decode::end_all(admitted, memory);
     let mut wanted = needed.saturating_sub(obtainable).min(MAX_SPILLS);
     let mut largest_first: Vec<_> = (0..admitted.len()).filter(|&at| admitted[at].is_runnable()).collect();

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::fairness::Flow;
+use crate::fairness::{Flow, is_background};
 use crate::prompt_cost::{PromptCost, PromptWork};
 use crate::sequence::SeqId;
 use crate::waits::{Wait, Waiter};
@@ -121,7 +121,8 @@ impl EncoderQueue {
     /// Queues a job whose inputs have these `lengths` in tokens. It must have an input, and a new id.
     pub fn add(&mut self, now: Duration, job: SeqId, flow: Flow, lengths: Vec<u32>) {
         assert!(!lengths.is_empty() && !self.jobs.contains_key(&job), "job {job} is empty or repeated");
-        let ((rows, pairs), fewest) = (work(&lengths), self.tenants.values().map(|tenant| tenant.rows).min());
+        let alike = self.tenants.iter().filter(|(tenant, _)| is_background(**tenant) == flow.is_background());
+        let ((rows, pairs), fewest) = (work(&lengths), alike.map(|(_, tenant)| tenant.rows).min());
         self.backlog = (self.backlog.0 + rows, self.backlog.1 + pairs);
         // A tenant gains nothing from having been absent.
         let newcomer = || Tenant { rows: fewest.unwrap_or(0), ..Tenant::default() };
@@ -154,7 +155,10 @@ impl EncoderQueue {
     pub fn next_step(&mut self, now: Duration) -> Option<EncoderStep> {
         let (mut step, mut inputs) = (EncoderStep::default(), 0);
         let max_rows = self.timely_rows().min(if self.has_busy_neighbor { SHARED_ROWS } else { usize::MAX });
-        while let Some(tenant) = self.tenants.values_mut().min_by_key(|tenant| tenant.rows) {
+        // Background jobs get only the steps that no others need.
+        let is_idle = self.tenants.keys().all(|tenant| is_background(*tenant));
+        let has_turn = |(tenant, _): &(&u64, &mut Tenant)| is_background(**tenant) == is_idle;
+        while let Some((_, tenant)) = self.tenants.iter_mut().filter(has_turn).min_by_key(|(_, tenant)| tenant.rows) {
             let id = tenant.jobs.first().expect("a tenant has a job").job;
             let job = self.jobs.get_mut(&id).expect("a rank has a job");
             let (rows, pairs) = work(&job.lengths[job.next..=job.next]);

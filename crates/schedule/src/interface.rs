@@ -371,6 +371,14 @@ pub struct Counters {
     pub split_steps: u64,
 }
 
+/// An instance's background sequences, and the local rBlocks that they would give up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct BackgroundLoad {
+    pub running: u32,
+    pub waiting: u32,
+    pub blocks: u32,
+}
+
 /// Accepted work that is not done yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {

@@ -67,9 +67,15 @@ pub struct Contention {
 /// Clocks that disagree make the order less fair, but every instance still sees the same one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seniority {
-    /// Arrival at the ingress, in µs since the Unix epoch.
+    /// Arrival at the ingress, in µs since the Unix epoch. A background request also has that bit of its tenant.
     pub arrived_us: u64,
     pub request: u64,
+}
+
+impl Seniority {
+    pub(super) fn is_background(&self) -> bool {
+        crate::fairness::is_background(self.arrived_us)
+    }
 }
 
 /// Published in an instance's ledger row while one of its requests waits for the memory of other instances.

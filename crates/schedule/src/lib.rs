@@ -35,6 +35,7 @@ extern crate self as distkv_schedule;
 
 mod admission;
 mod affinity;
+mod background;
 pub mod batch;
 mod batcher;
 pub mod block_map;
@@ -98,6 +99,8 @@ pub mod windows;
 
 #[cfg(test)]
 mod affinity_tests;
+#[cfg(test)]
+mod background_tests;
 #[cfg(test)]
 mod cache_tests;
 #[cfg(test)]

@@ -49,6 +49,8 @@ pub struct Offer {
     pub is_short: bool,
     /// A debtor's queries do not wait for steps of its owner.
     pub is_idle: bool,
+    /// Its owner has no interactive requests.
+    pub is_quiet: bool,
     /// It is draining, or has recalled its loans to other models.
     pub is_leaving: bool,
     /// Its owner has another model, and comes first.

@@ -8,6 +8,7 @@ use distkv_error::Problem;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 
+use super::background;
 use super::block_table::{HeldLoan, LoanKey};
 use super::capacity::{Capacity, MIN_LOCAL_BLOCKS};
 use super::cooperative::wire::{Body, Message};
@@ -37,6 +38,8 @@ pub(super) struct Memory {
     pub returning: usize,
     /// No loan for a spill was worth its price. It is not priced again until the market or the requests change.
     pub prefers_pausing: bool,
+    /// How often a background sequence has been preempted for others.
+    pub yielded: u64,
     /// The last report, unadjusted, and the number of reports so far.
     pub reported: Lendable,
     pub reports: u64,
@@ -57,6 +60,7 @@ impl Memory {
             claimed: 0,
             returning: 0,
             prefers_pausing: false,
+            yielded: 0,
             reported: Lendable::default(),
             reports: 0,
             recent_creditors: Vec::new(),
@@ -171,7 +175,7 @@ impl Memory {
 
     /// True if `s` may take a loan that it could do without, provided that the loan [pays](super::pricing).
     pub fn may_choose_to_borrow(&self, s: &Sequence) -> bool {
-        !self.mode.batch_invariant && !self.is_backfill(s)
+        !self.mode.batch_invariant && !self.is_backfill(s) && !s.is_background()
     }
 
     /// For a sequence that must borrow. CPUs attend to a host tier, which slows every step of the batch far more than
@@ -187,6 +191,7 @@ impl Memory {
     /// True if `s` must borrow, and a loan has a chance of being granted.
     pub fn can_borrow(&self, s: &Sequence, alone: bool) -> bool {
         let has_lender = self.cluster.free > 0 || self.cluster.host_free > 0 && self.may_use_host_tiers(s, alone);
+        let has_lender = has_lender && !(s.is_background() && background::lacks_lenders(1, self));
         self.must_borrow(s, alone) && has_lender && !self.is_backfill(s)
     }
 
@@ -275,7 +280,13 @@ impl Memory {
         while !s.progress.flight.is_empty() {
             self.finish_step(s);
         }
-        let loans = s.blocks.release(s.chain.names(), &mut self.pool.cache());
+        // The blocks that a background sequence has found in the cache may belong to a conversation.
+        let own = s.lookup.cached_tokens() / s.block_tokens()..s.blocks.committed;
+        let own = s.chain.names().get(own).filter(|_| s.is_background()).unwrap_or_default();
+        let mut cache = self.pool.cache();
+        let loans = s.blocks.release(s.chain.names(), &mut cache);
+        cache.mark_duplicates(own.iter().map(|name| name.hash));
+        drop(cache);
         loans.into_iter().for_each(|loan| self.repay(&loan));
         self.prefers_pausing = false;
     }
@@ -297,7 +308,8 @@ impl Memory {
         if wait {
             s.wait(State::Borrowing);
         }
-        self.actions.push(Action::Borrow { seq: s.id, blocks, avoid: Vec::new(), only, host_tiers });
+        let avoid = background::busy_lenders(self).filter(|_| s.is_background()).collect();
+        self.actions.push(Action::Borrow { seq: s.id, blocks, avoid, only, host_tiers });
     }
 
     pub fn send(&mut self, to: InstanceId, ring: RingId, body: Body) {

@@ -38,7 +38,7 @@ fn may_claim(s: &Sequence, memory: &Memory) -> bool {
 
 fn must_defer(s: &Sequence, now: Duration, admitted: &[Sequence], memory: &Memory) -> bool {
     let is_oversized = (memory.blocks() + 1..=memory.reach()).contains(&s.footprint());
-    if !is_oversized || s.precedence.deferred_at.is_some_and(|at| now >= at + MAX_DEFERRAL) {
+    if !is_oversized || s.is_background() || s.precedence.deferred_at.is_some_and(|at| now >= at + MAX_DEFERRAL) {
         return false;
     }
     if memory.cluster.contention.is_none() {
@@ -52,7 +52,11 @@ fn must_defer(s: &Sequence, now: Duration, admitted: &[Sequence], memory: &Memor
 /// The oversized prompt that admission is working on.
 fn starting<'a>(queue: &'a Queue, admitted: &'a [Sequence], memory: &Memory) -> Option<&'a Sequence> {
     let is_starting = |s: &&Sequence| !s.has_memory() && !s.lookup.is_final();
-    admitted.iter().filter(is_starting).chain(queue.head(admitted)).find(|s| s.footprint() > memory.blocks())
+    admitted
+        .iter()
+        .filter(is_starting)
+        .chain(queue.head(admitted))
+        .find(|s| s.footprint() > memory.blocks() && !s.is_background())
 }
 
 /// The deferred prompt that returns to the queue as soon as the cluster has the memory.

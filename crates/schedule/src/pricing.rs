@@ -15,6 +15,7 @@ use super::pace::Pace;
 use super::queue::Queue;
 use super::sequence::Sequence;
 use super::tuning::POLICY;
+use crate::fairness::is_background;
 use crate::market::{Demand, Forecast, Quote, Share};
 
 /// What became of the idea to borrow for a request that waits for local memory.
@@ -62,7 +63,12 @@ fn held(s: &Sequence) -> Held {
     for loan in attending().filter(|loan| loan.role == Role::Primary) {
         *remote.entry(loan.creditor).or_default() += loan.placed as u32;
     }
-    Held { request: s.id, tokens: s.tokens.len() as u32, local: if s.is_steady() { local as u32 } else { 0 }, remote }
+    Held {
+        request: s.id,
+        tokens: s.tokens.len() as u32,
+        local: if s.is_steady() && !s.is_background() { local as u32 } else { 0 },
+        remote,
+    }
 }
 
 /// The instance's demand for memory. `head` is a sequence that admission has taken from the queue.
@@ -77,11 +83,17 @@ pub(super) fn demand(head: Option<&Sequence>, queue: &Queue, admitted: &[Sequenc
     let steps = |s: &Sequence| left(s).clamp(1, POLICY.expected_tokens.max(generated(s))) as f64;
     let blocks = |s: &Sequence| (soon(s) + s.local_need()).saturating_sub(s.blocks.full.held()) as u32;
     // The requests behind an oversized prompt wait for that, however much is offloaded.
-    let fitting = head.into_iter().chain(queue.waiting.iter()).take_while(|s| s.footprint() <= memory.blocks());
+    let fitting = head.into_iter().chain(queue.waiting.interactive()).take_while(|s| s.footprint() <= memory.blocks());
     Demand {
         running: admitted.iter().map(held).collect(),
         queue: fitting.take(memory.config.max_sequences.saturating_sub(admitted.len())).map(blocks).collect(),
-        waiting: usize::from(head.is_some()) + queue.waiting.by_tenant().map(|(_, count)| count).sum::<usize>(),
+        waiting: usize::from(head.is_some())
+            + queue
+                .waiting
+                .by_tenant()
+                .filter(|(tenant, _)| !is_background(*tenant))
+                .map(|(_, count)| count)
+                .sum::<usize>(),
         free: memory.available(admitted),
         growth: admitted.iter().map(growth).sum(),
         steps: sum(&steps).max(1.0) / admitted.len().max(1) as f64,

@@ -50,11 +50,11 @@ impl Queue {
         Shares::of(admitted.iter().chain(self.following().map(|(s, _)| s)).map(|s| s.params.flow))
     }
 
-    /// The index of the `eligible` sequence to preempt first: of the largest tenant, with the highest priority value, of
+    /// The index of the `eligible` sequence to preempt first: in the background, of the largest tenant, with the highest priority value, of
     /// the largest request, and the youngest of those.
     pub fn victim(&self, admitted: &[Sequence], eligible: impl Fn(&Sequence) -> bool) -> Option<usize> {
         let shares = self.shares(admitted);
-        let rank = |flow: Flow| (shares.tenant(flow.tenant), flow.priority, shares.request(flow));
+        let rank = |flow: Flow| (flow.is_background(), shares.tenant(flow.tenant), flow.priority, shares.request(flow));
         (0..admitted.len())
             .filter(|&index| eligible(&admitted[index]))
             .max_by_key(|&index| rank(admitted[index].params.flow))
@@ -75,7 +75,12 @@ impl Queue {
             let shared = (from..).find(|&index| !common(index))?;
             (shared > from && (shared - from) * MIN_SAVING >= names.len() - cached).then_some((leader.id, shared))
         };
-        admitted.iter().filter_map(candidate).max_by_key(|(_, shared)| *shared)
+        // A background leader may get no rows for a long time.
+        admitted
+            .iter()
+            .filter(|leader| s.is_background() || !leader.is_background())
+            .filter_map(candidate)
+            .max_by_key(|(_, shared)| *shared)
     }
 
     pub fn follow(&mut self, mut sequence: Sequence, leader: SeqId, shared: usize) {

@@ -25,6 +25,7 @@ use distkv_kv::step::HeadKind;
 use distkv_kv::tiers::Tiers;
 
 use super::admission::{self, Admission};
+use super::background;
 use super::batch::{Batch, BatchItem};
 use super::batcher::Batcher;
 use super::block_table::HeldLoan;
@@ -407,6 +408,7 @@ impl Scheduler {
         if self.helper.sequence().is_some() {
             return self.update_demand();
         }
+        background::make_room(&self.queue, &mut self.admitted, &mut self.memory);
         self.displace();
         self.counters.preemptions += u64::from(claims::preempt_backfill(&self.queue, &mut self.admitted, &self.memory));
         self.review_loans();
@@ -434,7 +436,7 @@ impl Scheduler {
         halves::split(batch, self.memory.config.split_steps, &self.admitted, &*self.admission.locator);
         self.counters.split_steps += u64::from(batch.halves.is_some());
         let running = self.admitted.len();
-        self.migrations.pace.weigh(self.queue.waiting.iter().take(running).count(), running);
+        self.migrations.pace.weigh(self.queue.waiting.interactive().take(running).count(), running);
         self.migrations.send(batch, &mut self.admitted, &mut self.memory);
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         self.admission.time_pins(now, &self.admitted, &mut self.counters.cache.pinned);

@@ -255,6 +255,10 @@ impl Sequence {
         self.setback.must_requeue = true;
     }
 
+    pub fn is_background(&self) -> bool {
+        self.params.flow.is_background()
+    }
+
     pub(super) fn must_requeue(&self) -> bool {
         self.setback.must_requeue
     }

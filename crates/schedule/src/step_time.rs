@@ -80,6 +80,15 @@ impl StepTimer {
         if matters && 2 * unpadded >= rows - decoding { unpadded.max(1) } else { usize::MAX }
     }
 
+    pub fn decode_ns(&self) -> f64 {
+        self.decode_ns
+    }
+
+    /// What the rows of `tokens` add to a step.
+    pub fn ns_of(&self, tokens: Range<usize>) -> f64 {
+        Allowance { ns: 0.0, cost: self.cost, fewest_rows: self.free_rows.div_ceil(FEWEST_ROWS_DIVISOR) }.ns_of(tokens)
+    }
+
     /// True if the oldest prompt has a whole step's time to its credit. In small parts, it would read its keys too often.
     pub fn owes_a_step(&self) -> bool {
         self.owed_steps >= 1.0 - OLDEST_SHARE

@@ -290,3 +290,15 @@ pub mod swaps {
     /// unloaded, both would take as long.
     pub const SECOND_SWAP: f64 = 0.1;
 }
+
+/// For background requests.
+pub mod background {
+    /// The part of the time of interactive decode steps that their rows may add.
+    pub const TIME_SHARE: f64 = 0.08;
+    /// They leave at least the pool divided by this to the next interactive requests, which then need not preempt them.
+    pub const FREE_DIVISOR: usize = 8;
+    /// They leave at most the pool divided by this to cached conversations.
+    pub const KEPT_DIVISOR: usize = 2;
+    /// They cause a load only if that delays all other requests by fewer seconds than this.
+    pub const MAX_SWAP_DELAY: f64 = 0.05;
+}

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::fairness::{Flow, Shares};
+use super::fairness::{Flow, Shares, is_background};
 use super::sequence::{SeqId, Sequence};
 
 #[derive(Debug)]
@@ -50,6 +50,10 @@ impl Waiting {
         self.tenants.is_empty()
     }
 
+    pub fn has_interactive(&self) -> bool {
+        self.tenants.iter().any(|tenant| !is_background(tenant.id))
+    }
+
     /// The number of sequences of each tenant that has any.
     pub fn by_tenant(&self) -> impl Iterator<Item = (u64, usize)> {
         self.tenants.iter().map(|tenant| (tenant.id, tenant.requests.iter().map(|r| r.sequences.len()).sum()))
@@ -57,6 +61,11 @@ impl Waiting {
 
     pub fn iter(&self) -> impl Iterator<Item = &Sequence> {
         self.tenants.iter().flat_map(|tenant| &tenant.requests).flat_map(|request| &request.sequences)
+    }
+
+    pub fn interactive(&self) -> impl Iterator<Item = &Sequence> {
+        let tenants = self.tenants.iter().filter(|tenant| !is_background(tenant.id));
+        tenants.flat_map(|tenant| &tenant.requests).flat_map(|request| &request.sequences)
     }
 
     /// Adds a new sequence.
@@ -85,7 +94,9 @@ impl Waiting {
 
     /// The sequence to admit next.
     pub fn head(&self, shares: &Shares) -> Option<&Sequence> {
-        let requests = &first_smallest(&self.tenants, |tenant| shares.tenant(tenant.id))?.requests;
+        let has_interactive = self.has_interactive();
+        let tenants = self.tenants.iter().filter(|tenant| is_background(tenant.id) != has_interactive);
+        let requests = &first_smallest(tenants, |tenant| shares.tenant(tenant.id))?.requests;
         let priority = requests.front()?.flow.priority;
         let urgent = requests.iter().take_while(|request| request.flow.priority == priority);
         first_smallest(urgent, |request| shares.request(request.flow))?.sequences.front()

@@ -10,6 +10,7 @@ use std::time::Duration;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::Source;
 
+use super::background;
 use super::interface::Lendable;
 use super::pricing::{self, Borrowing};
 use super::scheduler::Scheduler;
@@ -50,6 +51,8 @@ pub enum Wait {
     Load(Source),
     /// Write-back or a spill frees the blocks for a load.
     WriteBack,
+    /// It is in the background, and interactive requests use this instance or its lenders.
+    Interactive,
     /// The engine holds it during a pause, or while the weights are replaced.
     Pause,
     /// The engine holds it until its adapter has a slot.
@@ -82,6 +85,7 @@ impl Wait {
             Self::Load(Source::Disk) => ("load", "cached KV from the disk".into()),
             Self::Load(Source::Peer(peer)) => ("load", format!("cached KV from {}", peer.owner())),
             Self::WriteBack => ("write_back", "write-back to free blocks for its cached KV".into()),
+            Self::Interactive => ("interactive", "interactive requests to leave it time and memory".into()),
             Self::Pause => ("pause", "a pause or an update of the weights to end".into()),
             Self::AdapterSlot => ("adapter", "a place for its adapter (--max-loras)".into()),
         }
@@ -103,6 +107,16 @@ fn waits<'a>(scheduler: &'a Scheduler) -> Vec<(&'a Sequence, Wait)> {
     waits.extend(scheduler.queue.following().map(|(s, leader)| (s, Wait::Prefix(leader))));
     waits.extend(scheduler.queue.waiting.iter().map(queued));
     waits.extend(scheduler.queue.deferred.iter().map(|s| (s, Wait::Deferral)));
+    if waits.iter().any(|(s, _)| !s.is_background()) || background::busy_lenders(&scheduler.memory).next().is_some() {
+        let has_interactive = waits.iter().any(|(s, _)| !s.is_background());
+        let is_held_back = |wait: Wait| match wait {
+            Wait::Rows | Wait::Queue | Wait::Batch | Wait::LocalMemory => has_interactive,
+            Wait::ClusterMemory => true,
+            _ => false,
+        };
+        let background = waits.iter_mut().filter(|(s, wait)| s.is_background() && is_held_back(*wait));
+        background.for_each(|(_, wait)| *wait = Wait::Interactive);
+    }
     waits
 }
 
@@ -155,6 +169,10 @@ fn is_live(scheduler: &Scheduler, wait: Wait) -> Option<bool> {
             let Lendable { contention, rival, will_be_released, .. } = &scheduler.memory.cluster;
             (contention.is_some() || rival.is_some() || *will_be_released).then_some(true)
         }
+        // Without interactive requests of its own, the instance waits for those of its lenders.
+        Wait::Interactive => (scheduler.admitted.iter().all(Sequence::is_background)
+            && !scheduler.queue.waiting.has_interactive())
+        .then_some(true),
         // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
         Wait::Loan | Wait::Helpers | Wait::WriteBack => Some(false),
         Wait::Rows | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,

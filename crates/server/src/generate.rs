@@ -31,7 +31,8 @@ use super::upload::BodyUpload;
 
 const OBJECT: &str = "generate";
 /// The fields outside `sampling_params` that are read as those of a completion are.
-const COMMON_FIELDS: [&str; 6] = ["model", "stream", "stream_options", "cache_salt", "priority", "request_id"];
+const COMMON_FIELDS: [&str; 7] =
+    ["model", "stream", "stream_options", "cache_salt", "priority", "service_tier", "request_id"];
 /// The fields that vLLM's replies have even if they are null.
 const REPLY_FIELDS: [&str; 8] = [
     "prompt_token_id_logprobs",

@@ -304,6 +304,7 @@ impl GenerationOptions {
 
 /// The work of a request, still without its prompt and its sampling parameters.
 pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Result<TokenizedRequest, ApiError> {
+    let is_background = model.record.set_tier(fields.string("service_tier")?);
     Ok(TokenizedRequest {
         vocabulary: model.target.site.outline.vocabulary,
         request_id: model.record.id.to_string(),
@@ -318,7 +319,7 @@ pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Res
         sampling: SamplingParams::default(),
         stop_tokens: Vec::new(),
         prompt_logprobs: false,
-        flow: caller.flow(fields.i64("priority")?.unwrap_or(0)),
+        flow: caller.flow(fields.i64("priority")?.unwrap_or(0), is_background),
     })
 }
 

@@ -34,6 +34,7 @@ pub enum State {
 pub struct ClientRequest {
     pub state: State,
     model: usize,
+    is_background: bool,
     /// `Duration::MAX` until the turns that it follows have ended.
     pub arrived: Duration,
     /// How many of those have yet to end, and the turns that follow this one.
@@ -96,6 +97,7 @@ impl Clients {
         let request = |(index, job): (usize, &Job)| ClientRequest {
             state: State::Unassigned,
             model: config.class_of(index),
+            is_background: job.is_background,
             arrived: if job.pause.is_some() { Duration::MAX } else { start + job.at },
             awaited: 0,
             followers: Vec::new(),
@@ -165,9 +167,11 @@ impl Clients {
         ready
     }
 
-    /// False for a request of the warm-up.
+    /// False for a request of the warm-up or in the background.
     fn counts(&self, index: usize) -> bool {
-        index >= self.warm_up && self.window.as_ref().is_none_or(|(it, _)| self.requests[index].arrived >= it.start)
+        index >= self.warm_up
+            && !self.requests[index].is_background
+            && self.window.as_ref().is_none_or(|(it, _)| self.requests[index].arrived >= it.start)
     }
 
     /// Records that a request's first `tokens` tokens have been computed.
@@ -263,6 +267,13 @@ impl Clients {
             let rate = |tokens: u64| tokens as f64 / (window.end - window.start).as_secs_f64();
             (report.tokens_s, report.generated_s) = (rate(prompts + outputs), rate(*outputs));
         }
+        let done = self
+            .requests
+            .iter()
+            .filter(|it| it.is_background)
+            .map(|it| f64::from(it.computed[1].saturating_sub(it.computed[0])));
+        report.background_tokens_s =
+            done.sum::<f64>() / self.steady[1].saturating_sub(self.steady[0]).as_secs_f64().max(1e-9);
         report.first_token_ms = Times::of(&self.ttft);
         report.whole_ms = Times::of(&self.latency);
         report.per_token_ms = Times::of(&self.per_token);

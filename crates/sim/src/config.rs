@@ -262,7 +262,7 @@ impl Config {
 
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
-    /// replicas, sliding windows, recurrent state, split steps, pipeline stages, clearing and [`Features`].
+    /// replicas, sliding windows, recurrent state, split steps, pipeline stages, clearing, background requests and [`Features`].
     /// Some are [crowded](Self::crowd), some have [other models](Self::with_small_neighbors), and some
     /// [try the request path](Self::with_small_paths).
     pub fn small(seed: u64) -> Self {
@@ -328,7 +328,11 @@ impl Config {
         let config = Self { faults, ..Self::new(seed, instances, setup, jobs) };
         let config = if seed % 11 >= 6 { config.crowd(&mut rng) } else { config };
         let config = if seed % 13 >= 9 { config.with_small_neighbors() } else { config };
-        if config.forwards && seed % 17 >= 9 { config.with_small_paths() } else { config }
+        let mut config = if config.forwards && seed % 17 >= 9 { config.with_small_paths() } else { config };
+        if seed % 19 >= 14 {
+            config.jobs.iter_mut().step_by(3).for_each(|job| job.is_background = true);
+        }
+        config
     }
 
     /// The [name](Paths::names) that a request asks for.

@@ -30,6 +30,11 @@ impl Config {
         self.merge_jobs(jobs.into_iter().map(|job| Job { tenant: job.tenant + TENANTS_PER_NAME * name as u64, ..job }));
     }
 
+    /// Adds a batch job, all of whose requests arrive at the start.
+    pub fn add_background(&mut self, jobs: Vec<Job>) {
+        self.merge_jobs(jobs.into_iter().map(|job| Job { at: Duration::ZERO, is_background: true, ..job }));
+    }
+
     fn merge_jobs(&mut self, jobs: impl Iterator<Item = Job>) {
         let warm_up_ends = self.jobs.get(self.warm_up).map(|job| job.at).filter(|_| self.warm_up > 0);
         self.jobs.extend(jobs);

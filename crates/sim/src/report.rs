@@ -74,6 +74,10 @@ pub struct Report {
     /// Output tokens per second.
     pub generated_s: f64,
     pub steady: SteadyState,
+    /// The prompt and output tokens of background requests per second, over the same span.
+    pub background_tokens_s: f64,
+    /// The part of the instances' time in which they computed steps.
+    pub busy: f64,
     /// Longest completed context, in tokens.
     pub longest: usize,
     /// Time to first token (TTFT).

@@ -8,6 +8,11 @@ use rand_chacha::ChaCha8Rng;
 
 use super::toy;
 
+/// The bit that the scheduler's tenant has for `job`.
+pub(crate) fn tier(job: &Job) -> u64 {
+    if job.is_background { distkv_schedule::fairness::BACKGROUND } else { 0 }
+}
+
 /// Generates `requests` turns of interleaved conversations of up to `longest` tokens, at `rate` per second. A turn
 /// repeats the prompt and output of an earlier one, which may still be running, and appends to them. Conversations start
 /// with a common system prompt; some prompts are repeated, at once or later, and some of those by another tenant.

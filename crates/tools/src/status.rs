@@ -240,7 +240,8 @@ fn resident(models: &[Value]) -> String {
 fn in_flight(requests: &[Value]) -> String {
     let row = |request: &Value| {
         let age = request["age_ms"].as_f64().map_or("-".into(), |ms| format!("{:.1} s", ms / 1e3));
-        let cells = ["request_id", "key", "stage", "output_tokens"].map(|name| text(&request[name]));
+        let mut cells = ["request_id", "key", "stage", "output_tokens"].map(|name| text(&request[name]));
+        cells[2] += if request["background"] == true { " (background)" } else { "" };
         cells.into_iter().chain([age, text(&request["runner"])]).collect()
     };
     section(&["REQUEST", "KEY", "STAGE", "OUTPUT", "AGE", "RUNNER"], requests.iter().take(WAITERS).map(row))

@@ -41,6 +41,8 @@ pub struct Job {
     pub text: Vec<u32>,
     /// Requests of different tenants have different cache salts; 0 has none.
     pub tenant: u64,
+    /// Nobody waits for it.
+    pub is_background: bool,
     /// The simulator's number of the request's model.
     pub model: usize,
     pub session: Option<u64>,

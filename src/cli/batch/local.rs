@@ -80,6 +80,8 @@ fn run(
             concurrency: args.concurrency.map_or(default_concurrency, |n| n as usize),
             wait_limit: args.wait_limit(),
             model,
+            // A job's own node has no interactive requests to leave time to.
+            service_tier: None,
             served: Served::parse(listing.body()),
         };
         driver::run(plan, Arc::new(node), settings).await

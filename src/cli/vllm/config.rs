@@ -9,6 +9,7 @@ use distkv_support::text_file;
 use serde_json::Value;
 
 use super::Env;
+use super::layout::{self, Role};
 use super::models::{self, Entry};
 use super::table::{self, Rule};
 use super::words::{self, Given};
@@ -22,6 +23,7 @@ const OTHER_PATHS: [&str; 3] = ["--chat-template", "--download-dir", "--lora-mod
 pub(super) struct File {
     pub options: Vec<Given>,
     pub models: Vec<Entry>,
+    pub layout: Vec<Role>,
 }
 
 /// The options of one mapping.
@@ -58,7 +60,9 @@ impl Reader<'_> {
         if !models.is_empty() && entries.iter().any(|(key, _)| key == "model") {
             return Err("give either `model` or `models`".into());
         }
-        Ok(File { options: self.options(entries)?.given, models })
+        let list = entries.extract_if(.., |(key, _)| key == "layout").next();
+        let layout = list.map(|(_, list)| layout::roles(list, self)).transpose()?.unwrap_or_default();
+        Ok(File { options: self.options(entries)?.given, models, layout })
     }
 
     pub(super) fn options(self, entries: Mapping) -> Result<Options, String> {

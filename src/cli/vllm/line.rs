@@ -37,7 +37,7 @@ impl Line {
         };
         Self {
             words: [head.clone(), words.join()].concat(),
-            source: OptionsSource { origin, model, head, node, reread: None },
+            source: OptionsSource { origin, model, head, node, reread: None, place: None },
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod config;
 mod groups;
+mod layout;
 mod line;
 mod llama_cpp;
 mod models;
@@ -17,6 +18,8 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use clap::{ArgAction, Command};
+use distkv_command::serve::LayoutPlace;
+use distkv_engine::node::rank::{self, Rank};
 pub(super) use line::Line;
 use models::Entry;
 use table::Rule;
@@ -43,6 +46,9 @@ pub struct CommandLine {
     origin: Option<String>,
     /// The lines for the node's other models, if it has several.
     further: Vec<Self>,
+    place: Option<LayoutPlace>,
+    /// With `--check` and a layout: the lines of its other entries.
+    pub other_roles: Vec<Self>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,7 +62,13 @@ enum DeviceChoice {
 
 impl CommandLine {
     /// Starts no thread. The error is the reason why an option is refused.
-    pub fn translate(mut given: Vec<OsString>, env: Env<'_>) -> Result<Self, String> {
+    pub fn translate(given: Vec<OsString>, env: Env<'_>) -> Result<Self, String> {
+        Self::translate_for(given, env, None)
+    }
+
+    /// `rank` replaces the launcher's.
+    fn translate_for(mut given: Vec<OsString>, env: Env<'_>, rank: Option<Rank>) -> Result<Self, String> {
+        let whole = given.clone();
         let is_link = given.first().is_some_and(|name| Path::new(name).file_name() == Some("vllm".as_ref()));
         let at = subcommand_position(&given);
         llama_cpp::translate(given.get_mut(at..).unwrap_or_default())?;
@@ -72,17 +84,36 @@ impl CommandLine {
         let Words { models, options, verbatim } = Words::split(given.split_off(at + 1), own)?;
         let mut line = Self { head: given, words: Words { models, verbatim, ..Words::default() }, ..Self::default() };
         let (files, options): (Vec<_>, Vec<_>) = options.into_iter().partition(|option| option.name == "--config");
-        let mut listed = Vec::new();
-        for file in files {
-            let config::File { options: from_file, models } = config::Reader { path: file.text()?, own, env }.read()?;
+        let (mut listed, mut from_files, mut layouts) = (Vec::new(), Vec::new(), Vec::new());
+        for file in &files {
+            let config::File { options, models, layout } = config::Reader { path: file.text()?, own, env }.read()?;
             listed.extend(models);
-            // The command line overrides the file, also where it has a list or a positional model.
-            let has_model = !line.words.models.is_empty();
-            let is_overridden =
-                |name: &str| has_model && name == "--model" || options.iter().any(|option| option.name == name);
-            from_file.into_iter().filter(|it| !is_overridden(&it.name)).try_for_each(|it| line.add(it, own))?;
+            from_files.extend(options);
+            layouts.extend(Some((file.text()?, layout)).filter(|(_, roles)| !roles.is_empty()));
         }
-        options.into_iter().try_for_each(|option| line.add(option, own))?;
+        let mut other_roles = Vec::new();
+        if let Some((path, mut roles)) = layouts.pop() {
+            if subcommand != "serve" || !layouts.is_empty() || !listed.is_empty() || !line.words.models.is_empty() {
+                return Err(format!("--config {path}: a `layout` is only for `serve`, and must have all its models"));
+            }
+            layout::check_shared(from_files.iter().chain(&options))?;
+            let is_check = options.iter().any(|option| option.name == "--check");
+            let mut firsts =
+                if is_check && rank.is_none() { layout::first_ranks(&roles) } else { Vec::new() }.into_iter();
+            let launched = rank::discover(|name| env(name)?.into_string().ok()).map_err(|error| error.to_string())?;
+            let (index, place) = layout::place(&roles, rank.or(firsts.next()).or(launched).as_ref(), path)?;
+            other_roles =
+                firsts.map(|rank| Self::translate_for(whole.clone(), env, Some(rank))).collect::<Result<_, _>>()?;
+            let layout::Role { options: own_options, models, .. } = roles.swap_remove(index);
+            from_files.retain(|option| !own_options.named.contains(&option.name));
+            from_files.extend(own_options.given);
+            (listed, line.place) = (models, Some(place));
+        }
+        // The command line overrides the files, also where it has a list or a positional model.
+        let has_model = !line.words.models.is_empty();
+        from_files
+            .retain(|it| !(has_model && it.name == "--model") && options.iter().all(|other| other.name != it.name));
+        from_files.into_iter().chain(options).try_for_each(|option| line.add(option, own))?;
         if subcommand == "batch" && line.value("--nnodes", own, env).is_some_and(|hosts| hosts != "1") {
             return Err("--nnodes: start the ranks of a batch job with srun, mpirun or `distkv launch`".into());
         }
@@ -112,7 +143,7 @@ impl CommandLine {
             }
         }
         let first = lines.remove(0);
-        Ok(Self { further: lines, ..first })
+        Ok(Self { further: lines, other_roles, ..first })
     }
 
     /// The line for one of the node's models, whose own options replace the node's.
@@ -266,8 +297,10 @@ impl CommandLine {
     }
 
     fn join(self) -> Line {
-        let Self { head, words, overridden, origin, .. } = self;
-        Line::new(head, words, overridden, origin)
+        let Self { head, words, overridden, origin, place, .. } = self;
+        let mut line = Line::new(head, words, overridden, origin);
+        line.source.place = place;
+        line
     }
 }
 

@@ -124,6 +124,40 @@ fn one_line_names_the_options_without_effect() {
 }
 
 #[test]
+fn a_layout_gives_each_rank_its_entry() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let with = |yaml: &str, rank: u32, size: u32, more: &str| {
+        std::fs::write(file.path(), yaml).unwrap();
+        let launcher =
+            format!("DISTKV_RANK={rank} DISTKV_SIZE={size} DISTKV_LOCAL_RANK={rank} DISTKV_LOCAL_SIZE={size}");
+        run(&format!("{launcher} distkv serve --config {}{more}", file.path().display()), false).map(|(words, _)| words)
+    };
+    let yaml = "kv-dtype: fp8\nlayout:\n- {model: A, instances: 2, tensor-parallel-size: 2}\n\
+                - {models: [B, C], max-resident: 2, kv-dtype: f16}\n";
+    for rank in 0..4 {
+        assert_eq!(with(yaml, rank, 5, "").unwrap(), "--kv-dtype=fp8 --model=A --tensor-parallel-size=2");
+    }
+    let group = with(yaml, 4, 5, "").unwrap();
+    let has_own_options =
+        |line: &str| line.contains("--max-resident=2") && line.contains("f16") && !line.contains("fp8");
+    assert!(group.split(" | ").count() == 2 && group.split(" | ").all(has_own_options), "{group}");
+    assert!(!with(yaml, 4, 5, " --kv-dtype f32").unwrap().contains("f16"));
+    for (yaml, size, more, reason) in [
+        (yaml, 4, "", "`srun -n 5 distkv serve --config "),
+        (yaml, 5, " -tp 2", "--tensor-parallel-size cannot be combined with a `layout`"),
+        (yaml, 5, " D", "must have all its models"),
+        ("layout: []", 1, "", "at least one entry"),
+        ("layout: [A]", 1, "", "entry 1 of `layout`: it must be a mapping"),
+        ("layout: [{model: A}, {port: 1}]", 2, "", "entry 2 of `layout`: give one of"),
+        ("layout: [{model: A, instances: 0}]", 1, "", "`instances` must be a number"),
+        ("layout: [{model: A, data-parallel-size: 2}]", 2, "", "give `instances` instead"),
+    ] {
+        let error = with(yaml, 0, size, more).unwrap_err();
+        assert!(error.contains(reason), "{yaml}: {error}");
+    }
+}
+
+#[test]
 fn the_command_line_overrides_a_config_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let with = |yaml: &str, more: &str| {

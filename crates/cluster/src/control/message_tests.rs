@@ -76,6 +76,7 @@ fn row() -> BoxedStrategy<Row> {
         keys,
         max_running: (keys as u16).checked_sub(1000),
         remote_wait_us: keys as u32,
+        background: distkv_schedule::interface::BackgroundLoad { running: keys as u32, waiting: 7, blocks: 1 },
         prefill,
     });
     let lists = (vec(tier(), 0..=MAX_TIERS), debts(), vec(link, 0..=MAX_LINKS));

@@ -101,6 +101,8 @@ fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, owner_speed: Speed, blocks: us
         rent: (users + own_users) * rates.key_ns + own_users * memory_ns,
         is_short,
         is_idle: !pool.is_busy() && owner.waiting == 0,
+        is_quiet: owner.running <= owner.backlog.background.running
+            && owner.waiting <= owner.backlog.background.waiting,
         is_leaving: pool.draining || is_recalled,
         is_recalled,
     }

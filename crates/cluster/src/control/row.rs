@@ -14,6 +14,7 @@ use super::message::{Role, Service};
 use super::perf::PerfModel;
 use super::residency_row::{ResidencyRow, SeatOf, SeatRow};
 use distkv_codec::{at_most, ensure};
+use distkv_schedule::interface::BackgroundLoad;
 use distkv_schedule::lendable::Claim;
 use distkv_schedule::planted::{Bug, planted};
 
@@ -223,7 +224,7 @@ pub struct HostTier {
     pub spare: u32,
 }
 
-/// The work that an engine has accepted, for routing.
+/// The work that an engine has accepted, for routing. Only `background` has the background requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Backlog {
     /// Prompt tokens still to be computed, of running and waiting requests.
@@ -238,6 +239,7 @@ pub struct Backlog {
     pub remote_wait_us: u32,
     /// Fitted time of a prefill step, where `key_ns` is the time per query-key pair; `None` until measured.
     pub prefill: Option<PerfModel>,
+    pub background: BackgroundLoad,
 }
 
 /// Logical timestamp of a ledger row, ordered by incarnation and then by version.

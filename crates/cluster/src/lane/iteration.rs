@@ -212,7 +212,8 @@ impl Iteration {
         let Outstanding { prefill_rows, prefill_pairs, keys } = self.scheduler.outstanding();
         let remote_wait_us = (self.scheduler.remote_wait_ns() / 1e3) as u32;
         let max_running = self.scheduler.max_sequences().try_into().ok();
-        Backlog { prefill_rows, prefill_pairs, keys, max_running, remote_wait_us, prefill: None }
+        let background = self.scheduler.background();
+        Backlog { prefill_rows, prefill_pairs, keys, max_running, remote_wait_us, prefill: None, background }
     }
 
     /// Creditors whose lane failed since the last call. The control plane may still consider them alive. Tell it before

@@ -137,7 +137,7 @@ impl<'a> Forecast<'a> {
         let fastest = || serving().min_by(|(_, (a, _)), (_, (b, _))| step_ns(*a).total_cmp(&step_ns(*b)));
         let own = || ledger.node(ingress).map_or(ingress.first_instance(), |row| row.instance);
         let reference = serving().find(|(node, _)| *node == ingress).or_else(fastest).map_or_else(own, |(_, it)| it.0);
-        let running = serving().map(|(_, (_, load))| f64::from(load.running));
+        let running = serving().map(|(_, (_, load))| f64::from(load.interactive().running));
         let spans = Span::survey(names, sizes.block_tokens, hints.holders).into_iter();
         Self {
             prices: Prices::new(sizes, reference, ledger),

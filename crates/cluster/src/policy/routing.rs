@@ -7,12 +7,16 @@
 //!
 //! Rows and hints lag behind, so the router adds its own recent placements to both. A burst thus spreads out, except
 //! that requests with a common prefix gather where it is being computed.
+//!
+//! Background requests give way, so they are no part of a price. They go where the fewest requests are ahead of them.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use distkv_kv::name::{BlockName, Segment};
 use distkv_kv::rblock::{InstanceId, NodeId};
+use distkv_schedule::interface::BackgroundLoad;
 use distkv_schedule::tuning::moves::{LEAST_WAIT, MOVE_MARGIN};
 use distkv_schedule::tuning::routing::{FORWARDING, RESOLUTION, SAMPLE_SIZE, SMALL_CLUSTER};
 use serde::{Deserialize, Serialize};
@@ -50,6 +54,7 @@ pub struct RouteRequest<'a> {
     pub max_tokens: usize,
     /// The nodes that it has moved away from.
     pub left: &'a [NodeId],
+    pub is_background: bool,
 }
 
 impl RouteRequest<'_> {
@@ -83,6 +88,18 @@ impl Load {
         let Row { running, waiting, backlog, .. } = *row;
         let cached = row.tiers.iter().fold(0, |sum, tier| tier.cached.saturating_add(sum));
         Self { total: row.total(), free: row.free(), cached, lent: row.lent(), running, waiting, queued: 0, backlog }
+    }
+
+    /// The load that an interactive request meets.
+    pub fn interactive(self) -> Self {
+        let BackgroundLoad { running, waiting, blocks } = self.backlog.background;
+        Self {
+            free: self.free.saturating_add(blocks).min(self.total),
+            running: self.running.saturating_sub(running),
+            waiting: self.waiting.saturating_sub(waiting),
+            backlog: Backlog { background: BackgroundLoad::default(), ..self.backlog },
+            ..self
+        }
     }
 
     /// For an instance that has only this many `requests`. Its engine counts withdrawn ones until its step has ended.
@@ -161,12 +178,14 @@ pub struct Router {
     own: NodeId,
     /// Oldest first.
     placements: VecDeque<Placement>,
+    /// The background requests that have not ended, and their number at each instance.
+    background: (BTreeMap<Ticket, InstanceId>, BTreeMap<InstanceId, u64>),
     next_ticket: u64,
 }
 
 impl Router {
     pub fn new(own: NodeId) -> Self {
-        Self { own, placements: VecDeque::new(), next_ticket: 0 }
+        Self { own, placements: VecDeque::new(), background: Default::default(), next_ticket: 0 }
     }
 
     /// Chooses one of `candidates`, which must not be empty, unless one is `chosen` already. It remembers the choice
@@ -179,6 +198,9 @@ impl Router {
         candidates: &[Candidate],
         chosen: Option<usize>,
     ) -> Route {
+        if demand.is_background {
+            return self.route_background(candidates, chosen);
+        }
         let hints = Hints { holders: &|of| directory.holders(of), prefills: &|at, of| directory.prefill(at, of) };
         self.route_in(&directory.ledger, hints, now, demand, candidates, chosen)
     }
@@ -197,8 +219,48 @@ impl Router {
         candidates: &[Candidate],
         stay: Stay,
     ) -> Option<usize> {
+        if demand.is_background {
+            // It moves only to an instance that has nothing to do.
+            let (here, others) = candidates.split_last()?;
+            return others
+                .iter()
+                .position(|it| self.ahead_of_background(it) == 0 && self.ahead_of_background(here) > 1);
+        }
         let hints = Hints { holders: &|of| directory.holders(of), prefills: &|at, of| directory.prefill(at, of) };
         self.better_than_staying_in(&directory.ledger, hints, now, demand, candidates, stay)
+    }
+
+    fn route_background(&mut self, candidates: &[Candidate], chosen: Option<usize>) -> Route {
+        let wait = |candidate: &Candidate| candidate.turn.map_or(0, |turn| (turn.wait * 1e3) as u64);
+        let order = |it: &Candidate| (self.ahead_of_background(it), wait(it), it.node != self.own);
+        let best = (0..candidates.len()).min_by_key(|index| order(&candidates[*index]));
+        let (candidate, ticket) = (chosen.or(best).expect("there is a candidate"), self.new_ticket());
+        if let Some((instance, _)) = candidates[candidate].instance {
+            self.background.0.insert(ticket, instance);
+            *self.background.1.entry(instance).or_default() += 1;
+        }
+        Route { candidate, ticket, wait: Duration::ZERO, credit: 0.0 }
+    }
+
+    /// The requests that a background request would have to share `candidate` with. Any interactive one takes most of the
+    /// time, so it counts as a whole batch.
+    fn ahead_of_background(&self, candidate: &Candidate) -> u64 {
+        let Some((instance, load)) = candidate.instance.filter(|_| candidate.turn.is_none()) else { return u64::MAX };
+        let (BackgroundLoad { running, waiting, .. }, others) = (load.backlog.background, load.interactive());
+        let own = self.background.1.get(&instance).copied().unwrap_or(0);
+        let batch = if others.running > 0 || others.waiting > 0 { load.backlog.max_running.unwrap_or(1) } else { 0 };
+        own.max(u64::from(running) + u64::from(waiting)) + u64::from(batch)
+    }
+
+    fn end_background(&mut self, ticket: Ticket) {
+        if let Some(Entry::Occupied(mut count)) =
+            self.background.0.remove(&ticket).map(|at| self.background.1.entry(at))
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
     }
 
     pub fn accepted(&mut self, ticket: Ticket) {
@@ -209,10 +271,12 @@ impl Router {
 
     /// The request has left without starting.
     pub fn forget(&mut self, ticket: Ticket) {
+        self.end_background(ticket);
         self.index_of(ticket).map(|index| self.placements.remove(index));
     }
 
     pub fn finished(&mut self, ticket: Ticket) {
+        self.end_background(ticket);
         if let Some(index) = self.index_of(ticket) {
             self.placements[index].live = false;
         }
@@ -249,7 +313,13 @@ impl Router {
         let serving = |(index, candidate): (usize, &Candidate)| {
             let (instance, load) = candidate.instance.filter(|_| candidate.turn.is_none())?;
             let placed = placed.get(&instance).map_or(&[][..], Vec::as_slice);
-            Some(forecast.estimate(candidate, instance, load, placed, stay.filter(|_| index + 1 == candidates.len())))
+            Some(forecast.estimate(
+                candidate,
+                instance,
+                load.interactive(),
+                placed,
+                stay.filter(|_| index + 1 == candidates.len()),
+            ))
         };
         let estimates = Vec::from_iter(candidates.iter().enumerate().map(serving));
         let best = estimates.iter().flatten().min_by(|a, b| b.holds.cmp(&a.holds).then(a.delay.total_cmp(&b.delay)));

@@ -183,7 +183,7 @@ impl Cluster {
 
 fn demand(names: &[BlockName]) -> RouteRequest<'_> {
     let prompt = Prompt { names, tokens: names.len() * 16 + 10, sizes: Sizes::of(&SHAPE, &HEADS) };
-    RouteRequest { prompt, generated: 0, max_tokens: 1000, left: &[] }
+    RouteRequest { prompt, generated: 0, max_tokens: 1000, left: &[], is_background: false }
 }
 
 fn holders(hints: &[(Segment, Hint)]) -> impl Fn(Segment) -> Vec<Hint> {

@@ -37,6 +37,7 @@ pub struct Pressure {
 
 impl Pressure {
     pub fn new(load: &Load, perf: Option<PerfModel>) -> Self {
+        let load = load.interactive();
         let (backlog, running, waiting) = (load.backlog, f64::from(load.running), f64::from(load.waiting));
         let prefill = backlog.prefill.filter(|_| backlog.prefill_rows > 0);
         let prefill = prefill.map_or(0.0, |it| it.step_ns(backlog.prefill_rows as f64, backlog.prefill_pairs as f64));

@@ -26,7 +26,7 @@ pub use self::media::MediaOptions;
 pub use self::parallel::{ParallelOptions, rank_parts, refuse_unsupported};
 pub use self::pooling::PoolingOptions;
 pub use self::residency::ResidencyOptions;
-pub use self::source::{Given, ModelWords, OptionsSource, Reread};
+pub use self::source::{Given, LayoutPlace, ModelWords, OptionsSource, Reread};
 pub use self::updates::{LoraModule, UpdateOptions};
 pub use self::vllm::VllmOptions;
 use crate::args::model::ModelArg;

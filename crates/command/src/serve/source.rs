@@ -59,6 +59,19 @@ pub struct OptionsSource {
     /// The options that cannot change while the node runs.
     pub node: Vec<Given>,
     pub reread: Option<Reread>,
+    /// Set if the options come from an entry of a layout.
+    pub place: Option<LayoutPlace>,
+}
+
+/// The place of a process's instance in a job whose instances have different options.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LayoutPlace {
+    /// Its number among all `instances` of the job.
+    pub instance: u32,
+    pub instances: u32,
+    /// Its number among those of its entry, which are `alike`.
+    pub number: u32,
+    pub alike: u32,
 }
 
 impl OptionsSource {

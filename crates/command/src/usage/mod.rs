@@ -29,6 +29,8 @@ pub struct UsageRecord {
     pub forwarded_for: Option<String>,
     pub route: String,
     pub model: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub background: bool,
     /// For a stream that fails, that of its error. 499 if the client has left.
     pub status: u16,
     /// The error's code.
@@ -81,7 +83,15 @@ pub fn jobs(mut records: Vec<UsageRecord>, limit: usize) -> Vec<Job> {
         let mut shared = Vec::from_iter(prefix.iter().copied().take(reused));
         shared.extend((shared.len() as u64..(prompt / SHARED_TOKENS).into()).map(|at| mix(index as u64, at)));
         let at = record.time.duration_since(records[0].time).unwrap_or(Duration::ZERO);
-        jobs.push(Job { at, prompt, output, shared, shared_tokens: SHARED_TOKENS, ..Job::default() });
+        jobs.push(Job {
+            at,
+            prompt,
+            output,
+            shared,
+            shared_tokens: SHARED_TOKENS,
+            is_background: record.background,
+            ..Job::default()
+        });
         earlier.push(index);
     }
     jobs

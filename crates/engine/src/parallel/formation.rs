@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::watch::Ending;
 
 /// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
-const PROTOCOL: &[u8] = concat!("distkv ranks 10 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
+const PROTOCOL: &[u8] = concat!("distkv ranks 11 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_ASSIGNMENT_BYTES: usize = 16 << 20;
 /// How long the coordinator waits for the ranks to take their assignments.
@@ -26,6 +26,8 @@ pub struct Member {
     pub rank: u32,
     pub tensor_size: usize,
     pub pipeline_size: usize,
+    /// The number of its instance, if a layout has given it one.
+    pub instance: Option<u32>,
     /// Equal for ranks that can share memory.
     pub host_id: u64,
     pub host: String,
@@ -198,6 +200,9 @@ pub fn divisors(number: usize) -> String {
 /// few hosts however the launcher has numbered the ranks.
 fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, Problem> {
     members.sort_by_key(|member| member.rank);
+    if members.iter().any(|member| member.instance.is_some()) {
+        return divide_as_laid_out(&members);
+    }
     let layout = members[0].layout();
     if let Some(other) = members.iter().find(|member| member.layout() != layout) {
         let (name, theirs) = (other.name(), other.layout());
@@ -206,6 +211,32 @@ fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, Problem> {
     let hosts: Vec<_> = members.iter().map(|member| member.host_id).collect();
     members.sort_by_key(|member| hosts.iter().position(|host| *host == member.host_id));
     Ok(members.chunks(layout.ranks()).map(<[_]>::to_vec).collect())
+}
+
+/// A layout has given its instances consecutive ranks. Tensor parallelism across hosts is far slower than it was planned
+/// to be, so that is refused unless no host has room for the stage.
+fn divide_as_laid_out(members: &[Member]) -> Result<Vec<Vec<Member>>, Problem> {
+    let on_host = |host_id| members.iter().filter(|member| member.host_id == host_id).count();
+    let checked = |ranks: &[Member]| {
+        let (first, layout) = (&ranks[0], ranks[0].layout());
+        if first.instance.is_none() || ranks.len() != layout.ranks() || ranks.iter().any(|it| it.layout() != layout) {
+            return Err(Problem(format!("{} and its neighbors have read different layouts", first.name())));
+        }
+        for stage in ranks.chunks(layout.tensor) {
+            let elsewhere = stage.iter().find(|member| member.host_id != stage[0].host_id);
+            if let Some(other) = elsewhere.filter(|_| stage.iter().any(|it| on_host(it.host_id) >= layout.tensor)) {
+                return Err(Problem(format!(
+                    "{} and {} are tensor-parallel ranks of one instance, but on different hosts; fill each host with \
+                     consecutive ranks (`srun --ntasks-per-node N -m block`, `mpirun --map-by ppr:N:node`), and order the \
+                     layout so that no entry crosses a host",
+                    stage[0].name(),
+                    other.name()
+                )));
+            }
+        }
+        Ok(ranks.to_vec())
+    };
+    members.chunk_by(|a, b| a.instance == b.instance).map(checked).collect()
 }
 
 type Reply = Result<Assignment, Problem>;
@@ -298,7 +329,8 @@ impl Coordinator {
         self.failure.take().map_or(Ok(()), Err)?;
         let is_missing = |rank: &usize| self.members.iter().all(|(member, _)| member.rank as usize != *rank);
         // Instances of one rank do not need each other.
-        if let Some(first) = (0..self.size).find(is_missing).filter(|_| self.members[0].0.layout() != Layout::SINGLE) {
+        let is_alone = self.members[0].0.layout() == Layout::SINGLE && self.members[0].0.instance.is_none();
+        if let Some(first) = (0..self.size).find(is_missing).filter(|_| !is_alone) {
             return Err(Problem(format!(
                 "only {} of {} ranks have joined, and rank {first} has not; all need the same --tensor-parallel-size \
                  and --pipeline-parallel-size",
@@ -354,6 +386,24 @@ mod tests {
     fn a_stage_spans_hosts_only_if_it_has_to() {
         assert_eq!(ranks(job(&[1, 2, 1, 2], 4, 1)), [[0, 2, 1, 3]]);
         assert_eq!(ranks(job(&[1, 2, 1, 1], 2, 1)), [[0, 2], [3, 1]]);
+    }
+
+    #[test]
+    fn a_layout_keeps_its_instances_and_its_stages_on_one_host() {
+        let laid_out = |hosts: &[u64]| {
+            let mut members = job(hosts, 1, 1);
+            for member in &mut members {
+                let (instance, size) = [(0, 2), (0, 2), (1, 1), (2, 1)][member.rank as usize];
+                (member.instance, member.tensor_size) = (Some(instance), size);
+            }
+            members
+        };
+        assert_eq!(ranks(laid_out(&[1, 1, 2, 2])), [vec![0, 1], vec![2], vec![3]]);
+        assert_eq!(ranks(laid_out(&[1, 2, 3, 4])).len(), 3);
+        assert!(divide(laid_out(&[1, 2, 1, 2])).unwrap_err().0.contains("rank 0 on n1 and rank 1 on n2 are tensor"));
+        let mut members = laid_out(&[1; 4]);
+        members[0].instance = None;
+        assert!(divide(members).unwrap_err().0.contains("different layouts"));
     }
 
     #[test]

@@ -52,6 +52,7 @@ struct Details {
     model: Option<String>,
     user: Option<String>,
     runner: Option<String>,
+    is_background: bool,
     /// It has a body and a valid key, so it gets a usage record.
     is_listed: bool,
     /// The tokens that its key's allowance has been charged, once it counts towards that.
@@ -123,6 +124,13 @@ impl RequestRecord {
         lock(&self.details).user = Some(shortened(user));
     }
 
+    /// Takes the request's `service_tier`, and returns true if it runs in the background.
+    pub fn set_tier(&self, tier: Option<&str>) -> bool {
+        let is_background = tier == Some("flex") || self.holder().is_background();
+        lock(&self.details).is_background = is_background;
+        is_background
+    }
+
     pub(crate) fn set_model(&self, name: &str) {
         lock(&self.details).model = Some(shortened(name));
     }
@@ -175,6 +183,7 @@ impl RequestRecord {
             forwarded_for: self.origin.forwarded_for.clone(),
             route: self.origin.route.clone(),
             model: details.model.clone(),
+            background: details.is_background,
             status,
             error: error.map(Into::into),
             runner: details.runner.clone(),
@@ -189,7 +198,7 @@ impl RequestRecord {
 
     /// An entry of `in_flight` in `/cluster`.
     pub(super) fn json(&self) -> Value {
-        let UsageRecord { request_id, key, model, runner, prompt_tokens, output_tokens, total_ms, .. } =
+        let UsageRecord { request_id, key, model, runner, background, prompt_tokens, output_tokens, total_ms, .. } =
             self.usage(&lock(&self.details), 0, None);
         let stage = match (self.started.get(), self.first_token.get()) {
             (None, _) => "waiting",
@@ -198,7 +207,7 @@ impl RequestRecord {
         };
         json!({
             "request_id": request_id, "key": key, "model": model, "runner": runner, "stage": stage, "age_ms": total_ms,
-            "prompt_tokens": prompt_tokens, "output_tokens": output_tokens,
+            "prompt_tokens": prompt_tokens, "output_tokens": output_tokens, "background": background,
         })
     }
 }

@@ -53,7 +53,10 @@ impl Entrance {
             Some(Formation { bootstrap, group, loaders, config, rank, .. }) => {
                 (bootstrap, Some(Arc::new(NodeRanks::new(group, config, rank, options))), loaders)
             }
-            None => (options.join.bootstrap(role.rank.as_ref(), &options.fabric.cluster)?, None, None),
+            None => {
+                let own = || options.join.bootstrap(role.rank.as_ref(), &options.fabric.cluster);
+                (role.bootstrap.take().map_or_else(own, Ok)?, None, None)
+            }
         };
         Ok(Self { duty, hangups, bootstrap, ranks, loaders, progress: Arc::default() })
     }

@@ -1,6 +1,6 @@
 //! Forms instances of several ranks: of a launched job, or of processes that this one starts.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use distkv_command::join::{Bootstrap, JoinOptions};
 use distkv_command::serve::ServeOptions;
 use distkv_command::signals::exit_code;
 use distkv_command::{cluster_key, rendezvous};
+use distkv_engine::node::LaunchedJob;
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::weights::{self, Loaders};
 use distkv_engine::node::{NodeConfig, host, parallel};
@@ -54,7 +55,7 @@ impl Formation {
         let (is_self_launched, size) = (launched.is_none() || inherited.is_some(), layout.ranks() as u32);
         let rank = launched.unwrap_or(Rank { rank: 0, size, local_rank: 0, local_size: size, master: None, job: None });
         ensure!(
-            rank.size.is_multiple_of(size),
+            rank.size.is_multiple_of(size) || options.source.place.is_some(),
             "an instance of {layout} ranks does not divide the job's {} ranks; the product of --tensor-parallel-size \
              and --pipeline-parallel-size may be {}",
             rank.size,
@@ -68,19 +69,41 @@ impl Formation {
         let config = meeting_config(options, &rank, listen)?;
         let own_ports = NodeConfig { ports: rendezvous::other_ports(&config), ..config.clone() };
         let (listeners, mut member) = parallel::listen(&own_ports, &rank, layout, options.engine.device)?;
-        let for_weights =
-            if rank.is_single_host() || options.is_one_of_several { Vec::new() } else { weights::listen(&config)? };
+        member.instance = options.source.place.map(|place| place.instance);
+        // Only ranks with the same model can divide the reading.
+        let has_own_weights = options.is_one_of_several || member.instance.is_some();
+        let for_weights = if rank.is_single_host() || has_own_weights { Vec::new() } else { weights::listen(&config)? };
         member.loader = for_weights.iter().map(|transport| transport.address().0).collect();
         let (job, mut children) = (meeting.as_ref().and_then(|meeting| meeting.job), Children::default());
         let mut assignment = meet(&config, member, rank.size, meeting, inherited, &mut children)?;
-        let bootstrap = match assignment.seed {
-            Some(seed) if options.join.join.is_empty() => Bootstrap::of_leader(&rank, listen.ip(), seed, job),
-            _ => options.join.bootstrap(None, &options.fabric.cluster)?,
-        };
+        let bootstrap = joining(options, &rank, assignment.seed, (listen.ip(), job))?;
         let (count, silence) = (assignment.instances, config.tuning.lost_after + config.tuning.suspicion);
         let loaders = Loaders::new(for_weights, std::mem::take(&mut assignment.loaders), rank.rank);
         let group = Group::connect(listeners, assignment, Patience::new(silence))?;
         Ok((Self { rank, group, loaders, config: own_ports, bootstrap, count, is_self_launched }, children))
+    }
+}
+
+/// For an instance of one rank in a layout: meets the job's other ranks, which wait for all. Returns how it joins the cluster.
+pub fn meet_layout(options: &ServeOptions, rank: &Rank, instance: u32) -> Result<Bootstrap> {
+    let own_job = JoinOptions { join: Vec::new(), ..options.join.clone() };
+    let meeting = own_job.bootstrap(Some(rank), &options.fabric.cluster)?;
+    let (config, ip, job) = (meeting_config(options, rank, meeting.listen)?, meeting.listen.ip(), meeting.job);
+    let member = Member { instance: Some(instance), ..parallel::member(rank, options.parallel.layout()) };
+    let assignment = meet(&config, member, rank.size, Some(meeting), None, &mut Children::default())?;
+    joining(options, rank, assignment.seed, (ip, job))
+}
+
+/// How the leader of an instance joins the cluster after a meeting at `seed`.
+fn joining(
+    options: &ServeOptions,
+    rank: &Rank,
+    seed: Option<SocketAddr>,
+    (ip, job): (IpAddr, Option<LaunchedJob>),
+) -> Result<Bootstrap> {
+    match seed {
+        Some(seed) if options.join.join.is_empty() => Ok(Bootstrap::of_leader(rank, ip, seed, job)),
+        _ => options.join.bootstrap(None, &options.fabric.cluster),
     }
 }
 

@@ -18,6 +18,8 @@ pub struct ProcessRole {
     pub nodes: usize,
     /// Set if the instance has several ranks, until the node starts.
     pub(crate) formation: Option<Formation>,
+    /// Set for an instance of one rank in a layout, which has met the job's other ranks.
+    pub(crate) bootstrap: Option<distkv_command::join::Bootstrap>,
     is_follower: bool,
     /// Set in a rank that its leader has started.
     listening: Option<follower::Listening>,
@@ -33,10 +35,21 @@ impl ProcessRole {
         if nodes > 1 || !options.join.join.is_empty() || options.min_members.is_some_and(|count| count > 0) {
             options.fabric.key()?.shared()?;
         }
-        let alone =
-            Self { rank, nodes, formation: None, is_follower: false, listening: None, _children: Children::default() };
+        let alone = Self {
+            rank,
+            nodes,
+            formation: None,
+            bootstrap: None,
+            is_follower: false,
+            listening: None,
+            _children: Children::default(),
+        };
         if options.parallel.layout().ranks() == 1 {
-            return Ok(alone);
+            let Some((place, rank)) = options.source.place.zip(alone.rank.as_ref().filter(|_| nodes > 1)) else {
+                return Ok(alone);
+            };
+            let bootstrap = Some(formation::meet_layout(options, rank, place.instance)?);
+            return Ok(Self { nodes: place.instances as usize, bootstrap, ..alone });
         }
         // Its death would look like a fault to the other ranks, and its leader is there to take the signal.
         let listening = formation::coordinator().map(|_| follower::Listening::start()).transpose()?;
@@ -48,7 +61,7 @@ impl ProcessRole {
             formed => formed?,
         };
         let (rank, nodes, is_follower) = (Some(formation.rank.clone()), formation.count, !formation.group.is_leader());
-        Ok(Self { rank, nodes, formation: Some(formation), is_follower, listening, _children })
+        Ok(Self { rank, nodes, formation: Some(formation), bootstrap: None, is_follower, listening, _children })
     }
 
     pub fn is_follower(&self) -> bool {

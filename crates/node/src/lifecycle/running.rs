@@ -79,7 +79,7 @@ impl RunningNode {
     ) -> Result<Self> {
         let (options, _entered) = (&models[0], runtime.enter());
         let Entrance { duty, hangups, mut bootstrap, ranks, mut loaders, progress } = entrance;
-        if let (Some(rank), None) = (&role.rank, &ranks) {
+        if let (Some(rank), None, None) = (&role.rank, &ranks, options.source.place) {
             loaders = loaders::meet(options, rank, &mut bootstrap);
         }
         let config = parts::node_config(options, role.rank.as_ref(), &bootstrap, (http, &url))?;
@@ -95,7 +95,8 @@ impl RunningNode {
         let memory = bytes.map(|bytes| Instance::lender(&config, bytes.unwrap_or(0))).transpose()?;
 
         let room = memory::room(models, role.rank.as_ref())?;
-        let (residence, orders) = residence(options, &control, &config, &entries, room, role.nodes, progress.clone());
+        let alike = options.source.place.map_or(role.nodes, |place| place.alike as usize);
+        let (residence, orders) = residence(options, &control, &config, &entries, room, alike, progress.clone());
         let (ready, (joined, has_joined)) = (Arc::new(AtomicBool::new(false)), watch::channel(false));
         let monitor = report::monitor(memory.as_ref().map_or_else(|| Observed::from(&control), Observed::from), None);
         let own = entries.iter().map(|entry| (entry.own.clone(), entry.packed.clone())).collect();
@@ -107,7 +108,7 @@ impl RunningNode {
         let takes_updates = entries.iter().any(|entry| entry.own.routes.takes_updates());
         let joining = Joining::new(bootstrap, options, &control, role.nodes, takes_updates);
         let known = || entries.iter().map(|entry| entry.known.clone()).collect();
-        let job = (config.rank == 0).then(|| (known(), role.nodes, room.max_resident.into()));
+        let job = (config.rank == 0).then(|| (known(), alike, room.max_resident.into()));
         let startup = Startup {
             joining,
             residence: residence.clone(),
@@ -228,7 +229,10 @@ fn residence(
     progress: Arc<LoadProgress>,
 ) -> (Arc<Residence>, mpsc::UnboundedReceiver<ResidenceOrder>) {
     let (models, publishing) = (Vec::from_iter(entries.iter().map(|entry| entry.known.clone())), control.clone());
-    let number = config.rank as usize / options.parallel.layout().ranks();
+    let number = options
+        .source
+        .place
+        .map_or(config.rank as usize / options.parallel.layout().ranks(), |place| place.number as usize);
     let config = ResidenceConfig {
         models,
         room,

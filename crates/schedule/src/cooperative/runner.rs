@@ -343,7 +343,7 @@ impl RingCoordinator {
             let rest = || (coverable_blocks(s) * s.block_tokens()).saturating_sub(s.progress.scheduled());
             let is_long =
                 s.tokens.len() >= min_tokens && !s.is_decoding() && rest() >= min_remaining.max(3 * s.block_tokens());
-            is_long && is_ready(s) && self.ring.as_ref().is_none_or(may_change)
+            is_long && !s.is_background() && is_ready(s) && self.ring.as_ref().is_none_or(may_change)
         };
         let mut prompts: Vec<_> = admitted.iter_mut().filter(is_eligible).collect();
         prompts.retain(|s| exclusion(s, memory).inspect(|&reason| memory.exclusions.note(reason)).is_none());

@@ -22,6 +22,7 @@ pub fn offer(pool: InstanceId, blocks: usize, slowdown: f64) -> Offer {
         rent: 0.0,
         is_short: false,
         is_idle: true,
+        is_quiet: true,
         is_leaving: false,
         is_recalled: false,
     }

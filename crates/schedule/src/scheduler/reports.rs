@@ -1,5 +1,8 @@
 //! What the scheduler says about its state, for statistics, the control plane and checks.
 
+use crate::background;
+use crate::fairness::is_background;
+use crate::interface::{BackgroundLoad, Counters};
 use std::collections::BTreeSet;
 
 use distkv_error::Problem;
@@ -30,7 +33,7 @@ impl Scheduler {
             is_helping: self.helper.sequence().is_some(),
             steps: self.batcher.serial,
             planned_moves: (self.migrations.sent, self.migrations.fetched),
-            counters: self.counters,
+            counters: Counters { preemptions: self.counters.preemptions + self.memory.yielded, ..self.counters },
         }
     }
 
@@ -43,9 +46,23 @@ impl Scheduler {
         self.memory.config.max_sequences
     }
 
+    /// The part of [`stats`](Self::stats) that is background work.
+    pub fn background(&self) -> BackgroundLoad {
+        let admitted = || self.admitted.iter().filter(|s| s.is_background());
+        let following = self.queue.following().filter(|(s, _)| s.is_background()).count();
+        let waiting = self.waiting_by_tenant().filter(|(tenant, _)| is_background(*tenant));
+        BackgroundLoad {
+            running: (admitted().count() + following) as u32,
+            waiting: waiting.map(|(_, count)| count as u32).sum(),
+            blocks: admitted().map(background::blocks).sum::<usize>() as u32,
+        }
+    }
+
+    /// Without background work.
     pub fn outstanding(&self) -> Outstanding {
         let mut total = self.helper.outstanding();
-        for s in self.admitted.iter().chain(self.queue.iter()) {
+        let begun = self.admitted.iter().chain(self.queue.following().map(|(s, _)| s));
+        for s in begun.filter(|s| !s.is_background()).chain(self.queue.waiting.interactive()) {
             let (len, queued) = (s.tokens.len() as u64, s.state() == State::Queued);
             let rows = s.uncached() as u64;
             if !s.is_decoding() {

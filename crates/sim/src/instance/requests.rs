@@ -69,7 +69,12 @@ impl Instance {
     pub fn submit(&mut self, now: Duration, index: usize, output: Vec<u32>, job: &Job) -> SeqId {
         let (seq, want, request) = (self.next_seq, job.output as usize, index as u64);
         let (prompt, generated) = (job.tokens(request), output.len());
-        let flow = Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() };
+        let flow = Flow {
+            tenant: crate::workload::tier(job),
+            request,
+            arrived_us: job.at.as_micros() as u64,
+            ..Flow::default()
+        };
         self.next_seq += 1;
         self.worker.actions.push(SimAction::Received { seq, request: index });
         if let Some(encoder) = &mut self.encoder {

@@ -62,6 +62,8 @@ pub struct Worker {
     pub driver: Driver,
     /// Number of steps started, and their rows.
     pub steps: u64,
+    /// The time of those steps on this device.
+    pub busy: Duration,
     pub rows: u64,
     pub largest_batch: LargestBatch,
     pub stages: Stages,
@@ -169,7 +171,7 @@ impl Executor for Worker {
         let logits = ns(cost.logits_ns(batch.logit_rows.len()));
         let local = start + launches.duration(cost) + logits + overhead + std::mem::take(&mut self.lent_time);
         self.device_steps = self.device.begin_step(local, Some(launches));
-        self.steps += 1;
+        (self.steps, self.busy) = (self.steps + 1, self.busy + (local - start));
         self.rows += batch.tokens.len() as u64;
         let (number, tokens) = (self.steps, BTreeMap::new());
         if self.debtor.awaits() {
@@ -268,6 +270,7 @@ impl Worker {
             tiers,
             driver,
             steps: 0,
+            busy: Duration::ZERO,
             rows: 0,
             largest_batch: LargestBatch::default(),
             stages: Stages::default(),

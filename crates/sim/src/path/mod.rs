@@ -451,7 +451,8 @@ impl Path {
         let weights = cx.config.paths.weights(self.slot, name);
         self.runs.insert(key, Run { weights, offer: Some(offer), seq: None, ticket });
         self.by_ticket.insert(ticket, key);
-        let request = residency::ModelRequest { model: name, tenant: job.tenant, has_place };
+        let request =
+            residency::ModelRequest { model: name, tenant: job.tenant | crate::workload::tier(job), has_place };
         if self.lifecycle.is_draining() && conn != LOCAL {
             self.refuse(cx.now, key, OfferRefusal::Engine(Rejected::Draining));
         } else if !self.lifecycle.enter(cx.now, ticket, Input::Request(ticket, request)) {

@@ -1,5 +1,6 @@
 //! Whole clusters in the simulator. Every run also verifies its tokens.
 
+mod background;
 mod cooperative;
 mod faults;
 mod groups;

@@ -64,6 +64,8 @@ impl World {
         let (complete, refused, rejected) = it.exchanges();
         let report = &mut self.report;
         report.steps += it.worker.steps;
+        // In seconds, until the run's length is known.
+        report.busy += it.worker.busy.as_secs_f64();
         report.largest_batch.observe(it.worker.largest_batch);
         report.discarded += it.worker.stages.discarded;
         report.moves += it.moves();
@@ -86,6 +88,7 @@ impl World {
         }
         let report = &mut self.report;
         self.clients.summarize(report);
+        report.busy /= (report.seconds * self.config.instances as f64).max(1e-9);
         report.steady = self.clients.steady_state(&self.config);
         // The network carries one stage's traffic.
         let stages = u64::from(self.config.setup.cost.stages);

@@ -98,7 +98,7 @@ impl World {
         let job = DispatchJob {
             is_further_choice: false,
             request: path::LinkRequest { index, ingress, names },
-            tenant: job.tenant,
+            tenant: job.tenant | crate::workload::tier(job),
             max_tokens: job.output as usize,
             bytes: 4 * job.prompt as usize,
             pin: None,

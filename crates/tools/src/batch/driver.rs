@@ -59,6 +59,8 @@ pub struct Settings {
     pub wait_limit: Duration,
     /// Replaces the [usual model](BatchPlan::usual_model) in the requests.
     pub model: Option<String>,
+    /// Replaces the requests' own.
+    pub service_tier: Option<String>,
     pub served: Served,
 }
 
@@ -163,8 +165,9 @@ impl Driver<'_> {
                 let sent = self.settings.sent_name(self.plan, model.as_deref());
                 let provenance = self.settings.served.provenance(model.as_deref(), sent);
                 if let Some(name) = sent.filter(|_| sent != model.as_deref()) {
-                    request.set_model(name);
+                    request.set("model", name);
                 }
+                self.settings.service_tier.iter().for_each(|tier| request.set("service_tier", tier));
                 let task =
                     Task { origin, provenance, route: request.url, body: request.json.into(), retries: 0, errors: 0 };
                 self.send(task, Duration::ZERO);

@@ -208,8 +208,8 @@ impl BatchRequest {
         self.body.get("model")?.as_str()
     }
 
-    pub fn set_model(&mut self, name: &str) {
-        self.body.insert("model".into(), name.into());
+    pub fn set(&mut self, field: &str, value: &str) {
+        self.body.insert(field.into(), value.into());
         self.json = serialize(&self.body);
     }
 }

@@ -29,6 +29,7 @@ pub struct Options {
     pub api_key: Option<String>,
     /// The served model name to use instead of the one in the requests.
     pub model: Option<String>,
+    pub service_tier: Option<String>,
     pub concurrency: Option<usize>,
     /// Bounds one attempt at a request.
     pub request_timeout: Duration,
@@ -55,7 +56,8 @@ pub fn run(options: &Options, mut plan: BatchPlan) -> anyhow::Result<ExitCode> {
     let work = async {
         let served = server.clone().models(wait_limit).await?;
         let model = replacement(plan.usual_model.as_deref(), options.model.clone(), &served.names())?;
-        driver::run(&mut plan, server, Settings { concurrency, wait_limit, model, served }).await
+        let service_tier = options.service_tier.clone();
+        driver::run(&mut plan, server, Settings { concurrency, wait_limit, model, service_tier, served }).await
     };
     let ending = runtime.block_on(async {
         let mut signals = Signals::watch(options.is_launched.then(Launcher::find).flatten())?;

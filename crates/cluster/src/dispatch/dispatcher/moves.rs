@@ -11,8 +11,10 @@
 use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
+use distkv_schedule::fairness::is_background;
 use distkv_schedule::tuning::moves::SETTLED;
 
+use super::peer::NEVER_DUE;
 use super::placement::Class;
 use super::{Cluster, Dispatcher, MoveCause, Payload, Request, RequestId, Stage};
 use crate::dispatch::message::IngressMessage;
@@ -51,7 +53,9 @@ impl<R: Payload> Dispatcher<R> {
                     self.reviews.next_node = node.0;
                     return self.move_or_probe(now, id, node, next, cause);
                 }
-                self.peers.entry(node).and_modify(|peer| peer.cursor = peer.cursor.max(id + 1));
+                if !is_background(self.requests[&id].job.tenant) {
+                    self.peers.entry(node).and_modify(|peer| peer.cursor = peer.cursor.max(id + 1));
+                }
             }
         }
     }
@@ -74,14 +78,19 @@ impl<R: Payload> Dispatcher<R> {
     }
 
     /// The oldest request at `node`, and one more in turn, because the oldest may be held by its prefix or its model.
+    /// Background requests do not count, but the newest of them comes last.
     fn select_for_review(&mut self, node: NodeId) -> Vec<RequestId> {
         let peer = self.peers.get_mut(&node).expect("the node has requests");
         let is_offered = |id: &RequestId| matches!(self.requests[id].stage, Stage::Offered(_));
-        let from = |first| peer.unstarted.range(first..).map(|(id, _)| *id).find(is_offered);
-        let Some(oldest) = from(0) else { return Vec::new() };
-        let next = from(peer.cursor.max(oldest + 1));
+        let of_kind = |is_background: bool, first| {
+            let all = peer.unstarted.range(first..).filter(move |(_, due)| (**due == NEVER_DUE) == is_background);
+            all.map(|(id, _)| *id).filter(is_offered)
+        };
+        let background = of_kind(true, 0).next_back();
+        let Some(oldest) = of_kind(false, 0).next() else { return Vec::from_iter(background) };
+        let next = of_kind(false, peer.cursor.max(oldest + 1)).next();
         peer.cursor = if next.is_some() { peer.cursor } else { 0 };
-        [oldest].into_iter().chain(next).collect()
+        [oldest].into_iter().chain(next).chain(background).collect()
     }
 
     fn better_node(&self, now: Duration, id: RequestId, cluster: &impl Cluster<R>) -> Option<(NodeId, MoveCause)> {

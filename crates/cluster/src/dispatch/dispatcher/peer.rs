@@ -7,6 +7,9 @@ use super::RequestId;
 use crate::control::residency_row::ModelId;
 use crate::dispatch::message::{HEARTBEAT_TIMEOUT, OfferRefusal, Status};
 
+/// When a background request is due to start.
+pub(super) const NEVER_DUE: Duration = Duration::MAX;
+
 /// The least speed of a link in bytes per second, from which a large message gets its deadline.
 const MIN_BANDWIDTH: f64 = 4e6;
 /// The half-life of what a node was overdue when a request left it.
@@ -90,7 +93,11 @@ impl RunnerPeer {
     /// How long its oldest request has waited beyond the estimate, while no other has started. A request that has waited
     /// for long is likely to wait as long again, and so is a new one.
     pub fn overdue(&self, now: Duration) -> Duration {
-        let waiting = self.unstarted.values().next().map(|due| now.saturating_sub(self.progressed.max(*due)));
+        let waiting = self
+            .unstarted
+            .values()
+            .find(|due| **due != NEVER_DUE)
+            .map(|due| now.saturating_sub(self.progressed.max(*due)));
         let (lateness, at) = self.lateness;
         lateness.mul_f64(0.5f64.powf((now - at).div_duration_f64(LATENESS_HALF_LIFE))).max(waiting.unwrap_or_default())
     }

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
+use distkv_schedule::fairness::is_background;
 use distkv_schedule::planted::{Bug, planted};
+use distkv_schedule::tuning::background::MAX_SWAP_DELAY;
 
+use super::peer::NEVER_DUE;
 use super::{
     Binding, Cluster, DispatchAction, DispatchFailure, Dispatcher, Holder, Payload, Request, RequestId, Stage, Wait,
 };
@@ -210,7 +213,16 @@ impl<R: Payload> Dispatcher<R> {
         }
         let (best, has_choice) = (candidates.iter().map(|(class, _)| *class).min(), candidates.len() > 1);
         let can_return = candidates.iter().any(|(_, it)| it.node == self.own && it.turn.is_none());
-        let candidates = Vec::from_iter(candidates.into_iter().filter(|it| Some(it.0) == best).map(|it| it.1));
+        let mut candidates = Vec::from_iter(candidates.into_iter().filter(|it| Some(it.0) == best).map(|it| it.1));
+        let is_background = is_background(self.requests[&id].job.tenant);
+        if is_background && !candidates.is_empty() {
+            // It waits until its model can be loaded without displacing one that is in use.
+            candidates.retain(|it| it.turn.is_none_or(|turn| turn.others <= MAX_SWAP_DELAY));
+            if candidates.is_empty() {
+                self.retries.insert(id);
+                return;
+            }
+        }
         let chosen = candidates.iter().position(|candidate| Some(candidate.node) == next);
         let request = self.requests.get_mut(&id).expect("the request exists");
         if let Some(refusal) = full {
@@ -252,7 +264,8 @@ impl<R: Payload> Dispatcher<R> {
         self.send(now, node, IngressMessage::Offer(offer.into()), bytes);
         let peer = self.peers.entry(node).or_default();
         peer.requests.insert(id);
-        peer.unstarted.insert(id, now + wait);
+        // However long a background request waits, the node is not late.
+        peer.unstarted.insert(id, if is_background { NEVER_DUE } else { now + wait });
     }
 
     /// The nodes that may run a request, and the refusal of one that is left out because its queue is full.
@@ -297,7 +310,8 @@ impl<R: Payload> Dispatcher<R> {
 impl<R> Request<R> {
     pub(super) fn demand(&self, cluster: &impl Cluster<R>) -> RouteRequest<'_> {
         let Self { job, tokens, left, .. } = self;
-        RouteRequest { prompt: cluster.prompt(&job.request), generated: tokens.len(), max_tokens: job.max_tokens, left }
+        let (prompt, is_background) = (cluster.prompt(&job.request), is_background(job.tenant));
+        RouteRequest { prompt, generated: tokens.len(), max_tokens: job.max_tokens, left, is_background }
     }
 }
 
