@@ -263,7 +263,7 @@ impl Admission {
         // Without memory to spare, the local hits may be blocks that are promised to others. They must not stay
         // referenced while a pin is pending.
         pin.retain(|_| !memory.is_backfill(s) && (headroom.alone || headroom.available > 0));
-        pin.retain(|pool| !s.is_background() || borrows && background::busy_lenders(memory).all(|it| it != *pool));
+        pin.retain(|pool| !s.is_background() || borrows && memory.cluster.market.busy_lenders().all(|it| it != *pool));
         pin.retain(|pool| !pool.is_host_tier() || !borrows || memory.may_use_host_tiers(s, true));
         if pin.is_empty() && load.is_empty() {
             s.progress.trim_gap();

@@ -6,8 +6,6 @@
 //! - It borrows only what its own pool cannot hold, and only from instances that have no interactive requests.
 //! - Its blocks are evicted before those of conversations, to which it leaves up to half of the pool.
 
-use distkv_kv::rblock::InstanceId;
-
 use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::Sequence;
@@ -94,19 +92,10 @@ pub(super) fn hold(alone: bool, memory: &Memory) -> usize {
     kept.max(claimed(memory))
 }
 
-/// The pools whose owners have interactive requests.
-pub(super) fn busy_lenders(memory: &Memory) -> impl Iterator<Item = InstanceId> {
-    memory.cluster.market.offers.iter().filter(|offer| !offer.is_quiet).map(|offer| offer.pool)
-}
-
-/// True if a background sequence could borrow `blocks` only by delaying interactive requests.
-pub(super) fn lacks_lenders(blocks: usize, memory: &Memory) -> bool {
-    let quiet = memory.cluster.market.offers.iter().filter(|offer| offer.is_quiet).map(|offer| offer.blocks);
-    busy_lenders(memory).next().is_some() && quiet.sum::<usize>() < blocks
-}
-
 /// False if `s` is a background sequence that must wait for a lender.
 pub(super) fn may_start(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> bool {
     let lacking = || s.footprint().saturating_sub(memory.available(admitted));
-    !s.is_background() || !memory.must_borrow(s, admitted.is_empty()) || !lacks_lenders(lacking(), memory)
+    !s.is_background()
+        || !memory.must_borrow(s, admitted.is_empty())
+        || !memory.cluster.market.lacks_quiet_lenders(lacking())
 }

@@ -1,7 +1,7 @@
 //! Background requests beside interactive ones.
 
 use crate::fairness::{BACKGROUND, Flow, has_share};
-use crate::interface::Event;
+use crate::interface::{Event, SchedulerConfig};
 use crate::prompt_cost::PromptWork;
 use crate::sequence::{NewSequence, SeqId};
 use crate::tests::World;
@@ -41,7 +41,8 @@ fn an_interactive_request_takes_the_places_and_the_memory_of_background_ones_at_
 
 #[test]
 fn background_rows_add_a_small_share_to_interactive_decodes() {
-    let (mut world, step_ns, row_ns) = (World::new(512, 0), 1e7, 1e5);
+    let config = SchedulerConfig { free_rows: 32, ..World::config() };
+    let (mut world, step_ns, row_ns) = (World::with(config, 512, 0), 1e7, 1e5);
     (1..=6).for_each(|id| add_background(&mut world, id, 100, 300));
     world.add(7, 10, 400);
     let mut background = 0;
@@ -74,7 +75,7 @@ fn a_long_background_prompt_borrows_only_from_a_quiet_lender() {
     assert!(!world.loans.is_empty() && rows(&world, 1) == 1);
     set_quiet(&mut world, false);
     (0..2).for_each(|_| _ = world.step());
-    assert!(world.loans.is_empty() && world.batch.is_empty());
+    assert!(world.loans.values().all(|blocks| *blocks == 0) && world.batch.is_empty());
     set_quiet(&mut world, true);
     assert_eq!(finish(&mut world, 1), [1]);
 }

@@ -92,6 +92,17 @@ impl Market {
         self.offers.binary_search_by_key(&pool, |offer| offer.pool).ok().map(|index| &self.offers[index])
     }
 
+    /// The pools whose owners have interactive requests.
+    pub fn busy_lenders(&self) -> impl Iterator<Item = InstanceId> {
+        self.offers.iter().filter(|offer| !offer.is_quiet).map(|offer| offer.pool)
+    }
+
+    /// True if a background sequence could borrow `blocks` only by delaying interactive requests.
+    pub fn lacks_quiet_lenders(&self, blocks: usize) -> bool {
+        let quiet = self.offers.iter().filter(|offer| offer.is_quiet).map(|offer| offer.blocks);
+        self.busy_lenders().next().is_some() && quiet.sum::<usize>() < blocks
+    }
+
     /// rBlocks that idle main pools can lend.
     pub fn idle_blocks(&self) -> usize {
         self.offers.iter().filter(|offer| offer.is_idle && !offer.pool.is_host_tier()).map(|offer| offer.blocks).sum()

@@ -8,7 +8,6 @@ use distkv_error::Problem;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 
-use super::background;
 use super::block_table::{HeldLoan, LoanKey};
 use super::capacity::{Capacity, MIN_LOCAL_BLOCKS};
 use super::cooperative::wire::{Body, Message};
@@ -191,7 +190,7 @@ impl Memory {
     /// True if `s` must borrow, and a loan has a chance of being granted.
     pub fn can_borrow(&self, s: &Sequence, alone: bool) -> bool {
         let has_lender = self.cluster.free > 0 || self.cluster.host_free > 0 && self.may_use_host_tiers(s, alone);
-        let has_lender = has_lender && !(s.is_background() && background::lacks_lenders(1, self));
+        let has_lender = has_lender && !(s.is_background() && self.cluster.market.lacks_quiet_lenders(1));
         self.must_borrow(s, alone) && has_lender && !self.is_backfill(s)
     }
 
@@ -308,7 +307,7 @@ impl Memory {
         if wait {
             s.wait(State::Borrowing);
         }
-        let avoid = background::busy_lenders(self).filter(|_| s.is_background()).collect();
+        let avoid = self.cluster.market.busy_lenders().filter(|_| s.is_background()).collect();
         self.actions.push(Action::Borrow { seq: s.id, blocks, avoid, only, host_tiers });
     }
 

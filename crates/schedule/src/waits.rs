@@ -10,7 +10,6 @@ use std::time::Duration;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::Source;
 
-use super::background;
 use super::interface::Lendable;
 use super::pricing::{self, Borrowing};
 use super::scheduler::Scheduler;
@@ -107,7 +106,8 @@ fn waits<'a>(scheduler: &'a Scheduler) -> Vec<(&'a Sequence, Wait)> {
     waits.extend(scheduler.queue.following().map(|(s, leader)| (s, Wait::Prefix(leader))));
     waits.extend(scheduler.queue.waiting.iter().map(queued));
     waits.extend(scheduler.queue.deferred.iter().map(|s| (s, Wait::Deferral)));
-    if waits.iter().any(|(s, _)| !s.is_background()) || background::busy_lenders(&scheduler.memory).next().is_some() {
+    if waits.iter().any(|(s, _)| !s.is_background()) || scheduler.memory.cluster.market.busy_lenders().next().is_some()
+    {
         let has_interactive = waits.iter().any(|(s, _)| !s.is_background());
         let is_held_back = |wait: Wait| match wait {
             Wait::Rows | Wait::Queue | Wait::Batch | Wait::LocalMemory => has_interactive,
