@@ -70,7 +70,9 @@ fn logprobs_download_no_logits_unless_the_alternatives_are_too_many() {
     let [stages, tensor] = [" -pp 2 --experimental-gpu-kernels", " -tp 2 --experimental-gpu-kernels"];
     for (layout, alternatives) in [("", 5), (stages, 5), (tensor, 5), ("", 21), (tensor, 21)] {
         let ([scores, top], trace) = traced(&format!("--device cuda{layout}"), |server| logprobs(server, alternatives));
-        assert_eq!(trace.contains(DOWNLOAD), alternatives > 20, "{layout}: {trace}");
+        // A rank that reads nothing waits for its step with an empty download.
+        let has_download = trace.split(DOWNLOAD).skip(1).any(|rest| !rest.starts_with(" 0 bytes"));
+        assert_eq!(has_download, alternatives > 20, "{layout}: {trace}");
         assert_eq!((scores.as_array().unwrap().len(), entries(&top).len()), (20, 3));
         for at in 1..20 {
             let [(token, got), (want_token, want)] = [&scores, &want_scores].map(|it| entries(&it[at]).remove(0));
@@ -92,7 +94,7 @@ fn a_scored_prompt_takes_the_steps_of_any_other_and_an_embedding_no_logits() {
             let request = ureq::post(format!("{}/v1/{route}", server.url)).header("content-type", "application/json");
             request.send(&body.to_string()).unwrap().into_body().read_to_string().unwrap()
         };
-        traced("--device cuda", post).1
+        traced(if route == "embeddings" { "--device cuda --convert embed" } else { "--device cuda" }, post).1
     };
     let plain = trace("completions", json!({"prompt": prompt, "max_tokens": 1, "temperature": 0}));
     let scored =

@@ -230,11 +230,10 @@ fn inspect_counts_quantization_and_recommends_layouts() {
     let fp8 = json!({"quant_method": "fp8", "fmt": "e4m3", "scale_fmt": "ue8m0", "weight_block_size": [128, 128]});
     let report = inspect("deepseek-v4-pro", fp8, "--tensor-parallel-size 8 --json");
     let report: Value = serde_json::from_str(&report).unwrap();
-    // Its 1.55 trillion weights of experts take 5 bits each on a GPU, which is 113 GiB per rank.
-    assert!((113.0..120.0).contains(&(report["memory_plan"]["weights"].as_f64().unwrap() / GIB)), "{report}");
-    // A node's pool holds 1.35 million tokens, which is too few for the model's whole context and its index keys.
-    assert!((1_280_000..1_400_000).contains(&report["memory_plan"]["pool_tokens"].as_u64().unwrap()), "{report}");
-    assert!(report["layouts"][0]["gpus"] == 8 && report["layouts"][0]["pipeline_parallel_size"] == 2, "{report}");
+    // Its 1.55 trillion weights of experts take 4.25 bits each on a GPU, which is 96 GiB per rank.
+    assert!((96.0..103.0).contains(&(report["memory_plan"]["weights"].as_f64().unwrap() / GIB)), "{report}");
+    assert!((3_400_000..3_650_000).contains(&report["memory_plan"]["pool_tokens"].as_u64().unwrap()), "{report}");
+    assert!(report["layouts"][0]["gpus"] == 7 && report["layouts"][0]["pipeline_parallel_size"] == 7, "{report}");
     let report = inspect("qwen3.8-flash-next", Value::Null, "--tensor-parallel-size 2 --host-memory 64GiB");
     assert!(report.contains("the n-gram table takes 95.") && report.contains("more than one host has"), "{report}");
 }
