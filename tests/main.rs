@@ -28,6 +28,7 @@ mod manual;
 mod model_files;
 mod output_files;
 mod parallel;
+mod plan;
 mod scores;
 mod server;
 mod shares;

@@ -10,6 +10,7 @@ pub mod keygen;
 pub mod launch;
 pub mod model;
 mod output;
+pub mod plan;
 pub mod run;
 mod secrets;
 pub mod sim;
@@ -76,6 +77,8 @@ enum Command {
     },
     /// Download or inspect a model, or create one with random weights.
     Model(model::Args),
+    /// Find the best way to divide GPUs among models, for a given load.
+    Plan(Box<plan::Args>),
     /// Run benchmarks of attention, transports, models or servers.
     Bench(Box<bench::Args>),
     /// Simulate a cluster with the real control plane, in virtual time and with fault injection.
@@ -153,6 +156,7 @@ pub fn main(mut line: CommandLine) -> ExitCode {
         Command::Usage(args) => usage::run(&args),
         Command::Bench(args) => bench::run(*args),
         Command::Model(args) => model::run(args),
+        Command::Plan(args) => plan::run(&args),
         Command::Generate(args) => generate::run(*args),
         Command::Run(args) => run::run(*args),
         Command::Sim(args) => sim::run(*args),

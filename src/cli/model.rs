@@ -2,9 +2,9 @@
 
 pub mod costs;
 mod encoder;
-mod gpus;
+pub mod gpus;
 mod out_dir;
-mod plan;
+pub mod plan;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

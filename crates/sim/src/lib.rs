@@ -17,6 +17,7 @@
 //! - `mixed`, [`quiet_models`]: clusters with several models, and what a busy model gains from quiet ones
 //! - `drawn_paths`: the request paths, swaps, sleep and updates that a seed draws
 //! - [`many_models`]: more models than nodes
+//! - [`plan`]: the best division of GPUs among models; [`nodes`]: the clusters that it and the benchmarks run
 //! - [`report`], [`capacity`]: the results, and the search for the highest sustainable load
 //! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
 
@@ -44,9 +45,11 @@ mod local_groups;
 pub mod many_models;
 mod mixed;
 pub mod network;
+pub mod nodes;
 pub mod oracle;
 pub mod packet;
 pub mod path;
+pub mod plan;
 pub mod quiet_models;
 pub mod report;
 pub mod router;

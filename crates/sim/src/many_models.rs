@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use distkv_schedule::interface::{DEFAULT_LEND, SchedulerConfig};
 use distkv_workload::{Job, length};
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -14,7 +13,6 @@ use super::ceiling::Ceiling;
 use super::config::{Config, Ingress, Paths, Routing, Setup};
 use super::cost::CostModel;
 use super::report::{Report, Violation};
-use super::world::World;
 
 pub const HOUR: f64 = 3600.0;
 const UNLOAD: Duration = Duration::from_secs(1);
@@ -68,7 +66,7 @@ impl Scenario {
         let (mut best, mut failed) = ((0.0, Report::default()), ceiling);
         while failed > PRECISION * best.0 && failed > LOWEST * ceiling {
             let rate = if best.0 > 0.0 { (failed * best.0).sqrt() } else { failed * STEP };
-            let report = World::new(Config { objectives: Some(objectives), ..self.at_rate(rate) }).run().report;
+            let report = self.at_rate(rate).run_within(Some(objectives));
             match report.violation {
                 Some(violation) => return Err(violation),
                 None if objectives.are_met(&report) => best = (rate, report),
@@ -87,17 +85,8 @@ impl Scenario {
     pub fn with_requests(&self, mut requests: Vec<(usize, Job)>) -> Config {
         requests.sort_by_key(|(_, job)| job.at);
         let (names, jobs): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
-        let defaults = SchedulerConfig { move_blocks: 1, ..SchedulerConfig::GPU };
-        let setup = Setup {
-            cost: self.cost.with_block_tokens(BLOCK_TOKENS),
-            lend: DEFAULT_LEND,
-            lease: Duration::from_secs(10),
-            schedule: defaults.sized(defaults.chunk_rows, defaults.max_sequences),
-            host_blocks: 0,
-            disk_blocks: 0,
-            local_groups: Default::default(),
-            features: Default::default(),
-        };
+        let mut setup = Setup::of_node(self.cost.with_block_tokens(BLOCK_TOKENS));
+        setup.schedule.move_blocks = 1;
         let paths = Paths {
             ingress: Ingress::Any,
             names: self.models,

@@ -4,19 +4,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_cluster::control::residency_row::{Kind, Room};
-use distkv_schedule::interface::{DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts};
+use distkv_cluster::control::residency_row::Room;
+use distkv_schedule::interface::DEFAULT_LEND;
 use distkv_workload::{Job, Synthetic, length, mix};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::capacity::{self, Objectives};
-use super::config::{Config, Ingress, Paths, Setup};
+use super::config::{Config, Setup};
 use super::cost::CostModel;
-use super::groups::{Groups, Resident};
+use super::groups::Resident;
 use super::many_models::{self, HOUR, Scenario};
+use super::nodes::FIRST_LOAD;
 use super::report::{Report, Violation};
-use super::world::World;
 
 pub const GPUS: usize = 8;
 /// The tensor sizes that divide the busy model's KV heads and leave a GPU for others.
@@ -25,8 +25,6 @@ const TENSOR_SIZES: [usize; 3] = [4, 2, 1];
 const BLOCK_TOKENS: u32 = 256;
 /// Requests arrive for this many seconds, and those of the first quarter are left out of the latencies.
 const SECONDS: f64 = 480.0;
-/// The KV memory that a resident model keeps to itself, as on a real node.
-const FLOOR_TOKENS: u32 = 8192;
 /// What each quiet model needs for activations, logits and CUDA graphs if it shares a GPU.
 const WORKING_BYTES: u64 = 1 << 30;
 const PROMPT: (u32, u32) = (500, 3000);
@@ -68,8 +66,6 @@ struct Part {
 
 /// `--max-resident`.
 const MAX_RESIDENT: u8 = 6;
-/// For nodes that load their models only at the start.
-const FIRST_LOAD: Duration = Duration::from_secs(1);
 
 /// The result of a policy.
 #[derive(Clone, Debug, Default)]
@@ -96,29 +92,8 @@ fn cost(name: &str) -> CostModel {
     CostModel::preset(name).expect("the name is that of a preset").with_block_tokens(BLOCK_TOKENS)
 }
 
-/// The defaults of a node with this many ranks, except that no prompt is shared.
 fn setup(cost: CostModel, ranks: usize, lend: f64) -> Setup {
-    let move_blocks = (DEFAULT_MOVE_TOKENS / BLOCK_TOKENS) as usize;
-    let defaults = SchedulerConfig { move_blocks, share_prompts: SharePrompts::Off, ..SchedulerConfig::GPU };
-    Setup {
-        cost,
-        lend,
-        lease: Duration::from_secs(10),
-        schedule: defaults.sized(defaults.chunk_rows, defaults.max_sequences * ranks),
-        host_blocks: 0,
-        disk_blocks: 0,
-        local_groups: Default::default(),
-        features: Default::default(),
-    }
-}
-
-/// Further seats have slots beyond those of the eight GPUs.
-fn on_one_host(cost: CostModel) -> CostModel {
-    CostModel { host_instances: u8::MAX.into(), ..cost }
-}
-
-fn run(config: Config) -> Report {
-    World::new(config).run().report
+    Setup { lend, ..Setup::of_ranks(cost, ranks) }
 }
 
 impl Host {
@@ -191,7 +166,7 @@ impl Host {
         let lenders = if policy == Policy::Lending { quiet } else { 0 };
         let part = Part { instances: gpus / tensor, tensor, lenders, resident: None };
         let part = if policy == Policy::Resident { self.with_resident(part, quiet) } else { part };
-        (gpus, run(self.config(part, synthetic.jobs(self.seed), 0)))
+        (gpus, self.config(part, synthetic.jobs(self.seed), 0).run_within(None))
     }
 
     /// The capacity of some instances, or 0 if it is not above `to_beat`.
@@ -204,7 +179,7 @@ impl Host {
             let (requests, output) = ((rate * SECONDS).ceil() as usize, self.output);
             let jobs =
                 Synthetic { requests, rate, prompt: PROMPT, output, long_share: 0.0, long: PROMPT }.jobs(self.seed);
-            run(Config { objectives: Some(objectives), ..self.config(group, jobs, requests / 4) })
+            self.config(group, jobs, requests / 4).run_within(Some(objectives))
         };
         if to_beat > 0.0 {
             let report = probe(to_beat);
@@ -259,15 +234,10 @@ impl Host {
             let weight_bytes = bytes - u64::from(cost.blocks) * cost.block_bytes();
             let weight_bytes = weight_bytes + if cost == &other { WORKING_BYTES } else { 0 };
             let load = load.mul_f64(cost.weight_bytes as f64 / other.weight_bytes as f64);
-            let cost = CostModel { blocks: FLOOR_TOKENS / BLOCK_TOKENS, weight_bytes, ..on_one_host(cost.clone()) };
-            Resident { setup: setup(cost, 1, DEFAULT_LEND), kind: Kind::Elastic, load }
+            Resident::elastic(cost, weight_bytes, load)
         };
         let models = [resident(&busy)].into_iter().chain((0..quiet).map(|_| resident(&other))).collect();
-        let groups =
-            Groups { room: Room { max_resident: MAX_RESIDENT, bytes }, models, first_listed: config.instances.min(1) };
-        let (names, groups) = (1 + quiet, Some(groups));
-        config.paths = Paths { ingress: Ingress::Any, names, swapping: nodes, load, groups, ..Paths::default() };
-        (config.instances, config.setup.cost) = (config.instances + nodes, on_one_host(config.setup.cost));
+        config.add_resident_nodes(nodes, Room { max_resident: MAX_RESIDENT, bytes }, models);
         config.devices = config.devices.map(|(device, count)| (device, if count > 0 { count } else { nodes }));
         let seconds = config.jobs.last().map_or(0.0, |job| job.at.as_secs_f64());
         (1..=quiet).for_each(|name| config.add_named_jobs(name, self.quiet_jobs(name, seconds)));
@@ -307,7 +277,7 @@ impl Host {
             let (cost, seed, objectives) = (cost("h100-8b"), self.seed, Objectives::INTERACTIVE);
             let scenario = Scenario { models, nodes, skew: 0.0, load, cost, seed, policy, seconds: HOUR };
             let config = scenario.with_requests((0..models).flat_map(of_model).collect());
-            objectives.are_met(&run(Config { objectives: Some(objectives), ..config }))
+            objectives.are_met(&config.run_within(Some(objectives)))
         })
     }
 
@@ -319,6 +289,6 @@ impl Host {
         let mut jobs = Vec::from_iter((1..=models).flat_map(|model| self.quiet_jobs(model, SECONDS)));
         jobs.sort_by_key(|job| job.at);
         let shared = CostModel { blocks, fixed_ns: one.fixed_ns * models as f64, ..one };
-        Objectives::INTERACTIVE.are_met(&run(Config::new(self.seed, 1, setup(shared, 1, 0.0), jobs)))
+        Objectives::INTERACTIVE.are_met(&Config::new(self.seed, 1, setup(shared, 1, 0.0), jobs).run_within(None))
     }
 }

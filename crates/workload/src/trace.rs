@@ -56,8 +56,26 @@ pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, Proble
             Box::new(lines.map(job))
         }
         _ if text.trim().is_empty() => Box::new(std::iter::empty()),
-        _ => Box::new(Table::open(format, text)?.jobs()),
+        _ => Box::new(Table::open(format, text)?.jobs(|_, job| Ok(job))),
     };
+    first_completed(jobs, limit)
+}
+
+/// Reads a trace with BurstGPT's columns, and returns the requests of each model.
+pub fn read_by_model(text: &str) -> Result<BTreeMap<String, Vec<Job>>, Problem> {
+    let (table, mut numbers) = (Table::open(Format::BurstGpt, text)?, BTreeMap::new());
+    let column = table.model_column.ok_or("the column \"Model\" is missing")?;
+    let numbered = |row: &StringRecord, job| {
+        let (name, next) = (row.get(column).filter(|name| !name.is_empty()).ok_or("it names no model")?, numbers.len());
+        Ok(Job { model: *numbers.entry(name.to_owned()).or_insert(next), ..job })
+    };
+    let jobs = first_completed(table.jobs(numbered), usize::MAX)?;
+    let of =
+        |number: usize| jobs.iter().filter(move |job| job.model == number).map(|job| Job { model: 0, ..job.clone() });
+    Ok(numbers.into_iter().map(|(name, number)| (name, of(number).collect())).collect())
+}
+
+fn first_completed(jobs: impl Iterator<Item = Result<Job, Problem>>, limit: usize) -> Result<Vec<Job>, Problem> {
     // Skip requests with an empty prompt or output; they failed when the trace was recorded.
     let completed = jobs.filter(|job| job.as_ref().map_or(true, |job| job.prompt > 0 && job.output > 0));
     let mut jobs = completed.take(limit).collect::<Result<Vec<_>, _>>()?;
@@ -81,6 +99,7 @@ struct Table<'a> {
     rows: csv::Reader<&'a [u8]>,
     delimiter: u8,
     columns: [usize; 3],
+    model_column: Option<usize>,
 }
 
 impl<'a> Table<'a> {
@@ -102,7 +121,8 @@ impl<'a> Table<'a> {
                 let find = |name| row.iter().position(|field| normalize(field) == normalize(name)).ok_or(name);
                 match format.columns().map(find) {
                     [Ok(time), Ok(prompt), Ok(output)] => {
-                        return Ok(Self { format, rows, delimiter, columns: [time, prompt, output] });
+                        let (columns, model_column) = ([time, prompt, output], find("Model").ok());
+                        return Ok(Self { format, rows, delimiter, columns, model_column });
                     }
                     found => {
                         let name = found.into_iter().find_map(Result::err).unwrap_or_default();
@@ -117,13 +137,17 @@ impl<'a> Table<'a> {
         Err(Problem(missing.unwrap_or_default()))
     }
 
-    fn jobs(self) -> impl Iterator<Item = Result<Job, Problem>> + use<'a> {
-        let Self { format, rows, delimiter, columns } = self;
+    /// `complete` adds to a job what else its row says.
+    fn jobs(
+        self,
+        mut complete: impl FnMut(&StringRecord, Job) -> Result<Job, Problem>,
+    ) -> impl Iterator<Item = Result<Job, Problem>> {
+        let Self { format, rows, delimiter, columns, .. } = self;
         // Spreadsheets save an empty row as a line of delimiters.
         let rows = rows.into_records().filter(|row| row.as_ref().map_or(true, |row| row.iter().any(|f| !f.is_empty())));
         rows.map(move |row| {
             let row = row.map_err(|error| error.to_string())?;
-            let job = job(format, &row, delimiter, &columns);
+            let job = job(format, &row, delimiter, &columns).and_then(|job| complete(&row, job));
             job.map_err(|error| at_line(error, row.position().map_or(0, csv::Position::line)))
         })
     }

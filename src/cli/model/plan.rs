@@ -14,6 +14,7 @@ use distkv_model::share::{Division, Layout, LayoutError, Partition, Share, max_s
 use distkv_model::vision;
 use distkv_model::weights::WeightSource;
 use distkv_schedule::interface::SchedulerConfig;
+use distkv_sim::nodes::max_sequences;
 use distkv_support::Bytes;
 use serde::Serialize;
 
@@ -52,10 +53,10 @@ fn gpu_memory(text: &str) -> Result<usize, String> {
 
 /// The sizes of an instance.
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Sizes {
-    tensor_parallel_size: usize,
-    pipeline_parallel_size: usize,
-    decode_context_parallel_size: usize,
+pub struct Sizes {
+    pub tensor_parallel_size: usize,
+    pub pipeline_parallel_size: usize,
+    pub decode_context_parallel_size: usize,
 }
 
 impl fmt::Display for Sizes {
@@ -67,9 +68,9 @@ impl fmt::Display for Sizes {
 }
 
 #[derive(Serialize)]
-struct Recommended {
+pub struct Recommended {
     #[serde(flatten)]
-    sizes: Sizes,
+    pub sizes: Sizes,
     gpus: usize,
     pool_tokens: usize,
     longest_context: usize,
@@ -121,6 +122,8 @@ pub struct Planner<'a> {
     gpu: usize,
     gpus: Option<usize>,
     host: HostMemory,
+    /// An instance has the `--max-sequences` that `distkv plan` gives its tensor size, instead of the default.
+    pub scales_batch: bool,
 }
 
 impl<'a> Planner<'a> {
@@ -135,7 +138,7 @@ impl<'a> Planner<'a> {
         let tower = vision::read_size(model).ok().flatten().map_or(0, |it| memory_plan::tower_bytes(&it));
         let mut config = model.config.clone();
         config.extras.keeps_all_kv = !config.windows.is_empty();
-        Self { config, weights, tower, gpu, gpus, host }
+        Self { config, weights, tower, gpu, gpus, host, scales_batch: false }
     }
 
     pub fn partition(&self, layout: Layout) -> Result<Partition, LayoutError> {
@@ -147,6 +150,8 @@ impl<'a> Planner<'a> {
         let partition = partition.divide(self.weights, Division { token_ranks, ..Division::GPU })?;
         let (layout, first) = (partition.layout(), partition.share(0));
         let (ranks, gpus) = (layout.ranks(), self.gpus.unwrap_or(layout.ranks()));
+        let sequences = max_sequences(if self.scales_batch { layout.tensor } else { 1 });
+        let schedule = SchedulerConfig::GPU.sized(SchedulerConfig::GPU.chunk_rows, sequences);
         let of_stage = |stage| {
             let share = partition.share(stage * layout.tensor);
             let needs = Needs {
@@ -155,7 +160,7 @@ impl<'a> Planner<'a> {
                 weights: memory_plan::weight_bytes(&share, self.weights, 0),
                 additions: Additions { vision_tower: if stage == 0 { self.tower } else { 0 }, ..Additions::default() },
                 shape: share.config.kv_shape(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16),
-                schedule: &SchedulerConfig::GPU,
+                schedule: &schedule,
                 kv_bytes: None,
                 spare_bytes: 0,
                 host_tier: if stage == 0 { self.host.default_tier((ranks, ranks.min(gpus)), gpus) } else { 0 },
@@ -171,29 +176,42 @@ impl<'a> Planner<'a> {
         Ok((plan, groups.longest(plan.pool_tokens / block_tokens, block_tokens) * block_tokens))
     }
 
-    /// The layouts with the fewest GPUs that hold a context of `tokens`. They keep tensor parallelism within a host, and
-    /// divide tokens only as far as they must.
+    /// The tensor sizes that stay within a host.
+    pub fn tensor_sizes(&self) -> Vec<usize> {
+        tensor_sizes(&self.config, self.weights)
+            .into_iter()
+            .filter(|size| *size <= self.gpus.unwrap_or(HOST_GPUS))
+            .collect()
+    }
+
+    pub fn max_stages(&self) -> usize {
+        max_stages(&self.config)
+    }
+
+    /// The sizes with which `layout` holds a context of `tokens`. They divide tokens only as far as they must.
+    pub fn that_holds(&self, layout: Layout, tokens: usize) -> Option<Recommended> {
+        let partition = self.partition(layout).ok()?;
+        partition.token_sizes().into_iter().find_map(|token_ranks| {
+            let planned = self.plan(partition.clone(), token_ranks).ok();
+            let (plan, longest_context) = planned.filter(|(_, longest)| *longest >= tokens)?;
+            let sizes = Sizes {
+                tensor_parallel_size: layout.tensor,
+                pipeline_parallel_size: layout.pipeline,
+                decode_context_parallel_size: token_ranks,
+            };
+            Some(Recommended { sizes, gpus: layout.ranks(), pool_tokens: plan.pool_tokens, longest_context })
+        })
+    }
+
+    /// The layouts with the fewest GPUs that hold a context of `tokens`.
     fn smallest(&self, tokens: usize) -> Vec<Recommended> {
-        let mut tensor_sizes = tensor_sizes(&self.config, self.weights);
-        tensor_sizes.retain(|size| *size <= self.gpus.unwrap_or(HOST_GPUS));
-        let stages = max_stages(&self.config);
-        let that_fits = |layout: Layout| {
-            let partition = self.partition(layout).ok()?;
-            partition.token_sizes().into_iter().find_map(|token_ranks| {
-                let planned = self.plan(partition.clone(), token_ranks).ok();
-                let (plan, longest_context) = planned.filter(|(_, longest)| *longest >= tokens)?;
-                let sizes = Sizes {
-                    tensor_parallel_size: layout.tensor,
-                    pipeline_parallel_size: layout.pipeline,
-                    decode_context_parallel_size: token_ranks,
-                };
-                Some(Recommended { sizes, gpus: layout.ranks(), pool_tokens: plan.pool_tokens, longest_context })
-            })
-        };
+        let (tensor_sizes, stages) = (self.tensor_sizes(), self.max_stages());
         let with = |gpus: usize| {
             let sizes =
                 tensor_sizes.iter().rev().filter(|tensor| gpus.is_multiple_of(**tensor) && gpus / **tensor <= stages);
-            Vec::from_iter(sizes.filter_map(|&tensor| that_fits(Layout { tensor, pipeline: gpus / tensor })))
+            Vec::from_iter(
+                sizes.filter_map(|&tensor| self.that_holds(Layout { tensor, pipeline: gpus / tensor }, tokens)),
+            )
         };
         // No layout has less than the weights and one copy of the context's KV.
         let on_gpus = self.weights.total_bytes() - Share::whole(&self.config).host_bytes(self.weights);

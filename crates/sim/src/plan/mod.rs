@@ -1,0 +1,233 @@
+//! Divides GPUs among models, so that they carry the highest multiple of a load within latency objectives.
+//!
+//! A layout consists of [cells](Cell), each of which has its own GPUs and models. Loans between cells are left out.
+//! [`estimate`] gives a cell's capacity in milliseconds, and [`search`] finds the best layouts by it. The simulator then
+//! [corrects](calibrate) the estimates of the cells that limit the best layout, and the search is repeated.
+
+mod calibrate;
+mod estimate;
+mod load;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+pub use self::estimate::{Limit, Percentiles};
+pub use self::load::Load;
+use super::capacity::Objectives;
+use super::cost::CostModel;
+use super::report::Violation;
+
+/// The most models of a group.
+const MAX_RESIDENT: usize = 12;
+/// The most times that the simulator corrects the best layout.
+pub const ROUNDS: usize = 3;
+/// A cell whose capacity exceeds its layout's by more than this is not simulated.
+const NEAR: f64 = 1.25;
+/// A layout may give up this much of the best capacity for headroom.
+const TOLERANCE: f64 = 0.97;
+/// The search for the fewest GPUs ends here.
+pub const MAX_GPUS: usize = 1024;
+
+/// One way to run an instance of a model.
+#[derive(Clone, Debug)]
+pub struct Variant {
+    pub cost: CostModel,
+    /// `--decode-context-parallel-size`.
+    pub token_ranks: usize,
+}
+
+impl Variant {
+    pub fn gpus(&self) -> usize {
+        (self.cost.ranks * self.cost.stages) as usize
+    }
+
+    fn pool_bytes(&self) -> u64 {
+        u64::from(self.cost.blocks) * self.cost.block_bytes()
+    }
+}
+
+pub struct Model {
+    /// At least one, those with the fewest GPUs first. Each holds the model's longest request.
+    pub variants: Vec<Variant>,
+    /// What the first variant needs for activations, logits and CUDA graphs.
+    pub working_bytes: u64,
+    pub load: Load,
+}
+
+impl Model {
+    /// What it takes of a GPU that it shares, beside KV.
+    fn resident_bytes(&self) -> u64 {
+        self.variants[0].cost.weight_bytes + self.working_bytes
+    }
+}
+
+/// Some GPUs, and what runs on them. Numbers are indices.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cell {
+    Replicas {
+        model: usize,
+        variant: usize,
+        instances: usize,
+    },
+    /// Two or more models, ascending, that are resident together on one GPU.
+    Group(Vec<usize>),
+}
+
+impl Cell {
+    pub fn models(&self) -> &[usize] {
+        match self {
+            Self::Replicas { model, .. } => std::slice::from_ref(model),
+            Self::Group(models) => models,
+        }
+    }
+
+    /// The variant that its models have, and the number of their instances.
+    pub fn instances(&self) -> (usize, usize) {
+        if let Self::Replicas { variant, instances, .. } = self { (*variant, *instances) } else { (0, 1) }
+    }
+
+    /// The cell that is simulated in its place.
+    fn sample(&self) -> Self {
+        match *self {
+            Self::Replicas { model, variant, instances } => {
+                Self::Replicas { model, variant, instances: instances.min(2) }
+            }
+            Self::Group(_) => self.clone(),
+        }
+    }
+}
+
+/// Its cells are sorted.
+pub type Layout = Vec<Cell>;
+
+/// What is expected of a cell.
+#[derive(Clone, Debug)]
+pub struct Prediction {
+    /// The multiple of the load that it can carry.
+    pub capacity: f64,
+    pub is_simulated: bool,
+    pub limit: Limit,
+    /// Of each of its models, at the given load or, if that is too much, at the capacity.
+    pub latencies: Vec<Percentiles>,
+}
+
+pub struct Planner<'a> {
+    models: &'a [Model],
+    objectives: Objectives,
+    estimates: BTreeMap<Cell, f64>,
+    /// The ratio of the simulated to the estimated capacity of each [sample](Cell::sample).
+    corrections: BTreeMap<Cell, f64>,
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(models: &'a [Model], objectives: Objectives) -> Self {
+        Self { models, objectives, estimates: BTreeMap::new(), corrections: BTreeMap::new() }
+    }
+
+    pub fn gpus(&self, cell: &Cell) -> usize {
+        let (variant, instances) = cell.instances();
+        instances * self.models[cell.models()[0]].variants[variant].gpus()
+    }
+
+    fn estimate(&mut self, cell: &Cell) -> f64 {
+        let (models, objectives) = (self.models, self.objectives);
+        *self.estimates.entry(cell.clone()).or_insert_with(|| estimate::capacity(models, cell, None, objectives))
+    }
+
+    /// A cell that has not been simulated gets the mean correction of its model's other cells, or of the other groups.
+    fn capacity(&mut self, cell: &Cell) -> f64 {
+        let is_similar =
+            |other: &Cell| other.models() == cell.models() || other.models().len().min(cell.models().len()) > 1;
+        let similar = self.corrections.iter().filter(|(other, ratio)| is_similar(other) && **ratio > 0.0);
+        let (sum, count) = similar.fold((0.0, 0.0), |(sum, count), (_, ratio)| (sum + ratio, count + 1.0));
+        let correction =
+            self.corrections.get(&cell.sample()).copied().unwrap_or(if count > 0.0 { sum / count } else { 1.0 });
+        correction * self.estimate(cell)
+    }
+
+    /// The capacity that remains beside the headroom for the variation of the cell's load.
+    fn safe_capacity(&mut self, cell: &Cell) -> f64 {
+        self.capacity(cell) / load::headroom(cell.models().iter().map(|model| &self.models[*model].load))
+    }
+
+    pub fn capacity_of(&mut self, layout: &[Cell]) -> f64 {
+        layout.iter().map(|cell| self.capacity(cell)).fold(f64::INFINITY, f64::min)
+    }
+
+    fn safe_capacity_of(&mut self, layout: &[Cell]) -> f64 {
+        layout.iter().map(|cell| self.safe_capacity(cell)).fold(f64::INFINITY, f64::min)
+    }
+
+    /// The samples of the cells that may limit `layout`, as far as they have not been simulated.
+    fn unchecked(&mut self, layout: &[Cell]) -> Vec<Cell> {
+        let bound = NEAR * self.capacity_of(layout);
+        let near = Vec::from_iter(layout.iter().filter(|cell| self.capacity(cell) <= bound).map(Cell::sample));
+        near.into_iter().filter(|sample| !self.corrections.contains_key(sample)).collect()
+    }
+
+    /// Sorts the best layout first: of those near the highest capacity, the one with the most headroom.
+    fn rank(&mut self, layouts: Vec<Layout>) -> Vec<Layout> {
+        let mut rated =
+            Vec::from_iter(layouts.into_iter().map(|it| (self.capacity_of(&it), self.safe_capacity_of(&it), it)));
+        rated.retain(|(capacity, ..)| *capacity > 0.0);
+        let near = TOLERANCE * rated.iter().map(|(capacity, ..)| *capacity).fold(0.0, f64::max);
+        rated.sort_by(|a, b| {
+            b.0.min(near).total_cmp(&a.0.min(near)).then(b.1.total_cmp(&a.1)).then(b.0.total_cmp(&a.0))
+        });
+        rated.into_iter().map(|(.., layout)| layout).collect()
+    }
+
+    /// The best layouts of at most `gpus` GPUs, the best first; none if the models do not fit, or meet the objectives at no
+    /// load. `progress` gets the number of each of the [`ROUNDS`] at its start.
+    pub fn best(&mut self, gpus: usize, progress: impl Fn(usize)) -> Result<Vec<Layout>, Violation> {
+        let mut finalists = Vec::new();
+        for round in 0..ROUNDS {
+            progress(round);
+            let found = self.search(gpus);
+            let Some(leader) = self.rank(found).into_iter().next() else { break };
+            let unchecked = self.unchecked(&leader);
+            finalists.extend(Some(leader).filter(|leader| !finalists.contains(leader)));
+            if unchecked.is_empty() {
+                break;
+            }
+            let samples = Vec::from_iter(unchecked.into_iter().map(|cell| (self.estimate(&cell), cell)));
+            for (ratio, (_, cell)) in calibrate::all(self.models, &samples, self.objectives)?.into_iter().zip(samples) {
+                self.corrections.insert(cell, ratio);
+            }
+        }
+        let (mut best, others) = (self.rank(finalists), self.search(gpus));
+        let (others, first) = (self.rank(others), best.first().map_or(0.0, |first| self.capacity_of(first)));
+        // What only an estimate puts ahead of the simulated layouts is not offered.
+        let others =
+            Vec::from_iter(others.into_iter().filter(|it| !best.contains(it) && self.capacity_of(it) <= first));
+        best.extend(others);
+        Ok(best)
+    }
+
+    /// The fewest GPUs, up to [`MAX_GPUS`], that carry the load with its headroom. The search starts at `guess`.
+    pub fn fewest_gpus(&mut self, guess: usize) -> Option<usize> {
+        let mut are_enough = |gpus: usize| self.search(gpus).iter().any(|layout| self.safe_capacity_of(layout) >= 1.0);
+        let (mut few, mut enough) = (0, guess);
+        while !are_enough(enough) {
+            (few, enough) = (enough, (enough < MAX_GPUS).then_some(2 * enough)?.min(MAX_GPUS));
+        }
+        while few + 1 < enough {
+            let middle = few.midpoint(enough);
+            (few, enough) = if are_enough(middle) { (few, middle) } else { (middle, enough) };
+        }
+        Some(enough)
+    }
+
+    pub fn predict(&mut self, cell: &Cell) -> Prediction {
+        let (capacity, estimate) = (self.capacity(cell), self.estimate(cell));
+        let at = |speed: f64| estimate::run(self.models, cell, None, speed);
+        Prediction {
+            capacity,
+            is_simulated: self.corrections.contains_key(&cell.sample()),
+            limit: at(1.1 * estimate).limit(self.objectives),
+            latencies: at(estimate.min(estimate / capacity)).latencies,
+        }
+    }
+}

@@ -1,0 +1,89 @@
+use std::time::Duration;
+
+use distkv_workload::{Job, Synthetic};
+
+use super::*;
+
+const SPAN: Duration = Duration::from_secs(100);
+const OBJECTIVES: Objectives = Objectives { inter_token: Duration::from_millis(50), ..Objectives::INTERACTIVE };
+
+fn jobs(rate: f64, seed: u64) -> Vec<Job> {
+    let (requests, prompt) = ((150.0 * rate) as usize + 2, (2000, 6000));
+    let all = Synthetic { requests, rate, prompt, output: (50, 150), long_share: 0.0, long: prompt }.jobs(seed);
+    all.into_iter().filter(|job| job.at < SPAN).collect()
+}
+
+fn model(preset: &str, jobs: Vec<Job>) -> Model {
+    let one = CostModel::preset(preset).unwrap();
+    let variants = [1, 2, 4].map(|tensor| Variant { cost: one.tensor_parallel(tensor), token_ranks: 1 }).into();
+    Model { variants, working_bytes: 1 << 30, load: Load::new(jobs, SPAN) }
+}
+
+/// Every layout of the `models` that are left, with at most `gpus` GPUs.
+fn all_layouts(models: &[usize], gpus: usize) -> Vec<Layout> {
+    let Some((&model, rest)) = models.split_first() else { return vec![Vec::new()] };
+    let sizes = (0..3).flat_map(|variant| (1..=gpus >> variant).map(move |instances| (variant, instances)));
+    let alone = sizes.map(|(variant, instances)| (Cell::Replicas { model, variant, instances }, instances << variant));
+    let subset = |bits: usize| rest.iter().enumerate().filter(move |(at, _)| bits >> at & 1 == 1).map(|(_, it)| *it);
+    let groups = (1..1 << rest.len()).map(|bits| (Cell::Group([model].into_iter().chain(subset(bits)).collect()), 1));
+    let with = |(cell, used): (Cell, usize)| {
+        let left = Vec::from_iter(rest.iter().copied().filter(|other| !cell.models().contains(other)));
+        all_layouts(&left, gpus - used).into_iter().map(move |others| [vec![cell.clone()], others].concat())
+    };
+    alone.chain(groups).filter(|(_, used)| *used <= gpus).flat_map(with).collect()
+}
+
+#[test]
+fn the_search_finds_the_best_of_all_layouts() {
+    let loads = [("h100-32b", 1.0), ("h100-8b", 2.0), ("h100-8b", 0.6), ("h100-8b", 0.3), ("h100-8b", 0.2)];
+    let models = Vec::from_iter(loads.into_iter().zip(1..).map(|((name, rate), seed)| model(name, jobs(rate, seed))));
+    let mut planner = Planner::new(&models, OBJECTIVES);
+    for gpus in 2..=7 {
+        let [found, all] = [planner.search(gpus), all_layouts(&[0, 1, 2, 3, 4], gpus)];
+        for layout in &found {
+            let mut placed = Vec::from_iter(layout.iter().flat_map(Cell::models).copied());
+            placed.sort_unstable();
+            assert!(placed == [0, 1, 2, 3, 4] && layout.iter().map(|cell| planner.gpus(cell)).sum::<usize>() <= gpus);
+        }
+        let [found, best] =
+            [found, all].map(|it| it.iter().map(|layout| planner.capacity_of(layout)).fold(0.0, f64::max));
+        assert!(found >= 0.98 * best, "{gpus} GPUs: {found} of {best}");
+    }
+}
+
+#[test]
+fn the_plan_is_near_the_best_layout_by_the_simulator() {
+    let models = [model("h100-32b", jobs(1.0, 1)), model("h100-8b", jobs(1.0, 2)), model("h100-8b", jobs(0.3, 3))];
+    let (mut planner, mut simulated) = (Planner::new(&models, OBJECTIVES), BTreeMap::new());
+    let plan = planner.best(3, |_| {}).unwrap().remove(0);
+    let predicted = planner.capacity_of(&plan);
+    let mut of_cell = |cell: &Cell| match planner.estimate(cell) {
+        0.0 => 0.0,
+        guess => *simulated
+            .entry(cell.clone())
+            .or_insert_with(|| calibrate::simulate(&models, cell, (&(0.0..200.0 * guess), guess), OBJECTIVES).unwrap()),
+    };
+    let mut of_layout = |layout: &Layout| layout.iter().map(&mut of_cell).fold(f64::INFINITY, f64::min);
+    let (own, best) = (of_layout(&plan), all_layouts(&[0, 1, 2], 3).iter().map(of_layout).fold(0.0, f64::max));
+    assert!(own >= 0.95 * best && (0.85..1.15).contains(&(predicted / own)), "{plan:?}: {own}, {predicted}, {best}");
+}
+
+#[test]
+fn a_load_that_varies_needs_more_gpus() {
+    let steady = jobs(9.0, 1);
+    let varying =
+        steady.iter().map(|job| Job { at: SPAN.mul_f64(job.at.div_duration_f64(SPAN).powi(2)), ..job.clone() });
+    let [varying, steady] = [varying.collect(), steady].map(|jobs| [model("h100-32b", jobs)]);
+    assert!(load::headroom(steady.iter().map(|it| &it.load)) < 1.15);
+    assert_eq!(load::headroom(varying.iter().map(|it| &it.load)), 1.5);
+    let fewest = |models| [1, 32].map(|guess| Planner::new(models, OBJECTIVES).fewest_gpus(guess).unwrap());
+    let ([few, same], [more, _]) = (fewest(&steady), fewest(&varying));
+    assert!(few == same && few < more, "{few} {same} {more}");
+}
+
+#[test]
+fn objectives_that_no_step_can_meet_give_no_layout() {
+    let models = [model("h100-8b", jobs(1.0, 1))];
+    let mut planner = Planner::new(&models, Objectives { inter_token: Duration::from_micros(100), ..OBJECTIVES });
+    assert_eq!((planner.best(8, |_| {}).unwrap(), planner.fewest_gpus(8)), (Vec::new(), None));
+}

@@ -1,0 +1,135 @@
+//! `distkv plan`: divides GPUs among models, and writes the layout that `distkv serve --config` starts.
+
+mod loads;
+mod report;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use distkv_cluster::control::residency_row::MAX_MODELS;
+use distkv_command::args::model::{self as model_arg, Edition};
+use distkv_sim::capacity::Objectives;
+use distkv_sim::plan::{Load, MAX_GPUS, Model, Planner, ROUNDS};
+use distkv_support::progress_style;
+use indicatif::ProgressBar;
+
+use super::model::costs::{Derivation, Measured};
+use super::model::gpus::{self, Gpu, HOST_GPUS};
+
+/// Arguments of `distkv plan`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    distkv plan chat=Qwen/Qwen3-32B small=Qwen/Qwen3-8B --gpu h100 --gpus 8 --rate chat=2,1500,400 --out plan.yaml\n  \
+    distkv plan Qwen/Qwen3-32B Qwen/Qwen3-8B --gpu h200 --gpus 16 --trace usage/")]
+pub struct Args {
+    /// Each is a model's files, its config.json, or org/name on the Hub. No weights are downloaded. NAME is what the load and
+    /// the clients call it.
+    #[arg(value_name = "[NAME=]MODEL", required = true)]
+    models: Vec<String>,
+    /// The kind of GPU: h200, h100, a100, a100-40gb or l40s.
+    #[arg(long, value_parser = gpus::named)]
+    gpu: &'static Gpu,
+    /// The GPUs of all hosts together.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MAX_GPUS as i64))]
+    gpus: u16,
+    /// The GPUs of one host.
+    #[arg(long, value_name = "N", default_value_t = HOST_GPUS as u8, value_parser = clap::value_parser!(u8).range(1..=HOST_GPUS as i64))]
+    gpus_per_host: u8,
+    #[command(flatten)]
+    load: loads::LoadArgs,
+    /// The objective for each model's p90 time to first token.
+    #[arg(long, value_name = "MS", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    limit_ttft_ms: u32,
+    /// The objective for each model's p90 of a request's mean time per output token.
+    #[arg(long, value_name = "MS", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    limit_tpot_ms: u32,
+    /// Scale a model's step times to those that `distkv bench model --json FILE` has measured on such a GPU.
+    #[arg(long, value_name = "NAME=FILE")]
+    measured: Vec<String>,
+    /// Write the layout to this file, for `distkv serve --config`.
+    #[arg(long, value_name = "FILE", value_parser = report::FILE.parser())]
+    out: Option<PathBuf>,
+    /// Print JSON instead of tables.
+    #[arg(long)]
+    json: bool,
+}
+
+/// A model of the command line.
+struct Named {
+    /// Set if the command line has given one.
+    given_name: Option<String>,
+    /// What a node calls it otherwise.
+    own_name: String,
+    path: PathBuf,
+}
+
+impl Named {
+    fn name(&self) -> &str {
+        self.given_name.as_ref().unwrap_or(&self.own_name)
+    }
+}
+
+/// The model that the `NAME=` of an option's value refers to, and the rest of the value.
+fn of_model<'a>(models: &[Named], option: &str, value: &'a str) -> anyhow::Result<(usize, &'a str)> {
+    let (name, rest) = value.split_once('=').with_context(|| format!("{option} {value}: it must begin with NAME="))?;
+    let names = || Vec::from_iter(models.iter().map(Named::name)).join(", ");
+    let index = models.iter().position(|model| model.name() == name);
+    Ok((index.with_context(|| format!("{option} {value}: {name} is none of the models, which are {}", names()))?, rest))
+}
+
+/// Reads the models and their load.
+fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<Model>)> {
+    ensure!(args.models.len() <= MAX_MODELS, "a plan has at most {MAX_MODELS} models");
+    let (mut named, mut files) = (Vec::<Named>::new(), Vec::new());
+    for word in &args.models {
+        let (name, path) = word.split_once('=').filter(|_| !PathBuf::from(word).exists()).unzip();
+        let path = PathBuf::from(path.unwrap_or(word));
+        let model = model_arg::preview(&path, &Edition::default()).with_context(|| word.clone())?;
+        let new =
+            Named { given_name: name.filter(|it| !it.is_empty()).map(Into::into), own_name: model.name.clone(), path };
+        ensure!(
+            named.iter().all(|it| it.name() != new.name()),
+            "two models are called {}; give each a NAME=",
+            new.name()
+        );
+        named.push(new);
+        files.push(model);
+    }
+    let mut measured = Vec::from_iter(named.iter().map(|_| None));
+    for value in &args.measured {
+        let (index, file) = of_model(&named, "--measured", value)?;
+        measured[index] = Some(Measured::read(file.as_ref()).with_context(|| format!("--measured {value}"))?);
+    }
+    let (loads, span) = args.load.read(&named)?;
+    let mut models = Vec::new();
+    for (((named, files), jobs), measured) in named.iter().zip(&files).zip(loads).zip(measured) {
+        let (load, host_gpus) = (Load::new(jobs, span), usize::from(args.gpus_per_host).min(args.gpus.into()));
+        let derivation = Derivation { model: files, gpu: args.gpu, all_reduce_ns: None, measured };
+        let (variants, working_bytes) =
+            derivation.variants(host_gpus, load.longest as usize).with_context(|| named.name().to_owned())?;
+        models.push(Model { variants, working_bytes, load });
+    }
+    Ok((named, models))
+}
+
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    let (named, models) = read(args)?;
+    let [ttft, inter_token] = [args.limit_ttft_ms, args.limit_tpot_ms].map(|ms| Duration::from_millis(ms.into()));
+    let mut planner = Planner::new(&models, Objectives { ttft, inter_token, ttft_p99: Duration::MAX });
+    let bar = ProgressBar::new(ROUNDS as u64 + 1).with_style(progress_style("planning {bar:30} {elapsed}"));
+    bar.enable_steady_tick(Duration::from_secs(1));
+    let layouts = planner.best(args.gpus.into(), |round| bar.set_position(round as u64));
+    let layouts = layouts.map_err(|violation| anyhow!("invariant violated in the simulator: {}", violation.broken))?;
+    bar.set_position(ROUNDS as u64);
+    let fewest = planner.fewest_gpus(args.gpus.into());
+    bar.finish_and_clear();
+    match (layouts.is_empty(), fewest) {
+        (true, Some(gpus)) => bail!(
+            "--gpus {}: no layout holds all models and meets the objectives; this load needs {gpus} GPUs",
+            args.gpus
+        ),
+        (true, None) => bail!("no number of these GPUs meets the objectives; raise --limit-tpot-ms or --limit-ttft-ms"),
+        (false, _) => report::Report::new((&named, &models), &mut planner, &layouts, fewest).emit(args, &named),
+    }
+}

@@ -1,0 +1,90 @@
+//! `distkv plan`.
+
+use std::path::Path;
+use std::process::Command;
+
+use distkv_model::synth;
+use serde_json::{Value, json};
+
+/// A folder with the configs `large` and `small`.
+fn configs() -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    for (name, shape) in [("large", "qwen3-235b-a22b"), ("small", "llama-3-8b")] {
+        std::fs::create_dir(folder.path().join(name)).unwrap();
+        std::fs::write(folder.path().join(name).join("config.json"), synth::shape(shape).unwrap().to_string()).unwrap();
+    }
+    folder
+}
+
+/// Its stdout, or its stderr if it fails.
+fn distkv(folder: &Path, arguments: &str) -> Result<String, String> {
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_distkv")).current_dir(folder).args(arguments.split(' ')).output().unwrap();
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    if output.status.success() { Ok(stdout) } else { Err(stderr) }
+}
+
+fn plan(folder: &Path, arguments: &str) -> Value {
+    serde_json::from_str(&distkv(folder, &format!("plan --json {arguments}")).unwrap()).unwrap()
+}
+
+#[test]
+fn a_large_model_gets_stages_and_quiet_ones_a_gpu_together() {
+    let folder = configs();
+    let models = "large a=small b=small/config.json --rate large=1,4000,8 --rate a=0.1,2000,8";
+    let report = plan(folder.path(), &format!("{models} --gpu h200 --gpus 5 --gpus-per-host 2 --out plan.yaml"));
+    assert_eq!((&report["layouts"][0]["gpus"], &report["fewest_gpus"]), (&json!(5), &json!(5)), "{report:#}");
+    let file: Value =
+        serde_norway::from_str(&std::fs::read_to_string(folder.path().join("plan.yaml")).unwrap()).unwrap();
+    let path = |name: &str| folder.path().canonicalize().unwrap().join(name);
+    let resident = ["a", "b"].map(|name| json!({"model": path("small"), "served-model-name": name}));
+    let expected = json!([
+        {"model": path("large"), "tensor-parallel-size": 2, "pipeline-parallel-size": 2, "max-sequences": 512},
+        {"models": resident, "max-resident": 2}
+    ]);
+    assert_eq!(file["layout"], expected);
+    let error = distkv(folder.path(), "serve --config plan.yaml").unwrap_err();
+    assert!(error.contains("needs 5 processes"), "{error}");
+    let error = distkv(folder.path(), &format!("plan {models} --gpu h200 --gpus 4 --gpus-per-host 2")).unwrap_err();
+    assert!(error.contains("this load needs 5 GPUs"), "{error}");
+}
+
+#[test]
+fn usage_records_and_a_trace_give_the_same_plan_and_measured_steps_change_it() {
+    let folder = configs();
+    let (mut trace, mut records) = (String::from("Timestamp;Model;Request tokens;Response tokens\r\n"), String::new());
+    for second in 0..60 {
+        let (model, prompt) = (["a", "b", "a"][second % 3], 4000 + 50 * second);
+        trace += &format!("{second};{model};{prompt};4\r\n");
+        let record = json!({
+            "time": format!("2027-01-31T12:00:{second:02}Z"), "request_id": second.to_string(), "key": "k", "route": "/",
+            "model": model, "status": 200, "prompt_tokens": prompt, "cached_tokens": 0, "output_tokens": 4, "total_ms": 9
+        });
+        records += &format!("{record}\n");
+    }
+    // About half the speed of an H200.
+    let figures = [("decode batch 1 depth 0 median", 135), ("prefill 2048 median", 22_000)];
+    let measured = json!({"title": "", "figures": figures.map(|(name, value)| json!({"name": name, "value": value}))});
+    for (name, text) in [("trace.csv", trace), ("usage.jsonl", records), ("bench.json", measured.to_string())] {
+        std::fs::write(folder.path().join(name), text).unwrap();
+    }
+    let with = |load: &str| plan(folder.path(), &format!("a=small b=small --gpu h200 --gpus 1 --trace {load}"));
+    let (of_trace, slower) = (with("trace.csv"), with("trace.csv --measured a=bench.json --measured b=bench.json"));
+    let capacity = |report: &Value| report["layouts"][0]["capacity"].as_f64().unwrap();
+    assert!((0.98..1.02).contains(&(capacity(&with("usage.jsonl")) / capacity(&of_trace))), "{of_trace:#}");
+    assert!((0.4..0.6).contains(&(capacity(&slower) / capacity(&of_trace))), "{slower:#} {of_trace:#}");
+    for (arguments, reason) in [
+        ("a=small --trace trace.csv", "requests for other models: b"),
+        ("small small --rate small=1,1,1", "two models are called small"),
+        ("small --rate smal=1,1,1", "smal is none of the models, which are small"),
+        ("small --rate small=1,1", "give three numbers"),
+        ("small --rate small=0,1,1", "the rate must be"),
+        ("small --rate small=1,1M,1", "its longest request has"),
+        ("small --rate small=1,9,9 --measured small=usage.jsonl", "it is not JSON"),
+        ("small --rate small=1,9,9 --limit-tpot-ms 1", "raise --limit-tpot-ms"),
+        ("small --rate small=1,9,9 --out trace.csv", "exists and is not a layout"),
+    ] {
+        let error = distkv(folder.path(), &format!("plan {arguments} --gpu h200 --gpus 1")).unwrap_err();
+        assert!(error.contains(reason), "{arguments}: {error}");
+    }
+}
