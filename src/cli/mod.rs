@@ -143,8 +143,8 @@ pub fn main(mut line: CommandLine) -> ExitCode {
             let models = Vec::from_iter([*args].into_iter().chain(further.into_iter().map(of_model)));
             if models[0].check {
                 let others = other_roles.into_iter().map(|line| parse(line.finish(check_gpu).0));
-                let mut roles = [models].into_iter().chain(others.map(|role| role.into_iter().map(of_model).collect()));
-                return roles.try_for_each(check).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+                let roles = [models].into_iter().chain(others.map(|role| role.into_iter().map(of_model).collect()));
+                return check(roles.collect()).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
             }
             return distkv_server::run(models).unwrap_or_else(|error| fail(&error));
         }
@@ -174,8 +174,15 @@ pub fn main(mut line: CommandLine) -> ExitCode {
     }
 }
 
-fn check(models: Vec<ServeOptions>) -> anyhow::Result<()> {
-    let names = distkv_server::check(models)?;
+/// `roles` are the models of each entry of a layout, or else of the one node.
+fn check(roles: Vec<Vec<ServeOptions>>) -> anyhow::Result<()> {
+    let mut names = Vec::new();
+    for (models, number) in roles.into_iter().zip(1..) {
+        let in_layout = models[0].source.place.is_some();
+        let in_entry =
+            |error: anyhow::Error| if in_layout { error.context(format!("entry {number} of `layout`")) } else { error };
+        names.extend(distkv_server::check(models).map_err(in_entry)?);
+    }
     let served = if names.is_empty() { "no model".into() } else { format!("`{}`", names.join("`, `")) };
     log::status_line(format_args!("the configuration is valid, and serves {served}"));
     Ok(())

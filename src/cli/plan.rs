@@ -104,7 +104,7 @@ fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<Model>)> {
     let (loads, span) = args.load.read(&named)?;
     let mut models = Vec::new();
     for (((named, files), jobs), measured) in named.iter().zip(&files).zip(loads).zip(measured) {
-        let (load, host_gpus) = (Load::new(jobs, span), usize::from(args.gpus_per_host).min(args.gpus.into()));
+        let (load, host_gpus) = (Load::new(jobs, span), usize::from(args.gpus_per_host));
         let derivation = Derivation { model: files, gpu: args.gpu, all_reduce_ns: None, measured };
         let (variants, working_bytes) =
             derivation.variants(host_gpus, load.longest as usize).with_context(|| named.name().to_owned())?;

@@ -115,7 +115,7 @@ class Load:
             "logprobs": 0,
             "return_tokens_as_token_ids": True,
         }
-        body["service_tier"] = "flex" if body["seed"] % 10 == 0 and not self.name else "auto"
+        body["service_tier"] = "flex" if str(body["seed"]).endswith("0") and not self.name else "auto"
         if rng.random() < 0.4:
             # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
             body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}

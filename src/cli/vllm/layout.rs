@@ -76,7 +76,7 @@ pub(super) fn place(roles: &[Role], rank: Option<&Rank>, path: &str) -> Result<(
     if size != needed {
         let serve = format!("serve --config {}", shlex::try_quote(path).unwrap_or(path.into()));
         return Err(format!(
-            "the layout in {path} needs {needed} processes, one for each GPU, but the job has {size}; start it with \
+            "the layout in {path} needs {needed} processes, but the job has {size}; start it with \
              `srun -n {needed} distkv {serve}`, `mpirun -np {needed} distkv {serve}` or `distkv launch -n {needed} -- {serve}`"
         ));
     }

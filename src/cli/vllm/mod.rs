@@ -93,8 +93,11 @@ impl CommandLine {
         }
         let mut other_roles = Vec::new();
         if let Some((path, mut roles)) = layouts.pop() {
-            if subcommand != "serve" || !layouts.is_empty() || !listed.is_empty() || !line.words.models.is_empty() {
-                return Err(format!("--config {path}: a `layout` is only for `serve`, and must have all its models"));
+            if subcommand != "serve" {
+                return Err(format!("--config {path}: a `layout` is only for `serve`"));
+            }
+            if !layouts.is_empty() || !listed.is_empty() || !line.words.models.is_empty() {
+                return Err(format!("--config {path} has a `layout`, so no model can be given outside it"));
             }
             layout::check_shared(from_files.iter().chain(&options))?;
             let is_check = options.iter().any(|option| option.name == "--check");
@@ -105,7 +108,8 @@ impl CommandLine {
             other_roles =
                 firsts.map(|rank| Self::translate_for(whole.clone(), env, Some(rank))).collect::<Result<_, _>>()?;
             let layout::Role { options: own_options, models, .. } = roles.swap_remove(index);
-            from_files.retain(|option| !own_options.named.contains(&option.name));
+            let replaced = [own_options.named, models::excluded_by(&own_options.given, own)].concat();
+            from_files.retain(|option| !replaced.contains(&option.name));
             from_files.extend(own_options.given);
             (listed, line.place) = (models, Some(place));
         }

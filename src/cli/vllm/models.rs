@@ -97,15 +97,19 @@ impl Entry {
             None => vec![name.into()],
         };
         let mut names = Vec::from_iter(self.options.named.iter().flat_map(|name| ours(name)));
+        names.extend(excluded_by(given, own));
         names.retain(|name| PER_MODEL.contains(&name.as_str()));
-        let excludes = |a: &Arg, b: &Arg| own.get_arg_conflicts_with(a).contains(&b);
-        for arg in given.iter().filter_map(|option| words::find(own, &option.name)) {
-            let others = own.get_arguments().filter(|other| excludes(arg, other) || excludes(other, arg));
-            let others = others.filter_map(Arg::get_long).map(|long| format!("--{long}"));
-            names.extend(others.filter(|name| PER_MODEL.contains(&name.as_str())));
-        }
         names
     }
+}
+
+/// The options that cannot be combined with those `given`.
+pub(super) fn excluded_by(given: &[Given], own: &Command) -> Vec<String> {
+    let excludes = |a: &Arg, b: &Arg| own.get_arg_conflicts_with(a).contains(&b);
+    let given = Vec::from_iter(given.iter().filter_map(|option| words::find(own, &option.name)));
+    let others =
+        own.get_arguments().filter(|other| given.iter().any(|arg| excludes(arg, other) || excludes(other, arg)));
+    others.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
 }
 
 /// Each item of `list` is a path or name, or a mapping with `model` and further options.

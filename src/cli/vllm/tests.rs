@@ -142,10 +142,12 @@ fn a_layout_gives_each_rank_its_entry() {
         |line: &str| line.contains("--max-resident=2") && line.contains("f16") && !line.contains("fp8");
     assert!(group.split(" | ").count() == 2 && group.split(" | ").all(has_own_options), "{group}");
     assert!(!with(yaml, 4, 5, " --kv-dtype f32").unwrap().contains("f16"));
+    let lender = "kv-tokens: 64\nlayout: [{no-model: true, kv-memory: 1MiB}]";
+    assert_eq!(with(lender, 0, 1, "").unwrap(), "--no-model --kv-memory=1MiB");
     for (yaml, size, more, reason) in [
         (yaml, 4, "", "`srun -n 5 distkv serve --config "),
         (yaml, 5, " -tp 2", "--tensor-parallel-size cannot be combined with a `layout`"),
-        (yaml, 5, " D", "must have all its models"),
+        (yaml, 5, " D", "no model can be given outside it"),
         ("layout: []", 1, "", "at least one entry"),
         ("layout: [A]", 1, "", "entry 1 of `layout`: it must be a mapping"),
         ("layout: [{model: A}, {port: 1}]", 2, "", "entry 2 of `layout`: give one of"),
