@@ -184,7 +184,7 @@ class Load:
         )
         adapters = only or adapters
         options = {name: body[name] for name in ("max_tokens", "n", "temperature", "priority", "stream", "echo")}
-        options |= {"service_tier": "flex"} if body["service_tier"] == "flex" else {}
+        options |= {"service_tier": "flex"} if body.get("service_tier") == "flex" else {}
         options |= {"model": model, "adapters": adapters, "versions": versions} if self.updater else {}
         options |= {"model": model} if self.name else {}
         lengths = [len(choice) for choice in choices]

@@ -68,7 +68,8 @@ pub fn best(
     objectives: Objectives,
     mut run: impl FnMut(f64, Config) -> Report,
 ) -> Capacity {
-    let (mut best, mut leader) = (search(&configs[0], [first; 2], objectives, true, &mut run), configs[0].clone());
+    let (mut best, mut leader) =
+        (search(&configs[0], [first; 2], (objectives, PRECISION), true, &mut run), configs[0].clone());
     let others = configs[1..].iter().map(|config| (Some(config), None));
     for (other, chunk) in others.chain(chunks.iter().map(|chunk| (None, Some(*chunk)))) {
         let Some(failed_at) = best.failed_at.filter(|_| best.report.violation.is_none()) else { break };
@@ -79,8 +80,8 @@ pub fn best(
             schedule.step_time = StepTime::Unlimited;
         }
         let found = match best.speed > 0.0 {
-            true => search(&config, [first, failed_at], objectives, false, &mut run),
-            false => search(&config, [first; 2], objectives, true, &mut run),
+            true => search(&config, [first, failed_at], (objectives, PRECISION), false, &mut run),
+            false => search(&config, [first; 2], (objectives, PRECISION), true, &mut run),
         };
         if found.speed > best.speed || found.report.violation.is_some() {
             best = Capacity { chunk, ..found };
@@ -90,11 +91,11 @@ pub fn best(
     best
 }
 
-/// Starts at `speed`, and tries lower speeds only if it `descends`.
-fn search(
+/// Starts at `speed`, and tries lower speeds only if it `descends`. `precision` is a ratio like [`PRECISION`].
+pub(crate) fn search(
     config: &Config,
     [first, mut speed]: [f64; 2],
-    objectives: Objectives,
+    (objectives, precision): (Objectives, f64),
     descends: bool,
     mut run: impl FnMut(f64, Config) -> Report,
 ) -> Capacity {
@@ -107,7 +108,7 @@ fn search(
         report: Report::default(),
     };
     // The step grows, so that a good first guess saves runs and a bad one costs few.
-    let mut step = PRECISION - 1e-9;
+    let mut step = precision - 1e-9;
     while (first / RANGE..=first * RANGE).contains(&speed) {
         let mut probe = Config { objectives: Some(objectives), ..config.clone() };
         probe.jobs.iter_mut().for_each(|job| job.at = job.at.mul_f64(first / speed));
@@ -128,7 +129,7 @@ fn search(
             None => speed * step,
             Some(_) if found.speed == 0.0 && descends => speed / step,
             Some(_) if found.speed == 0.0 => break,
-            Some(failed) if failed <= found.speed * PRECISION => break,
+            Some(failed) if failed <= found.speed * precision => break,
             Some(failed) => (failed * found.speed).sqrt(),
         };
         step = (step * step).min(4.0);

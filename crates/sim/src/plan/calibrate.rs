@@ -14,6 +14,8 @@ use crate::report::{Report, Violation};
 /// The stretch lasts this long at the estimated capacity, unless it would then have more requests than this.
 const SECONDS: f64 = 120.0;
 const REQUESTS: f64 = 3000.0;
+/// The search ends with a passing and a failing speed within this ratio, and returns their middle.
+const PRECISION: f64 = 1.06;
 /// Larger than in a real node, which makes a run faster.
 const BLOCK_TOKENS: u32 = 128;
 
@@ -47,8 +49,8 @@ pub(super) fn simulate(
         let report = config.run_within(Some(objectives));
         Report { unfinished: report.unfinished + report.too_long, ..report }
     };
-    let found = capacity::best(&[cluster(models, cell, window, guess)], &[], guess, objectives, run);
-    found.report.violation.map_or(Ok(found.speed), Err)
+    let found = capacity::search(&cluster(models, cell, window, guess), [guess; 2], (objectives, PRECISION), true, run);
+    found.report.violation.map_or(Ok((found.speed * found.failed_at.unwrap_or(found.speed)).sqrt()), Err)
 }
 
 /// The ratio of the simulated to the estimated capacity.

@@ -24,7 +24,7 @@ const MAX_RESIDENT: usize = 12;
 /// The most times that the simulator corrects the best layout.
 pub const ROUNDS: usize = 3;
 /// A cell whose capacity exceeds its layout's by more than this is not simulated.
-const NEAR: f64 = 1.25;
+const NEAR: f64 = 1.15;
 /// A layout may give up this much of the best capacity for headroom.
 const TOLERANCE: f64 = 0.97;
 /// The search for the fewest GPUs ends here.
@@ -202,7 +202,8 @@ impl<'a> Planner<'a> {
         // What only an estimate puts ahead of the simulated layouts is not offered.
         let others =
             Vec::from_iter(others.into_iter().filter(|it| !best.contains(it) && self.capacity_of(it) <= first));
-        best.extend(others);
+        let mut others = self.rank([best.split_off(best.len().min(1)), others].concat());
+        best.append(&mut others);
         Ok(best)
     }
 
