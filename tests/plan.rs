@@ -73,13 +73,15 @@ fn usage_records_and_a_trace_give_the_same_plan_and_measured_steps_change_it() {
     let capacity = |report: &Value| report["layouts"][0]["capacity"].as_f64().unwrap();
     assert!((0.98..1.02).contains(&(capacity(&with("usage.jsonl")) / capacity(&of_trace))), "{of_trace:#}");
     assert!((0.4..0.6).contains(&(capacity(&slower) / capacity(&of_trace))), "{slower:#} {of_trace:#}");
+    let merged = plan(folder.path(), "a,b=small --gpu h200 --gpus 1 --trace trace.csv");
+    assert_eq!(merged["layouts"][0]["entries"][0]["models"][0]["requests_s"].as_f64().map(f64::round), Some(1.0));
     for (arguments, reason) in [
         ("a=small --trace trace.csv", "requests for other models: b"),
         ("small small --rate small=1,1,1", "two models are called small"),
         ("small --rate smal=1,1,1", "smal is none of the models, which are small"),
         ("small --rate small=1,1", "give three numbers"),
         ("small --rate small=0,1,1", "the rate must be"),
-        ("small --rate small=1,1M,1", "its longest request has"),
+        ("small --rate small=1,1M,1", "most of its requests exceed its context"),
         ("small --rate small=1,9,9 --measured small=usage.jsonl", "it is not JSON"),
         ("small --rate small=1,9,9 --limit-tpot-ms 1", "raise --limit-tpot-ms"),
         ("small --rate small=1,9,9 --out trace.csv", "exists and is not a layout"),

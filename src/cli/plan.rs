@@ -10,9 +10,11 @@ use anyhow::{Context, anyhow, bail, ensure};
 use distkv_cluster::control::residency_row::MAX_MODELS;
 use distkv_command::args::model::{self as model_arg, Edition};
 use distkv_sim::capacity::Objectives;
-use distkv_sim::plan::{Load, MAX_GPUS, Model, Planner, ROUNDS};
+use distkv_sim::plan::{Load, MAX_GPUS, ModelProfile, Planner, ROUNDS, Trial};
+use distkv_support::log::status_line;
 use distkv_support::progress_style;
 use indicatif::ProgressBar;
+use rayon::prelude::*;
 
 use super::model::costs::{Derivation, Measured};
 use super::model::gpus::{self, Gpu, HOST_GPUS};
@@ -59,7 +61,9 @@ pub struct Args {
 struct Named {
     /// Set if the command line has given one.
     given_name: Option<String>,
-    /// What a node calls it otherwise.
+    /// Those whose requests in a trace count as its own.
+    other_names: Vec<String>,
+    /// What a node calls it without a given name.
     own_name: String,
     path: PathBuf,
 }
@@ -79,15 +83,21 @@ fn of_model<'a>(models: &[Named], option: &str, value: &'a str) -> anyhow::Resul
 }
 
 /// Reads the models and their load.
-fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<Model>)> {
+fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<ModelProfile>)> {
     ensure!(args.models.len() <= MAX_MODELS, "a plan has at most {MAX_MODELS} models");
     let (mut named, mut files) = (Vec::<Named>::new(), Vec::new());
     for word in &args.models {
         let (name, path) = word.split_once('=').filter(|_| !PathBuf::from(word).exists()).unzip();
         let path = PathBuf::from(path.unwrap_or(word));
         let model = model_arg::preview(&path, &Edition::default()).with_context(|| word.clone())?;
-        let new =
-            Named { given_name: name.filter(|it| !it.is_empty()).map(Into::into), own_name: model.name.clone(), path };
+        let mut names = name.unwrap_or_default().split(',').filter(|name| !name.is_empty()).map(String::from);
+        let new = Named { given_name: names.next(), other_names: names.collect(), own_name: model.name.clone(), path };
+        if args.out.is_some() && new.path.exists() && model.weights.total_bytes() == 0 {
+            status_line(format_args!(
+                "{} has no weights; add them, or edit its `model` in the layout",
+                new.path.display()
+            ));
+        }
         ensure!(
             named.iter().all(|it| it.name() != new.name()),
             "two models are called {}; give each a NAME=",
@@ -103,12 +113,13 @@ fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<Model>)> {
     }
     let (loads, span) = args.load.read(&named)?;
     let mut models = Vec::new();
-    for (((named, files), jobs), measured) in named.iter().zip(&files).zip(loads).zip(measured) {
+    for (((named, files), mut jobs), measured) in named.iter().zip(&files).zip(loads).zip(measured) {
+        loads::fit(&mut jobs, named.name(), files.config.max_positions)?;
         let (load, host_gpus) = (Load::new(jobs, span), usize::from(args.gpus_per_host));
         let derivation = Derivation { model: files, gpu: args.gpu, all_reduce_ns: None, measured };
         let (variants, working_bytes) =
             derivation.variants(host_gpus, load.longest as usize).with_context(|| named.name().to_owned())?;
-        models.push(Model { variants, working_bytes, load });
+        models.push(ModelProfile { variants, working_bytes, load });
     }
     Ok((named, models))
 }
@@ -119,7 +130,11 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let mut planner = Planner::new(&models, Objectives { ttft, inter_token, ttft_p99: Duration::MAX });
     let bar = ProgressBar::new(ROUNDS as u64 + 1).with_style(progress_style("planning {bar:30} {elapsed}"));
     bar.enable_steady_tick(Duration::from_secs(1));
-    let layouts = planner.best(args.gpus.into(), |round| bar.set_position(round as u64));
+    let layouts = planner.best(args.gpus.into(), |trials| {
+        let ratios = trials.par_iter().map(Trial::run).collect();
+        bar.inc(1);
+        ratios
+    });
     let layouts = layouts.map_err(|violation| anyhow!("invariant violated in the simulator: {}", violation.broken))?;
     bar.set_position(ROUNDS as u64);
     let fewest = planner.fewest_gpus(args.gpus.into());

@@ -61,7 +61,8 @@ pub(super) fn make_room(queue: &Queue, admitted: &mut [Sequence], memory: &mut M
     if !admitted.iter().any(Sequence::is_background) || is_leaving(admitted) {
         return;
     }
-    let is_busy = |creditor| memory.cluster.market.offer(creditor).is_some_and(|offer| !offer.is_quiet);
+    let is_claimed = memory.cluster.rival.is_some_and(|rival| !rival.seniority.is_background());
+    let is_busy = |creditor| is_claimed || memory.cluster.market.offer(creditor).is_some_and(|offer| !offer.is_quiet);
     let delays_lender = |s: &&mut Sequence| s.blocks.full.loans().iter().any(|it| it.attends() && is_busy(it.creditor));
     if let Some(s) = admitted.iter_mut().filter(|s| s.is_background()).find(delays_lender) {
         memory.yielded += 1;

@@ -2,9 +2,10 @@
 
 use crate::fairness::{BACKGROUND, Flow, has_share};
 use crate::interface::{Event, SchedulerConfig};
+use crate::lendable::{Rival, Seniority};
 use crate::prompt_cost::PromptWork;
 use crate::sequence::{NewSequence, SeqId};
-use crate::tests::World;
+use crate::tests::{LENDER, World};
 
 fn add_background(world: &mut World, id: SeqId, tokens: usize, generate: usize) {
     let prompt = Vec::from_iter((0..tokens as u32).map(|at| at * 31 + id as u32 * 7)).into();
@@ -77,6 +78,20 @@ fn a_long_background_prompt_borrows_only_from_a_quiet_lender() {
     (0..2).for_each(|_| _ = world.step());
     assert!(world.loans.values().all(|blocks| *blocks == 0) && world.batch.is_empty());
     set_quiet(&mut world, true);
+    assert_eq!(finish(&mut world, 1), [1]);
+}
+
+#[test]
+fn a_background_debtor_repays_when_an_interactive_request_waits_for_loans() {
+    let mut world = World::new(16, 100);
+    world.report(|it| it.market.offers[0].is_quiet = true);
+    add_background(&mut world, 1, 400, 50);
+    (0..20).for_each(|_| _ = world.step());
+    assert!(world.loans.values().sum::<usize>() > 0);
+    world.report(|it| it.rival = Some(Rival { instance: LENDER, seniority: Seniority::default(), wins_ties: true }));
+    (0..3).for_each(|_| _ = world.step());
+    assert_eq!(world.loans.values().sum::<usize>(), 0);
+    world.report(|it| it.rival = None);
     assert_eq!(finish(&mut world, 1), [1]);
 }
 

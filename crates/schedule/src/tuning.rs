@@ -301,4 +301,6 @@ pub mod background {
     pub const KEPT_DIVISOR: usize = 2;
     /// They cause a load only if that delays all other requests by fewer seconds than this.
     pub const MAX_SWAP_DELAY: f64 = 0.05;
+    /// An ingress lets this many wait for that. It prices the nodes for each of them again in every tick.
+    pub const MAX_UNPLACED: usize = 256;
 }

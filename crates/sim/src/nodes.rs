@@ -14,8 +14,6 @@ use super::world::World;
 
 /// The KV memory that a resident model keeps to itself, as on a real node.
 pub const FLOOR_TOKENS: u32 = 8192;
-/// For nodes that load their models only at the start.
-pub const FIRST_LOAD: Duration = Duration::from_secs(1);
 
 /// The `--max-sequences` that gives an instance of `tensor` ranks the batch that its memory can hold.
 pub fn max_sequences(tensor: usize) -> usize {

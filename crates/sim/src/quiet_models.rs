@@ -15,7 +15,6 @@ use super::config::{Config, Setup};
 use super::cost::CostModel;
 use super::groups::Resident;
 use super::many_models::{self, HOUR, Scenario};
-use super::nodes::FIRST_LOAD;
 use super::report::{Report, Violation};
 
 pub const GPUS: usize = 8;
@@ -66,6 +65,8 @@ struct Part {
 
 /// `--max-resident`.
 const MAX_RESIDENT: u8 = 6;
+/// For nodes that load their models only at the start.
+const FIRST_LOAD: Duration = Duration::from_secs(1);
 
 /// The result of a policy.
 #[derive(Clone, Debug, Default)]

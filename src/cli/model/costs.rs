@@ -158,8 +158,7 @@ impl Derivation<'_> {
     /// The instances that hold a context of `tokens`, the smallest first, and the working memory of that one. Only the
     /// largest tensor size has stages, because a host's links are better used by tensor parallelism.
     pub fn variants(&self, host_gpus: usize, tokens: usize) -> anyhow::Result<(Vec<Variant>, u64)> {
-        let (weights, longest) = (self.weights()?, self.model.config.max_positions);
-        ensure!(tokens <= longest, "its longest request has {tokens} tokens, but its context only {longest}");
+        let weights = self.weights()?;
         let mut planner = self.planner(&*weights, host_gpus);
         planner.scales_batch = true;
         let mut sizes = planner.tensor_sizes();

@@ -85,7 +85,8 @@ fn recorded(path: &PathBuf) -> anyhow::Result<BTreeMap<String, Vec<Job>>> {
     Ok(records.into_iter().map(jobs).collect())
 }
 
-/// Keeps the busiest stretch of [`MAX_REQUESTS`], which then starts at time 0, and returns its length.
+/// Returns the length of the shortest stretch with [`MAX_REQUESTS`]. Each model keeps its own busiest stretch of that length,
+/// because a layout must carry each model's peak.
 fn keep_busiest(loads: &mut [Vec<Job>]) -> anyhow::Result<Duration> {
     let mut times = Vec::from_iter(loads.iter().flatten().map(|job| job.at));
     times.sort_unstable();
@@ -95,13 +96,34 @@ fn keep_busiest(loads: &mut [Vec<Job>]) -> anyhow::Result<Duration> {
     let (first, last) = stretch.context("its requests all have the same time, so they have no rate")?;
     if count < times.len() {
         let minutes = (last - first).as_secs_f64() / 60.0;
-        status_line(format_args!("planning for the busiest {minutes:.0} minutes of the load, with {count} requests"));
-    }
-    for jobs in loads {
-        jobs.retain(|job| (first..=last).contains(&job.at));
-        jobs.iter_mut().for_each(|job| job.at -= first);
+        status_line(format_args!("planning for the busiest {minutes:.0} minutes of each model"));
+        for jobs in loads {
+            let stretch = |from: usize| from..jobs.partition_point(|job| job.at <= jobs[from].at + (last - first));
+            let Some(busiest) = (0..jobs.len()).map(stretch).max_by_key(ExactSizeIterator::len) else { continue };
+            let start = jobs[busiest.start].at;
+            *jobs = jobs.drain(busiest).map(|job| Job { at: job.at - start, ..job }).collect();
+        }
     }
     Ok((last - first).mul_f64(count as f64 / (count - 1) as f64))
+}
+
+/// Shortens the requests that exceed a model's `context`. Drawn lengths may, and so may a record that sums several choices.
+pub(super) fn fit(jobs: &mut [Job], name: &str, context: usize) -> anyhow::Result<()> {
+    let context = context.clamp(2, 1 << 30) as u32;
+    let is_long = |job: &Job| job.prompt.saturating_add(job.output) > context;
+    let count = jobs.iter().filter(|job| is_long(job)).count();
+    ensure!(
+        count <= 1 || 2 * count <= jobs.len(),
+        "{name}: most of its requests exceed its context of {context} tokens"
+    );
+    if count > 0 {
+        status_line(format_args!("{name}: {count} of {} requests are shortened to its context", jobs.len()));
+    }
+    for job in jobs.iter_mut().filter(|job| is_long(job)) {
+        job.output = job.output.min((context / 2).max(context.saturating_sub(job.prompt)));
+        job.prompt = job.prompt.min(context - job.output);
+    }
+    Ok(())
 }
 
 impl LoadArgs {
@@ -113,12 +135,17 @@ impl LoadArgs {
         };
         let mut unknown = Vec::new();
         for (name, jobs) in by_name {
-            match models.iter().position(|model| model.name() == name) {
-                Some(index) => loads[index] = jobs,
+            match models.iter().position(|model| model.name() == name || model.other_names.contains(&name)) {
+                Some(index) => loads[index].extend(jobs),
                 None => unknown.push(name),
             }
         }
-        ensure!(unknown.is_empty(), "it has requests for other models: {}; add each as NAME=MODEL", unknown.join(", "));
+        let unknown = unknown.join(", ");
+        ensure!(
+            unknown.is_empty(),
+            "it has requests for other models: {unknown}; add each as NAME=MODEL, or an adapter as NAME,ADAPTER=MODEL"
+        );
+        loads.iter_mut().for_each(|jobs| jobs.sort_by_key(|job| job.at));
         keep_busiest(loads)
     }
 

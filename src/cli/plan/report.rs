@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::path::Path;
 
 use distkv_sim::nodes::max_sequences;
-use distkv_sim::plan::{Cell, Layout, Limit, MAX_GPUS, Model, Percentiles, Planner};
+use distkv_sim::plan::{Cell, Layout, Limit, MAX_GPUS, ModelProfile, Percentiles, Planner};
 use distkv_support::OwnFile;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -59,7 +59,7 @@ pub struct Report {
 }
 
 impl Entry {
-    fn new((named, models): (&[Named], &[Model]), planner: &mut Planner<'_>, cell: &Cell) -> Self {
+    fn new((named, models): (&[Named], &[ModelProfile]), planner: &mut Planner<'_>, cell: &Cell) -> Self {
         let (prediction, (variant, instances)) = (planner.predict(cell), cell.instances());
         let variant = &models[cell.models()[0]].variants[variant];
         let served = |(&index, p90): (&usize, _)| Served {
@@ -120,7 +120,7 @@ impl Entry {
 
 impl Report {
     pub(super) fn new(
-        models: (&[Named], &[Model]),
+        models: (&[Named], &[ModelProfile]),
         planner: &mut Planner<'_>,
         layouts: &[Layout],
         fewest_gpus: Option<usize>,

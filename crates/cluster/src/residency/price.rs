@@ -37,7 +37,11 @@ pub struct Pressure {
 
 impl Pressure {
     pub fn new(load: &Load, perf: Option<PerfModel>) -> Self {
-        let load = load.interactive();
+        // Background requests give way to other requests, but not to a swap.
+        Self { drain: Self::of_all(load, perf).drain, ..Self::of_all(&load.interactive(), perf) }
+    }
+
+    fn of_all(load: &Load, perf: Option<PerfModel>) -> Self {
         let (backlog, running, waiting) = (load.backlog, f64::from(load.running), f64::from(load.waiting));
         let prefill = backlog.prefill.filter(|_| backlog.prefill_rows > 0);
         let prefill = prefill.map_or(0.0, |it| it.step_ns(backlog.prefill_rows as f64, backlog.prefill_pairs as f64));

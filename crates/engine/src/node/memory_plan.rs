@@ -77,6 +77,12 @@ impl Peers {
         let [all, local] = [rank.size, rank.local_size].map(|size| (size as usize / ranks).saturating_sub(1));
         Self { local, remote: all.saturating_sub(local) }
     }
+
+    /// The same in a job of `instances` whose sizes differ. As many as possible are taken to be on this host.
+    pub fn of_layout(rank: &Rank, ranks: usize, instances: usize) -> Self {
+        let local = (rank.local_size as usize).saturating_sub(ranks).min(instances - 1);
+        Self { local, remote: instances - 1 - local }
+    }
 }
 
 impl HostMemory {
@@ -403,6 +409,7 @@ mod tests {
         for ((size, local_size), ranks, (local, remote)) in cases {
             assert_eq!(Peers::expected(Some(&rank(size, local_size)), ranks, 8), Peers { local, remote });
         }
+        assert_eq!(Peers::of_layout(&rank(12, 8), 4, 9), Peers { local: 4, remote: 4 });
         assert_eq!([1, 8].map(|gpus| Peers::expected(None, 1, gpus).local), [0, 1]);
     }
 }

@@ -47,7 +47,10 @@ pub fn model_parts(
     let updates = updates::config(args, files)?;
     let parts = args.engine.model_parts(files, kv_bytes, threads)?;
     (config.lend, config.host_tier) = (args.lend.unwrap_or(config.lend), host_tier_config(args, parts.threads));
-    let peers = Peers::expected(rank, args.parallel.layout().ranks(), gpus);
+    let peers = match rank.zip(args.source.place) {
+        Some((rank, place)) => Peers::of_layout(rank, args.parallel.layout().ranks(), place.instances as usize),
+        None => Peers::expected(rank, args.parallel.layout().ranks(), gpus),
+    };
     let memory = MemorySettings { spare_bytes, peers, host_kv_bytes, ..parts.memory };
     Ok(ModelParts { memory, updates, token_ranks: args.parallel.decode_context_parallel_size.into(), ..parts })
 }

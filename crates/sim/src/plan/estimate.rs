@@ -6,12 +6,13 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Range;
+use std::time::Duration;
 
 use distkv_schedule::interface::SchedulerConfig;
 use serde::Serialize;
 
 use super::load::Request;
-use super::{Cell, MAX_RESIDENT, Model};
+use super::{Cell, MAX_RESIDENT, ModelProfile};
 use crate::capacity::Objectives;
 use crate::cost::CostModel;
 use crate::nodes::{FLOOR_TOKENS, max_sequences};
@@ -19,6 +20,8 @@ use crate::nodes::{FLOOR_TOKENS, max_sequences};
 /// A run has the whole load. It repeats to last this many seconds, or until an instance has had this many requests.
 const SECONDS: f64 = 600.0;
 const REQUESTS: f64 = 10_000.0;
+/// See [`for_run_of`].
+const MAX_BACKLOG: f64 = 0.05;
 /// The most steps that are taken to be equal.
 const MAX_STRIDE: u64 = 64;
 /// The search descends by this factor, at most to this part of the arithmetic ceiling, and then bisects to this ratio.
@@ -49,6 +52,13 @@ pub(super) struct Outcome {
     pub latencies: Vec<Percentiles>,
     /// The parts of the time in which a prompt waited for memory, and for a place in the batch.
     blocked: [f64; 2],
+    /// The seconds in which requests arrived, unless the run had a window.
+    seconds: Option<f64>,
+}
+
+/// In a short run, an overload does not show unless the queue may hold only a small part of it.
+pub(super) fn for_run_of(seconds: f64, objectives: Objectives) -> Objectives {
+    Objectives { ttft: objectives.ttft.min(Duration::from_secs_f64(seconds * MAX_BACKLOG)), ..objectives }
 }
 
 impl Outcome {
@@ -57,6 +67,8 @@ impl Outcome {
     }
 
     fn meets(&self, objectives: Objectives) -> bool {
+        let objectives =
+            self.seconds.filter(|it| *it < SECONDS / 2.0).map_or(objectives, |it| for_run_of(it, objectives));
         !self.is_slow(objectives) && self.latencies.iter().all(|it| it.first_token_s <= objectives.ttft.as_secs_f64())
     }
 
@@ -173,9 +185,10 @@ struct Memory {
 }
 
 /// The KV memory of one of the cell's instances; `None` if a group's models do not fit on their GPU.
-fn pool_bytes(models: &[Model], cell: &Cell) -> Option<u64> {
+fn pool_bytes(models: &[ModelProfile], cell: &Cell) -> Option<u64> {
     let (first, rest) = (&models[cell.models()[0]], cell.models()[1..].iter().map(|model| &models[*model]));
-    let pool = first.variants[cell.instances().0].pool_bytes().checked_sub(rest.map(Model::resident_bytes).sum())?;
+    let pool =
+        first.variants[cell.instances().0].pool_bytes().checked_sub(rest.map(ModelProfile::resident_bytes).sum())?;
     let of_tokens = |model: &usize, tokens: u32| u64::from(tokens) * models[*model].variants[0].cost.token_bytes;
     let floors: u64 = cell.models().iter().map(|model| of_tokens(model, FLOOR_TOKENS)).sum();
     let holds = |model| floors + of_tokens(model, models[*model].load.longest.saturating_sub(FLOOR_TOKENS)) <= pool;
@@ -183,22 +196,22 @@ fn pool_bytes(models: &[Model], cell: &Cell) -> Option<u64> {
     (count == 1 || count <= MAX_RESIDENT && cell.models().iter().all(holds)).then_some(pool)
 }
 
-fn costs<'a>(models: &'a [Model], cell: &'a Cell) -> impl Iterator<Item = (&'a Model, &'a CostModel)> {
+fn costs<'a>(models: &'a [ModelProfile], cell: &'a Cell) -> impl Iterator<Item = (&'a ModelProfile, &'a CostModel)> {
     cell.models().iter().map(|model| (&models[*model], &models[*model].variants[cell.instances().0].cost))
 }
 
 /// The batches that the cell has in flight.
-fn batches(models: &[Model], cell: &Cell) -> usize {
+fn batches(models: &[ModelProfile], cell: &Cell) -> usize {
     cell.instances().1 * costs(models, cell).next().map_or(1, |(_, cost)| cost.stages as usize)
 }
 
 /// Replays the load at `speed` times its rate: only the seconds of `window`, if that is given.
-pub(super) fn run(models: &[Model], cell: &Cell, window: Option<&Range<f64>>, speed: f64) -> Outcome {
+pub(super) fn run(models: &[ModelProfile], cell: &Cell, window: Option<&Range<f64>>, speed: f64) -> Outcome {
     let (batches, first) = (batches(models, cell), &models[cell.models()[0]]);
     let requests_s = costs(models, cell).map(|(model, _)| model.load.requests_s()).sum::<f64>() / batches as f64;
     let whole =
         0.0..first.load.span * ((speed * SECONDS).min(REQUESTS / requests_s) / first.load.span).round().max(1.0);
-    let queue = |(model, cost): (&Model, _)| {
+    let queue = |(model, cost): (&ModelProfile, _)| {
         let requests = model.load.numbers(window.unwrap_or(&whole)).step_by(batches).map(|at| model.load.request(at));
         let waiting = requests.map(|request| Request { at: request.at / speed, ..request }).collect();
         let (decoding, started, per_token) = Default::default();
@@ -220,7 +233,11 @@ pub(super) fn run(models: &[Model], cell: &Cell, window: Option<&Range<f64>>, sp
         blocked = std::array::from_fn(|at| blocked[at] + if is_blocked[at] { now - began } else { 0.0 });
     }
     let latencies = queues.into_iter().map(Queue::percentiles).collect();
-    Outcome { latencies, blocked: blocked.map(|seconds| seconds / (now - start)) }
+    Outcome {
+        latencies,
+        blocked: blocked.map(|seconds| seconds / (now - start)),
+        seconds: window.is_none().then_some(whole.end / speed),
+    }
 }
 
 /// Runs the steps until a request arrives or ends, and returns the time after them.
@@ -237,8 +254,8 @@ fn decode(queues: &mut [Queue<'_>], now: f64, memory: &mut Memory) -> f64 {
 }
 
 /// The speed at which the requests' own work takes all of the cell's time.
-pub(super) fn ceiling(models: &[Model], cell: &Cell) -> f64 {
-    let busy = |(model, cost): (&Model, &CostModel)| {
+pub(super) fn ceiling(models: &[ModelProfile], cell: &Cell) -> f64 {
+    let busy = |(model, cost): (&ModelProfile, &CostModel)| {
         let work_ns =
             |it: &Request| cost.work_ns(it.prompt, it.prompt + it.output) - cost.work_ns(it.prompt, it.cached);
         model.load.requests().iter().map(work_ns).sum::<f64>() / 1e9 / model.load.span
@@ -247,7 +264,12 @@ pub(super) fn ceiling(models: &[Model], cell: &Cell) -> f64 {
 }
 
 /// The highest speed at which a [`run`] meets the objectives, or 0.
-pub(super) fn capacity(models: &[Model], cell: &Cell, window: Option<&Range<f64>>, objectives: Objectives) -> f64 {
+pub(super) fn capacity(
+    models: &[ModelProfile],
+    cell: &Cell,
+    window: Option<&Range<f64>>,
+    objectives: Objectives,
+) -> f64 {
     if pool_bytes(models, cell).is_none() {
         return 0.0;
     }

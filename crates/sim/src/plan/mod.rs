@@ -13,6 +13,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+pub use self::calibrate::Trial;
 pub use self::estimate::{Limit, Percentiles};
 pub use self::load::Load;
 use super::capacity::Objectives;
@@ -48,7 +49,7 @@ impl Variant {
     }
 }
 
-pub struct Model {
+pub struct ModelProfile {
     /// At least one, those with the fewest GPUs first. Each holds the model's longest request.
     pub variants: Vec<Variant>,
     /// What the first variant needs for activations, logits and CUDA graphs.
@@ -56,7 +57,7 @@ pub struct Model {
     pub load: Load,
 }
 
-impl Model {
+impl ModelProfile {
     /// What it takes of a GPU that it shares, beside KV.
     fn resident_bytes(&self) -> u64 {
         self.variants[0].cost.weight_bytes + self.working_bytes
@@ -114,16 +115,17 @@ pub struct Prediction {
 }
 
 pub struct Planner<'a> {
-    models: &'a [Model],
+    models: &'a [ModelProfile],
     objectives: Objectives,
     estimates: BTreeMap<Cell, f64>,
+    ceilings: BTreeMap<Cell, f64>,
     /// The ratio of the simulated to the estimated capacity of each [sample](Cell::sample).
     corrections: BTreeMap<Cell, f64>,
 }
 
 impl<'a> Planner<'a> {
-    pub fn new(models: &'a [Model], objectives: Objectives) -> Self {
-        Self { models, objectives, estimates: BTreeMap::new(), corrections: BTreeMap::new() }
+    pub fn new(models: &'a [ModelProfile], objectives: Objectives) -> Self {
+        Self { models, objectives, estimates: BTreeMap::new(), ceilings: BTreeMap::new(), corrections: BTreeMap::new() }
     }
 
     pub fn gpus(&self, cell: &Cell) -> usize {
@@ -144,7 +146,8 @@ impl<'a> Planner<'a> {
         let (sum, count) = similar.fold((0.0, 0.0), |(sum, count), (_, ratio)| (sum + ratio, count + 1.0));
         let correction =
             self.corrections.get(&cell.sample()).copied().unwrap_or(if count > 0.0 { sum / count } else { 1.0 });
-        correction * self.estimate(cell)
+        let ceiling = *self.ceilings.entry(cell.clone()).or_insert_with(|| estimate::ceiling(self.models, cell));
+        ceiling.min(correction * self.estimate(cell))
     }
 
     /// The capacity that remains beside the headroom for the variation of the cell's load.
@@ -180,11 +183,14 @@ impl<'a> Planner<'a> {
     }
 
     /// The best layouts of at most `gpus` GPUs, the best first; none if the models do not fit, or meet the objectives at no
-    /// load. `progress` gets the number of each of the [`ROUNDS`] at its start.
-    pub fn best(&mut self, gpus: usize, progress: impl Fn(usize)) -> Result<Vec<Layout>, Violation> {
-        let mut finalists = Vec::new();
-        for round in 0..ROUNDS {
-            progress(round);
+    /// load. `run` is called in each of at most [`ROUNDS`], and returns the results of its trials in their order.
+    pub fn best(
+        &mut self,
+        gpus: usize,
+        mut run: impl FnMut(&[Trial<'a>]) -> Result<Vec<f64>, Violation>,
+    ) -> Result<Vec<Layout>, Violation> {
+        let (mut finalists, models, objectives) = (Vec::new(), self.models, self.objectives);
+        for _ in 0..ROUNDS {
             let found = self.search(gpus);
             let Some(leader) = self.rank(found).into_iter().next() else { break };
             let unchecked = self.unchecked(&leader);
@@ -192,10 +198,10 @@ impl<'a> Planner<'a> {
             if unchecked.is_empty() {
                 break;
             }
-            let samples = Vec::from_iter(unchecked.into_iter().map(|cell| (self.estimate(&cell), cell)));
-            for (ratio, (_, cell)) in calibrate::all(self.models, &samples, self.objectives)?.into_iter().zip(samples) {
-                self.corrections.insert(cell, ratio);
-            }
+            let trial = |cell| Trial { models, estimated: self.estimate(&cell), cell, objectives };
+            let trials = Vec::from_iter(unchecked.into_iter().map(trial));
+            let ratios = run(&trials)?;
+            self.corrections.extend(trials.into_iter().map(|trial| trial.cell).zip(ratios));
         }
         let (mut best, others) = (self.rank(finalists), self.search(gpus));
         let (others, first) = (self.rank(others), best.first().map_or(0.0, |first| self.capacity_of(first)));

@@ -13,10 +13,14 @@ fn jobs(rate: f64, seed: u64) -> Vec<Job> {
     all.into_iter().filter(|job| job.at < SPAN).collect()
 }
 
-fn model(preset: &str, jobs: Vec<Job>) -> Model {
+fn model(preset: &str, jobs: Vec<Job>) -> ModelProfile {
     let one = CostModel::preset(preset).unwrap();
     let variants = [1, 2, 4].map(|tensor| Variant { cost: one.tensor_parallel(tensor), token_ranks: 1 }).into();
-    Model { variants, working_bytes: 1 << 30, load: Load::new(jobs, SPAN) }
+    ModelProfile { variants, working_bytes: 1 << 30, load: Load::new(jobs, SPAN) }
+}
+
+fn run(trials: &[Trial<'_>]) -> Result<Vec<f64>, Violation> {
+    trials.iter().map(Trial::run).collect()
 }
 
 /// Every layout of the `models` that are left, with at most `gpus` GPUs.
@@ -52,23 +56,6 @@ fn the_search_finds_the_best_of_all_layouts() {
 }
 
 #[test]
-fn the_plan_is_near_the_best_layout_by_the_simulator() {
-    let models = [model("h100-32b", jobs(1.0, 1)), model("h100-8b", jobs(1.0, 2)), model("h100-8b", jobs(0.3, 3))];
-    let (mut planner, mut simulated) = (Planner::new(&models, OBJECTIVES), BTreeMap::new());
-    let plan = planner.best(3, |_| {}).unwrap().remove(0);
-    let predicted = planner.capacity_of(&plan);
-    let mut of_cell = |cell: &Cell| match planner.estimate(cell) {
-        0.0 => 0.0,
-        guess => *simulated
-            .entry(cell.clone())
-            .or_insert_with(|| calibrate::simulate(&models, cell, (&(0.0..200.0 * guess), guess), OBJECTIVES).unwrap()),
-    };
-    let mut of_layout = |layout: &Layout| layout.iter().map(&mut of_cell).fold(f64::INFINITY, f64::min);
-    let (own, best) = (of_layout(&plan), all_layouts(&[0, 1, 2], 3).iter().map(of_layout).fold(0.0, f64::max));
-    assert!(own >= 0.95 * best && (0.85..1.15).contains(&(predicted / own)), "{plan:?}: {own}, {predicted}, {best}");
-}
-
-#[test]
 fn a_load_that_varies_needs_more_gpus() {
     let steady = jobs(9.0, 1);
     let varying =
@@ -82,8 +69,45 @@ fn a_load_that_varies_needs_more_gpus() {
 }
 
 #[test]
+fn a_short_run_of_small_requests_hides_no_overload() {
+    let lengths = (100, 300);
+    let jobs =
+        Synthetic { requests: 5000, rate: 60.0, prompt: lengths, output: (2, 4), long_share: 0.0, long: lengths };
+    let models = [model("h100-8b", jobs.jobs(1))];
+    let mut planner = Planner::new(&models, OBJECTIVES);
+    let plan = planner.best(1, run).unwrap().remove(0);
+    let share = planner.capacity_of(&plan) / estimate::ceiling(&models, &plan[0]);
+    assert!((0.6..=1.0).contains(&share), "{share}");
+}
+
+#[test]
 fn objectives_that_no_step_can_meet_give_no_layout() {
     let models = [model("h100-8b", jobs(1.0, 1))];
     let mut planner = Planner::new(&models, Objectives { inter_token: Duration::from_micros(100), ..OBJECTIVES });
-    assert_eq!((planner.best(8, |_| {}).unwrap(), planner.fewest_gpus(8)), (Vec::new(), None));
+    assert_eq!((planner.best(8, run).unwrap(), planner.fewest_gpus(8)), (Vec::new(), None));
+}
+
+/// For `scripts/test --long`.
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_plan_is_near_the_best_layout_by_the_simulator() {
+        let models = [model("h100-32b", jobs(1.0, 1)), model("h100-8b", jobs(1.0, 2)), model("h100-8b", jobs(0.3, 3))];
+        let (mut planner, mut simulated) = (Planner::new(&models, OBJECTIVES), BTreeMap::new());
+        let plan = planner.best(3, run).unwrap().remove(0);
+        let predicted = planner.capacity_of(&plan);
+        let mut of_cell = |cell: &Cell| match planner.estimate(cell) {
+            0.0 => 0.0,
+            guess => *simulated.entry(cell.clone()).or_insert_with(|| {
+                calibrate::simulate(&models, cell, (&(0.0..200.0 * guess), guess), OBJECTIVES).unwrap()
+            }),
+        };
+        let mut of_layout = |layout: &Layout| layout.iter().map(&mut of_cell).fold(f64::INFINITY, f64::min);
+        let (own, best) = (of_layout(&plan), all_layouts(&[0, 1, 2], 3).iter().map(of_layout).fold(0.0, f64::max));
+        assert!(
+            own >= 0.95 * best && (0.85..1.15).contains(&(predicted / own)),
+            "{plan:?}: {own}, {predicted}, {best}"
+        );
+    }
 }

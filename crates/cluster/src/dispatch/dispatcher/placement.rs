@@ -8,7 +8,7 @@ use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::fairness::is_background;
 use distkv_schedule::planted::{Bug, planted};
-use distkv_schedule::tuning::background::MAX_SWAP_DELAY;
+use distkv_schedule::tuning::background::{MAX_SWAP_DELAY, MAX_UNPLACED};
 
 use super::peer::NEVER_DUE;
 use super::{
@@ -219,6 +219,9 @@ impl<R: Payload> Dispatcher<R> {
             // It waits until its model can be loaded without displacing one that is in use.
             candidates.retain(|it| it.turn.is_none_or(|turn| turn.others <= MAX_SWAP_DELAY));
             if candidates.is_empty() {
+                if self.retries.len() >= MAX_UNPLACED && !self.requests[&id].is_accepted {
+                    return self.give_up(id, DispatchFailure::Refused(OfferRefusal::LoadQueueFull));
+                }
                 self.retries.insert(id);
                 return;
             }
