@@ -85,6 +85,9 @@ impl Outcome {
 /// One model's requests on the instance.
 struct Queue<'a> {
     cost: &'a CostModel,
+    /// The bytes of its KV memory, and those that requests hold.
+    pool: i64,
+    held: i64,
     /// The first is next. It may not have arrived yet.
     waiting: VecDeque<Request>,
     /// The computed tokens of that prompt, once it has its memory.
@@ -107,11 +110,11 @@ impl Queue<'_> {
     }
 
     /// Why the next prompt cannot be computed at `now`; `None` if it can.
-    fn obstacle(&self, now: f64, memory: &Memory) -> Option<Option<Limit>> {
+    fn obstacle(&self, now: f64) -> Option<Option<Limit>> {
         let Some(next) = self.waiting.front().filter(|next| next.at <= now) else { return Some(None) };
         match self.computed {
             None if self.decoding.len() >= max_sequences(self.cost.ranks as usize) => Some(Some(Limit::BatchSize)),
-            None if memory.held > 0 && memory.held + self.bytes(next) > memory.bytes => Some(Some(Limit::Memory)),
+            None if self.held > 0 && self.held + self.bytes(next) > self.pool => Some(Some(Limit::Memory)),
             _ => None,
         }
     }
@@ -132,11 +135,11 @@ impl Queue<'_> {
     }
 
     /// Runs a step with as much of the prompts as it can take, and returns when it ends.
-    fn step(&mut self, now: f64, memory: &mut Memory) -> f64 {
+    fn step(&mut self, now: f64) -> f64 {
         let (mut rows, mut attention_ns, first) = (0, 0.0, self.started.len());
-        while rows < SchedulerConfig::GPU.chunk_rows && self.obstacle(now, memory).is_none() {
+        while rows < SchedulerConfig::GPU.chunk_rows && self.obstacle(now).is_none() {
             let next = self.waiting[0];
-            memory.held += if self.computed.is_none() { self.bytes(&next) } else { 0 };
+            self.held += if self.computed.is_none() { self.bytes(&next) } else { 0 };
             let from = self.computed.unwrap_or(next.cached);
             let count = (next.prompt - from).min((SchedulerConfig::GPU.chunk_rows - rows) as u32);
             (rows, attention_ns) =
@@ -147,23 +150,23 @@ impl Queue<'_> {
             }
         }
         let end = now + self.step_s(rows) + attention_ns / 1e9;
-        self.advance(1, end, memory);
+        self.advance(1, end);
         for (index, (request, first_token)) in self.started.iter_mut().enumerate().skip(first) {
             (*first_token, self.keys) = (end, self.keys + u64::from(request.prompt) + 1);
             self.decoding.push(Reverse((self.steps + u64::from(request.output) - 1, index)));
         }
-        self.advance(0, end, memory);
+        self.advance(0, end);
         end
     }
 
     /// Counts `steps` that end at `now`.
-    fn advance(&mut self, steps: u64, now: f64, memory: &mut Memory) {
+    fn advance(&mut self, steps: u64, now: f64) {
         (self.steps, self.keys) = (self.steps + steps, self.keys + steps * self.decoding.len() as u64);
         while let Some(&Reverse((_, index))) = self.decoding.peek().filter(|first| first.0.0 <= self.steps) {
             let (request, first_token) = self.started[index];
             self.decoding.pop();
             self.keys -= u64::from(request.prompt) + u64::from(request.output);
-            memory.held -= self.bytes(&request);
+            self.held -= self.bytes(&request);
             self.per_token.extend((request.output > 1).then(|| (now - first_token) / f64::from(request.output - 1)));
         }
     }
@@ -176,12 +179,6 @@ impl Queue<'_> {
         let first_token_s = p90(self.started.iter().map(|(request, first_token)| first_token - request.at).collect());
         Percentiles { first_token_s, per_token_s: p90(self.per_token) }
     }
-}
-
-/// The pool, which the models of a group share.
-struct Memory {
-    bytes: i64,
-    held: i64,
 }
 
 /// The KV memory of one of the cell's instances; `None` if a group's models do not fit on their GPU.
@@ -211,24 +208,26 @@ pub(super) fn run(models: &[ModelProfile], cell: &Cell, window: Option<&Range<f6
     let requests_s = costs(models, cell).map(|(model, _)| model.load.requests_s()).sum::<f64>() / batches as f64;
     let whole =
         0.0..first.load.span * ((speed * SECONDS).min(REQUESTS / requests_s) / first.load.span).round().max(1.0);
+    // The models of a group get equal pools. They borrow too little from each other to count on it.
+    let parts = cell.models().len() * batches / cell.instances().1;
+    let pool = (pool_bytes(models, cell).unwrap_or(0) / parts as u64) as i64;
     let queue = |(model, cost): (&ModelProfile, _)| {
         let requests = model.load.numbers(window.unwrap_or(&whole)).step_by(batches).map(|at| model.load.request(at));
         let waiting = requests.map(|request| Request { at: request.at / speed, ..request }).collect();
         let (decoding, started, per_token) = Default::default();
-        Queue { cost, waiting, computed: None, decoding, started, steps: 0, keys: 0, per_token }
+        Queue { cost, pool, held: 0, waiting, computed: None, decoding, started, steps: 0, keys: 0, per_token }
     };
     let mut queues = Vec::from_iter(costs(models, cell).map(queue));
-    let bytes = pool_bytes(models, cell).unwrap_or(0) / u64::from(queues[0].cost.stages);
-    let (mut memory, start) = (Memory { bytes: bytes as i64, held: 0 }, window.map_or(0.0, |it| it.start / speed));
+    let start = window.map_or(0.0, |it| it.start / speed);
     let (mut now, mut blocked) = (start, [0.0; 2]);
     while queues.iter().any(|queue| !queue.waiting.is_empty() || !queue.decoding.is_empty()) {
         let began = now;
-        let meets = |obstacle| queues.iter().any(|queue| queue.obstacle(now, &memory) == obstacle);
+        let meets = |obstacle| queues.iter().any(|queue| queue.obstacle(now) == obstacle);
         let is_blocked = [Limit::Memory, Limit::BatchSize].map(|limit| meets(Some(Some(limit))));
         now = if meets(None) {
-            queues.iter_mut().fold(now, |now, queue| queue.step(now, &mut memory))
+            queues.iter_mut().fold(now, |now, queue| queue.step(now))
         } else {
-            decode(&mut queues, now, &mut memory)
+            decode(&mut queues, now)
         };
         blocked = std::array::from_fn(|at| blocked[at] + if is_blocked[at] { now - began } else { 0.0 });
     }
@@ -241,7 +240,7 @@ pub(super) fn run(models: &[ModelProfile], cell: &Cell, window: Option<&Range<f6
 }
 
 /// Runs the steps until a request arrives or ends, and returns the time after them.
-fn decode(queues: &mut [Queue<'_>], now: f64, memory: &mut Memory) -> f64 {
+fn decode(queues: &mut [Queue<'_>], now: f64) -> f64 {
     let arrivals = queues.iter().filter_map(|queue| queue.waiting.front()).map(|next| next.at);
     let arrival = arrivals.filter(|at| *at > now).fold(f64::INFINITY, f64::min);
     let left = queues.iter().filter_map(|queue| queue.decoding.peek().map(|first| first.0.0 - queue.steps)).min();
@@ -249,7 +248,7 @@ fn decode(queues: &mut [Queue<'_>], now: f64, memory: &mut Memory) -> f64 {
     let round_s: f64 = queues.iter().map(|queue| queue.step_s(0)).sum();
     let steps = (((arrival - now) / round_s).ceil() as u64).clamp(1, left.min(MAX_STRIDE));
     let end = now + steps as f64 * round_s;
-    queues.iter_mut().for_each(|queue| queue.advance(steps, end, memory));
+    queues.iter_mut().for_each(|queue| queue.advance(steps, end));
     end
 }
 
