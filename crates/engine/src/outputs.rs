@@ -53,7 +53,7 @@ fn within<T>(items: &[T], output: impl Fn(&T) -> u32, pass: &Range<usize>) -> Ra
     before(pass.start)..before(pass.end)
 }
 
-/// Fills the rows of `to` for those of `outputs` that are in `pass`. Adjacent outputs take one `download`.
+/// Fills the rows of `to` for the `outputs` that are in `pass`. Adjacent outputs take one `download`.
 fn download_runs(
     outputs: &[u32],
     pass: &Range<usize>,

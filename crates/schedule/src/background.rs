@@ -4,7 +4,7 @@
 //! - Beside interactive decodes it gets a [small share](Slack) of the time, and beside interactive prompts none. Its own
 //!   steps are short, so that a request that arrives need not wait long.
 //! - It borrows only what its own pool cannot hold, and only from instances that have no interactive requests.
-//! - Its blocks are evicted before those of conversations, to which it leaves up to half of the pool.
+//! - Its blocks are evicted first, and it leaves up to half of the pool to cached conversations.
 
 use super::memory::Memory;
 use super::queue::Queue;

@@ -169,7 +169,7 @@ fn is_live(scheduler: &Scheduler, wait: Wait) -> Option<bool> {
             let Lendable { contention, rival, will_be_released, .. } = &scheduler.memory.cluster;
             (contention.is_some() || rival.is_some() || *will_be_released).then_some(true)
         }
-        // Without interactive requests of its own, the instance waits for those of its lenders.
+        // Background requests also wait for a lender's interactive requests.
         Wait::Interactive => (scheduler.admitted.iter().all(Sequence::is_background)
             && !scheduler.queue.waiting.has_interactive())
         .then_some(true),

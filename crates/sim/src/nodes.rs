@@ -46,7 +46,7 @@ impl Setup {
     }
 }
 
-/// Further seats have slots beyond those of a host's GPUs.
+/// Puts all slots on one host. Each resident model takes a slot, so there are more slots than GPUs.
 fn on_one_host(cost: CostModel) -> CostModel {
     CostModel { host_instances: u8::MAX.into(), ..cost }
 }

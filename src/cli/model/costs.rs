@@ -201,7 +201,7 @@ impl Derivation<'_> {
     ) -> anyhow::Result<CostModel> {
         let (model, gpu, ranks) = (self.model, self.gpu, layout.tensor as u32);
         let (plan, _) = planner.plan(planner.partition(layout)?, token_ranks)?;
-        // Times and bytes are those of all stages together.
+        // Times and bytes are summed over all stages.
         let partition = planner.partition(Layout { pipeline: 1, ..layout })?;
         let partition = partition.divide(weights, Division { token_ranks, ..Division::GPU })?;
         let (share, groups) = (partition.share(0), partition.local_groups(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16));

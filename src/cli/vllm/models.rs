@@ -103,7 +103,7 @@ impl Entry {
     }
 }
 
-/// The options that cannot be combined with those `given`.
+/// The options that conflict with any of `given`.
 pub(super) fn excluded_by(given: &[Given], own: &Command) -> Vec<String> {
     let excludes = |a: &Arg, b: &Arg| own.get_arg_conflicts_with(a).contains(&b);
     let given = Vec::from_iter(given.iter().filter_map(|option| words::find(own, &option.name)));

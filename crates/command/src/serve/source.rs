@@ -69,7 +69,7 @@ pub struct LayoutPlace {
     /// Its number among all `instances` of the job.
     pub instance: u32,
     pub instances: u32,
-    /// Its number among those of its entry, which are `alike`.
+    /// Its number among the `alike` instances of its entry.
     pub number: u32,
     pub alike: u32,
 }

@@ -48,7 +48,7 @@ pub(super) struct Client {
 
 /// A step's result for one sequence.
 pub(super) struct Computed<'a> {
-    /// The last of its rows of logits: those that the host scores or samples from.
+    /// Its last rows of logits, which the host scores or samples from.
     pub logits: &'a mut [f32],
     /// Set if the device has [scored its prompt](scores::requests).
     pub scores: Option<Vec<SampledToken>>,

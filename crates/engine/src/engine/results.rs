@@ -34,7 +34,7 @@ fn token_rows(item: &BatchItem) -> Range<u32> {
     item.logits.end - if item.ends { 1 + item.proposal.len() as u32 } else { 0 }..item.logits.end
 }
 
-/// The indices in `list` of those of `rows` that it has.
+/// The indices of the elements of `list` that are in `rows`.
 fn find(list: &[u32], rows: &Range<u32>) -> Range<usize> {
     list.partition_point(|row| *row < rows.start)..list.partition_point(|row| *row < rows.end)
 }
@@ -81,7 +81,7 @@ impl ResultPlan {
         (plan, requests)
     }
 
-    /// The results of `item`, from those of its step.
+    /// The part of a step's results that belongs to `item`.
     pub fn computed<'a>(&self, item: &BatchItem, outputs: &'a mut StepOutputs, vocab: usize) -> Computed<'a> {
         let (on_host, token_rows) = (find(&self.logits, &item.logits), token_rows(item));
         let mut take = |rows: Range<u32>| {

@@ -38,8 +38,8 @@ impl<D: Device> Transformer<D> {
         self.latest.logit_rows
     }
 
-    /// Replaces the last step's outputs with those of other `rows` of it: their final hidden states and, `with_logits`,
-    /// their logits. All ranks of the last stage must call it alike.
+    /// Computes the final hidden states and, `with_logits`, the logits of other `rows` of the last step. They overwrite
+    /// its outputs. All ranks of the last stage must make the same call.
     pub fn finish_rows(
         &mut self,
         device: &mut D,

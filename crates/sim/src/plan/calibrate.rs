@@ -64,8 +64,9 @@ pub struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    /// Returns the ratio of the simulated to the estimated capacity.
-    pub fn run(&self) -> Result<f64, Violation> {
+    /// Returns the ratio of the simulated to the estimated capacity, or `None` if single requests take too long for so short
+    /// a run.
+    pub fn run(&self) -> Result<Option<f64>, Violation> {
         let Self { models, ref cell, estimated, objectives } = *self;
         let loads = cell.models().iter().map(|model| &models[*model].load);
         let length = (SECONDS * estimated).min(REQUESTS / loads.clone().map(load::Load::requests_s).sum::<f64>());
@@ -75,10 +76,9 @@ impl Trial<'_> {
         let start = (loads.map(next).fold(f64::INFINITY, f64::min) - 1e-3).max(0.0);
         let (window, objectives) = (start..start + length, estimate::for_run_of(length / estimated, objectives));
         match estimate::capacity(models, cell, Some(&window), objectives) {
-            // Its requests take too long for so short a run, which thus says nothing.
-            0.0 => Ok(1.0),
+            0.0 => Ok(None),
             // The estimate of a quiet stretch ends at its upper bound, so a larger ratio says nothing about the whole load.
-            guess => Ok((simulate(models, cell, (&window, guess), objectives)? / guess).min(1.5)),
+            guess => Ok(Some((simulate(models, cell, (&window, guess), objectives)? / guess).min(1.5))),
         }
     }
 }

@@ -85,7 +85,7 @@ impl Outcome {
 /// One model's requests on the instance.
 struct Queue<'a> {
     cost: &'a CostModel,
-    /// The bytes of its KV memory, and those that requests hold.
+    /// The size of its KV memory, and the bytes in use.
     pool: i64,
     held: i64,
     /// The first is next. It may not have arrived yet.

@@ -119,8 +119,8 @@ pub struct Planner<'a> {
     objectives: Objectives,
     estimates: BTreeMap<Cell, f64>,
     ceilings: BTreeMap<Cell, f64>,
-    /// The ratio of the simulated to the estimated capacity of each [sample](Cell::sample).
-    corrections: BTreeMap<Cell, f64>,
+    /// The ratio of the simulated to the estimated capacity of each [sample](Cell::sample) that has had a [`Trial`].
+    corrections: BTreeMap<Cell, Option<f64>>,
 }
 
 impl<'a> Planner<'a> {
@@ -142,10 +142,14 @@ impl<'a> Planner<'a> {
     fn capacity(&mut self, cell: &Cell) -> f64 {
         let is_similar =
             |other: &Cell| other.models() == cell.models() || other.models().len().min(cell.models().len()) > 1;
-        let similar = self.corrections.iter().filter(|(other, ratio)| is_similar(other) && **ratio > 0.0);
-        let (sum, count) = similar.fold((0.0, 0.0), |(sum, count), (_, ratio)| (sum + ratio, count + 1.0));
-        let correction =
-            self.corrections.get(&cell.sample()).copied().unwrap_or(if count > 0.0 { sum / count } else { 1.0 });
+        let similar =
+            self.corrections.iter().filter_map(|(other, ratio)| ratio.filter(|it| is_similar(other) && *it > 0.0));
+        let (sum, count) = similar.fold((0.0, 0.0), |(sum, count), ratio| (sum + ratio, count + 1.0));
+        let correction = self.corrections.get(&cell.sample()).copied().flatten().unwrap_or(if count > 0.0 {
+            sum / count
+        } else {
+            1.0
+        });
         let ceiling = *self.ceilings.entry(cell.clone()).or_insert_with(|| estimate::ceiling(self.models, cell));
         ceiling.min(correction * self.estimate(cell))
     }
@@ -187,7 +191,7 @@ impl<'a> Planner<'a> {
     pub fn best(
         &mut self,
         gpus: usize,
-        mut run: impl FnMut(&[Trial<'a>]) -> Result<Vec<f64>, Violation>,
+        mut run: impl FnMut(&[Trial<'a>]) -> Result<Vec<Option<f64>>, Violation>,
     ) -> Result<Vec<Layout>, Violation> {
         let (mut finalists, models, objectives) = (Vec::new(), self.models, self.objectives);
         for _ in 0..ROUNDS {
@@ -232,7 +236,7 @@ impl<'a> Planner<'a> {
         let at = |speed: f64| estimate::run(self.models, cell, None, speed);
         Prediction {
             capacity,
-            is_simulated: self.corrections.contains_key(&cell.sample()),
+            is_simulated: self.corrections.get(&cell.sample()).is_some_and(Option::is_some),
             limit: at(1.1 * estimate).limit(self.objectives),
             latencies: at(estimate.min(estimate / capacity)).latencies,
         }

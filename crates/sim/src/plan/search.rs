@@ -77,7 +77,7 @@ impl<'a> Planner<'a> {
             growing.iter().zip(0..).map(|(cell, at)| (rating(self, cell), at)).min_by(|a, b| a.0.total_cmp(&b.0))
         {
             let (model, has) = (growing[at].models()[0], self.gpus(&growing[at]));
-            // More than two of its largest instances do not help if those have not.
+            // If two more of its largest instances do not help, further ones do not either.
             let most = spare.min(2 * self.models[model].variants.last().map_or(0, |largest| largest.gpus()));
             let stronger =
                 |more| self.replicas(model, has + more).filter(|cell| rating(self, cell) > weakest).zip(Some(more));

@@ -19,7 +19,7 @@ fn model(preset: &str, jobs: Vec<Job>) -> ModelProfile {
     ModelProfile { variants, working_bytes: 1 << 30, load: Load::new(jobs, SPAN) }
 }
 
-fn run(trials: &[Trial<'_>]) -> Result<Vec<f64>, Violation> {
+fn run(trials: &[Trial<'_>]) -> Result<Vec<Option<f64>>, Violation> {
     trials.iter().map(Trial::run).collect()
 }
 
@@ -78,6 +78,15 @@ fn a_short_run_of_small_requests_hides_no_overload() {
     let plan = planner.best(1, run).unwrap().remove(0);
     let share = planner.capacity_of(&plan) / estimate::ceiling(&models, &plan[0]);
     assert!((0.6..=1.0).contains(&share), "{share}");
+}
+
+#[test]
+fn a_trial_without_a_result_leaves_its_cell_marked_as_estimated() {
+    let models = [model("h100-8b", jobs(1.0, 1))];
+    let mut planner = Planner::new(&models, OBJECTIVES);
+    let cell = planner.best(1, |trials| Ok(vec![None; trials.len()])).unwrap().remove(0).remove(0);
+    let prediction = planner.predict(&cell);
+    assert!(!prediction.is_simulated && prediction.capacity == planner.estimate(&cell));
 }
 
 #[test]
