@@ -1,4 +1,4 @@
-"""Runs DistKV from a Python script, with the interface of vLLM's `LLM` class. See docs/python.md."""
+"""Runs DistKV from a Python script, with the interface of vLLM's `LLM` class. See docs/batch.md."""
 
 from .errors import NodeError, RequestError
 from .inputs import TextPrompt, TokensPrompt
