@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from .models import MODELS
 from .schedule import SLOTS, Job
 
-# These have not run, not finished or not passed on a real GPU; see docs/results/gpu-checks.md.
+# These have not run, not finished or not passed on a real GPU; see "Hardware" in docs/results.md.
 UNPROVEN = """borrowed lent tier prefix_hits rank_kernels f16 fp8_kv repeat invariant pooled_images halves shares
     share_formats"""
 # These measure times or free memory. The last three have never finished on a GPU that other checks used too.
