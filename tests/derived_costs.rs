@@ -22,7 +22,7 @@ fn derive(shape: &str, options: &str) -> CostModel {
     serde_json::from_value(serde_json::from_slice::<Value>(&output.stdout).unwrap()["cost"].take()).unwrap()
 }
 
-/// The figures of "Decode and prefill" in docs/results/gpu.md: rows, depth and ms of steps, and the tokens/s of prefills.
+/// The figures of "Decode and prefill" in docs/results.md: rows, depth and ms of steps, and the tokens/s of prefills.
 #[test]
 fn step_times_are_near_those_measured_on_an_h200() {
     let dense = [(1, 0, 3.65), (8, 0, 3.72), (32, 0, 4.02), (64, 0, 4.26), (128, 0, 5.08), (256, 0, 7.93)];

@@ -9,6 +9,21 @@
 //! exactly one [`Event::Closed`], which is the last event of that connection.
 //!
 //! Every transport passes the same test suite, `tests/suite.rs`.
+//!
+//! **Waiting.** Callers spin for a bounded time while a reply is due, and use no async runtime. On a virtual machine
+//! with two cores, a 64-byte round trip over loopback took 6.9 µs if the receiver spun, 16.6 µs if it blocked, and 18.4
+//! µs if it waited in io_uring, but a thread that spun without a limit stalled others for 8 ms. A 4 KiB round trip took
+//! 1.7 µs through shared memory, 8.1 µs through a socket, and 10.4 µs through tokio.
+//!
+//! **To add a transport**, start from `loopback.rs`, which is the simplest. Lanes and transfers need no change.
+//!
+//! 1. Implement the trait. Load a system library at run time, as `ofi/sys.rs` does, so that DistKV starts without it.
+//! 2. Treat every byte from a peer as untrusted, and authenticate the peer with the handshake of `secure.rs`.
+//! 3. Add a line `suite_for!(…)` to `tests/suite.rs`.
+//! 4. Add a variant to `Kind` and to `Kind::ALL` in `select.rs`. Its name is also the scheme of its addresses.
+//! 5. Add it to `FabricChoice` in `crates/engine/src/node/transports.rs`, which is the option `--fabric`, and to the
+//!    order of preference in `FabricChoice::open_at`.
+//! 6. Let `distkv doctor` say why the transport is unavailable on a host.
 
 pub mod adapters;
 pub mod call;

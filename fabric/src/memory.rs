@@ -3,6 +3,9 @@
 //!
 //! Huge pages reduce TLB misses. Allocation prefers reserved huge pages (hugetlbfs), then transparent huge pages if the
 //! kernel enables them for shared memory, then base pages. [`Pages`] reports which kind was used, and why.
+//!
+//! Reserved huge pages are touched when they are allocated. Otherwise a cgroup's limit could later refuse a page that
+//! the kernel had promised, and the process would get a SIGBUS in the middle of a step.
 #![allow(unsafe_code)]
 
 use std::ops::Range;

@@ -8,6 +8,9 @@
 //! **Remote access.** No region is exposed to the network. Each message arrives in a receive buffer, is validated like
 //! a tcp frame (token, region, range, guard) and is then copied. This costs one copy on each side, but needs only send
 //! and receive from the provider. As with verbs, messages are not encrypted.
+//!
+//! What the transport does for the providers `efa` and `cxi` is taken from libfabric's source code and reproduced by a
+//! mock (`tests/fake_ofi.c`). It has not been seen on hardware.
 
 mod connection;
 mod discovery;

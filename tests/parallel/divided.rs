@@ -117,7 +117,8 @@ fn traffic(shape: &str, layers: usize) -> f64 {
 mod long {
     use super::*;
 
-    /// `docs/results/ranks.md` derives the least.
+    /// Besides the all-reduces of any tensor parallelism, a rank must send queries, values, log-sum-exps and, with
+    /// sparse attention, its selections.
     #[test]
     fn deepseek_sends_little_more_than_its_layout_needs() {
         let (residual, queries, lse, values, selection) = (7168.0, 128.0 * 192.0, 128.0, 128.0 * 128.0, 2.0 * 2048.0);

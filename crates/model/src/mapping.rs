@@ -1,4 +1,6 @@
 //! Memory-mapped weight files. Headers and scales are read through the mapping; tensors are [streamed](super::stream).
+//!
+//! The tensors are not read through it because `mmap` is slow on parallel file systems.
 
 #![allow(unsafe_code)]
 

@@ -13,6 +13,9 @@
 //!
 //! The earliest claim is therefore met, provided that the cluster [can hold](super::capacity) its sequence.
 //!
+//! Short requests pay for this guarantee. If prompts that need several instances' memory are frequent, the mean latency
+//! is higher than it would be if they had to wait for a quiet moment.
+//!
 //! [`Seniority`]: crate::lendable::Seniority
 
 use std::time::Duration;

@@ -100,7 +100,7 @@ pub const MAX_DEVICE_ALTERNATIVES: u32 = 20;
 /// The default fraction of its pool that an instance with a model lends.
 pub const DEFAULT_LEND: f64 = 0.5;
 /// The default of [`SchedulerConfig::move_blocks`], in tokens. Lending from six quiet models needs 2,048 or more, but with
-/// one idle GPU as the lender, 256 gives 7% more throughput (`docs/results/lending.md`).
+/// one idle GPU as the lender, 256 gives 7% more throughput in the simulator.
 pub const DEFAULT_MOVE_TOKENS: u32 = 4096;
 
 impl SchedulerConfig {

@@ -7,6 +7,10 @@
 //!
 //! The cluster's cost model derives a [`Market`] from the ledger, and the scheduler describes its
 //! [`Demand`]. A [`Forecast`] compares placements of KV for the two.
+//!
+//! A loan gains nothing in an evenly loaded cluster. The DistAttention paper reports 1.35 to 1.73 times the throughput
+//! of isolated instances, but in our simulation of similar loads, least-loaded dispatch leaves little idle memory to
+//! lend. Such a ratio appears only against round-robin dispatch under a latency limit.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,9 @@
 //! The duration of a step that someone waits for, and how prompts divide it.
 //!
 //! A prompt token at a context of 300K costs ten times one at 1K, so a step has time to give, not tokens.
+//!
+//! Prompts do not simply double a slow decode step. Doubling every step of more than 10 ms would admit ever more
+//! sequences, and the steps of a busy instance would grow past the target.
 
 use std::ops::Range;
 

@@ -23,9 +23,9 @@ pub struct Policy {
     pub low_water: f64,
 }
 
-/// Five of these were turned off one at a time, on 30 seeds of `distkv sim --never-worse` (`docs/internals/loans.md`).
+/// Five of these were turned off one at a time, on 30 seeds of `distkv sim --never-worse`.
 /// None gains on average. Each protects the worst case.
-/// The experiment was not repeated with the final policy.
+/// The experiment was made by editing the code, and was not repeated with the final policy.
 pub const POLICY: Policy = Policy {
     // No experiment is recorded.
     future_requests: 0.5,
@@ -160,8 +160,8 @@ pub mod migration {
 
 /// Where a new request runs.
 ///
-/// Routing as a whole was tuned on the traces of `benches/pooling` (`docs/results/pooling.md`). No comparison of single
-/// values is recorded, except where one is named.
+/// Routing as a whole was tuned on the traces of `benches/pooling`. No comparison of single values
+/// is recorded, except where one is named.
 pub mod routing {
     use std::time::Duration;
 
@@ -204,8 +204,8 @@ pub mod routing {
 
 /// When a request that has not started moves to another node.
 ///
-/// These rules were tuned on the synthetic trace and the coding-agent trace of `benches/pooling`
-/// (`docs/results/request-path.md`). No comparison of single values is recorded, except where one is named.
+/// These rules were tuned on the synthetic trace and the coding-agent trace of `benches/pooling`. No comparison
+/// of single values is recorded, except where one is named.
 pub mod moves {
     /// Waits are predicted only roughly, so a request moves only if its wait exceeds the one elsewhere by this
     /// fraction. `benches/bursts` has chosen it.
@@ -279,7 +279,7 @@ pub mod swaps {
     pub const MEMORY: Duration = Duration::from_secs(60);
     /// The mean wait at a model's replicas, as a fraction of a load, is their occupancy to this power. Batching keeps
     /// waits short until an instance is nearly full. Seeds 1 to 3 of `distkv bench swaps` chose it, with modelled step
-    /// times: a lower power adds replicas that displace models in use (`docs/internals/lifecycle.md`).
+    /// times: a lower power adds replicas that displace models in use.
     pub const STEEPNESS: i32 = 16;
     /// The time until all running requests have ended, in mean requests.
     pub const DRAIN: f64 = 2.0;

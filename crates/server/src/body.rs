@@ -2,6 +2,9 @@
 //!
 //! A JSON value of two bytes takes a hundred in a tree, so the values are counted before a tree is built. Token IDs, of
 //! which a request may have millions, are read into plain arrays instead.
+//!
+//! Messages and tools stay in the tree and have no types of their own, because a chat template may read any of their
+//! fields.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;

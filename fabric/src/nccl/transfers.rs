@@ -9,6 +9,9 @@
 //! On a connection's first copies NCCL allocates memory and loads kernels, for which the driver may wait on model steps
 //! that in turn wait for copies. So each connection begins with a small warm-up copy in each direction, and the
 //! connecting side holds back the peer's messages until both are done.
+//!
+//! These rules add one tcp message and one kernel launch to a copy's latency. Decode kernels also leave some SMs free
+//! for NCCL.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

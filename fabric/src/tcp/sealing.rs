@@ -4,6 +4,9 @@
 //! The buffer is laid out so that a write's payload is cache-line aligned, like its source region. Copying 64 KiB takes
 //! 1.4 µs aligned, 2.3 µs unaligned, and 23 µs if the two page offsets differ by 16 bytes (a slow case of `rep movsb`
 //! on Zen 3). Record lengths preserve this alignment for the later parts of a long write.
+//!
+//! A record holds up to 64 KiB. Smaller ones would let the receiver start decrypting sooner, but the additional system
+//! calls cost more than that gains.
 
 use std::io;
 use std::os::fd::BorrowedFd;

@@ -3,6 +3,10 @@
 //! A write guard authorizes each write individually, which a NIC cannot do, so the peer never gets an rkey for a
 //! guarded region. Instead it fills the next free slot with an RDMA WRITE and describes it with a SEND. The region's
 //! owner validates the write, copies the data to the region, and returns the slot with its next credit message.
+//!
+//! Memory windows on a KV pool would avoid the copy, but would let a debtor overwrite its finished blocks until its
+//! loan ends. Binding a window for every rBlock and layer also takes time, which `benches/verbs-perf --windows`
+//! measures.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
 //! The simulator's step times for any model, from the work of its blocks and the published rates of a GPU.
+//!
+//! The fractions of those rates were chosen for an H200's measurements of a dense and a MoE model in bf16, and the
+//! derived times are within 20% of those (`tests/derived_costs.rs`). KV is taken to have 16 bits, and rows to select
+//! their experts at random.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

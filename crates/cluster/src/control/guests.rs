@@ -3,6 +3,10 @@
 //! A slab is either the owner's, or is *cut* for one guest. The side that does not have it keeps its blocks reserved, so
 //! neither table ever hands out bytes of the other. A cut slab without a lent block is *idle*: it holds only cached
 //! blocks, and returns to the owner when the owner or another shape needs the memory.
+//!
+//! A slab that has just been cut still holds the owner's KV. Erasing it on a GPU would compete with the owner's steps,
+//! so the lane prevents its use instead: a guest's debtor stores its KV through a staging ring, and the creditor
+//! refuses to place a block that has not been stored in full.
 
 use std::sync::Arc;
 

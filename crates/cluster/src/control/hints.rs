@@ -5,6 +5,9 @@
 //! that changed after the last version sent to that peer. A peer that detects a gap replies with the version that it
 //! has, which rewinds its cursor; empty probes reveal a gap at the end. Peers are served in rotation within a byte
 //! budget, so in a larger cluster hints become staler while the traffic stays the same.
+//!
+//! With 1,024 nodes, the budget carries about ten changes per second to each peer, and hints that change faster can lag
+//! by minutes.
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;

@@ -13,6 +13,10 @@
 //! A move must repay its own copying, and a new loan is priced more cautiously than an existing one, so blocks do not
 //! move back and forth. The exception is a loan that several creditors share: each plan makes one part of it, and the
 //! first parts may add delay. Such a part is planned only if the following plans would go on with the loan.
+//!
+//! In the experiment of `POLICY` in `distkv_schedule::tuning`, the mean and the worst seed kept 0.98 and 0.57 of their
+//! throughput without the review, and 0.96 and 0.74 without the offload. A further pass for cycles of debt gained
+//! nothing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

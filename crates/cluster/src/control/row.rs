@@ -3,6 +3,9 @@
 //!
 //! A row is a full snapshot, never a delta, so merging is idempotent and only the newest row matters. Of two rows of
 //! one node, the one with the greater [`Stamp`] is newer.
+//!
+//! The row of a node's first seat describes the node too. A separate row would double what gossip carries in the usual
+//! cluster, in which no node ever swaps.
 
 use std::num::NonZeroU16;
 

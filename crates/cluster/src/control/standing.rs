@@ -3,6 +3,9 @@
 //!
 //! Slow replies and failures make a creditor expensive: they become a *surcharge* on each step that uses it, which fades
 //! with time. After several failures without progress, the creditor is *avoided* altogether, for longer each time.
+//!
+//! Direct steps between two GPUs are not timed, and neither are steps in which sparse attention selects the keys.
+//! There, a creditor's price rests on the ledger and on failures alone.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

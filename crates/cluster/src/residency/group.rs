@@ -3,6 +3,9 @@
 //!
 //! Each member of a group holds a number of bytes. That is at least what its [`Footprint`] says, and the rest is KV memory.
 //! A pool never changes its size, so a member that has to give bytes to a newcomer is loaded again.
+//!
+//! A change unloads as few members as it can, because loading a group of six again would take six times as long as a
+//! swap.
 
 use crate::control::residency_row::{Footprint, Kind, MAX_SEATS, Room};
 

@@ -7,6 +7,9 @@
 //!
 //! A busy model thus gains replicas before its requests wait as long as a load takes, and the model that gives way is
 //! the one that is missed least. A quiet model rather joins other quiet ones than takes a device from a busy one.
+//!
+//! The time of one load was chosen with seeds 1 to 3 of `distkv bench swaps`. A longer one makes requests queue for one
+//! node while others are free.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

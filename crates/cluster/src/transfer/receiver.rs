@@ -1,5 +1,8 @@
 //! This node's transfers. Each chunk from a peer passes through a receive slot: it is requested, written by the peer,
 //! and copied into the pool.
+//!
+//! A peer never writes into a pool, and a slot is reused only after the reply has arrived or the connection has closed.
+//! A late write therefore cannot damage a block.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

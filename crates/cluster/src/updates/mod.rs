@@ -4,6 +4,8 @@
 //! replica moves its [own instance](local) towards that state, whatever it has missed. Ledger rows carry a digest of the
 //! state, and replicas whose digests differ [call](message) each other and merge. The replica that receives a request
 //! [proposes](proposal) the change, but any other can complete or undo it.
+//!
+//! The entries themselves are not in the ledger, because thousands of adapters would not fit into a datagram.
 
 pub mod keeper;
 mod local;

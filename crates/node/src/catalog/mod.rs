@@ -2,6 +2,9 @@
 //!
 //! Each node has a `listing` of its models, and its ledger row has the digest of that. The [`ModelCatalog`] fetches each
 //! listing from one of the nodes that have it, and builds the table of `names`. `overview` presents that to clients.
+//!
+//! Rows lag, so a node asks its peers before it calls a name unknown. A listing includes the adapters that have been
+//! unloaded, so that a node whose model is not loaded cannot revive one.
 
 mod listing;
 mod names;

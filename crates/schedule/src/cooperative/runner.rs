@@ -1,4 +1,7 @@
 //! The runner's part in a ring: finds helpers for a long prompt, plans their turns, and replaces a broken ring.
+//!
+//! The runner misses most of the regular checkpoints of a recurrent state within a ring. A later prompt that diverges
+//! there is therefore computed from an earlier point.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,9 @@
 //! The lifecycle of a simulated node. The real [`Residency`] decides, and this carries out its orders as a node's driver
 //! does. Each load starts a new instance, with an empty cache and without loans.
+//!
+//! There is no wake in two steps, a node's list of models never changes, and no host tier passes from one instance to
+//! the next. Only the tests with real processes cover those. Except in groups, the models of a node have the same KV
+//! shape and speed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,10 @@
 //! The simulated trainer: its calls, and the rules for updates that must hold whatever the faults.
+//!
+//! - An instance serves only the weights and the pause that it knows to be the newest, and under their own name.
+//! - No instance returns from an update that has succeeded to an older one, and a new one is not ready before it has
+//!   the latest. This is checked in the seeds in which the trainer calls only healthy nodes.
+//! - Every call ends. Without faults, it succeeds and is carried out once.
+//! - All nodes agree in the end, whether they have the model loaded or not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The bounds of a grammar, and the messages that name them. docs/tool-calls.md lists them for users.
+//! The bounds of a grammar, and the messages that name them. docs/api.md lists those that ordinary requests can reach.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The lines of the output file: OpenAI's batch request output objects. A result also has a `provenance`, unless a
-//! release up to 0.3.0 or another program has written it.
+//! release up to 0.3.0 or another program has written it. docs/formats.md describes the format.
 
 use anyhow::bail;
 use serde::Deserialize;

@@ -1,5 +1,8 @@
 //! Registers GPU memory with a NIC: as a dmabuf, by address through nvidia-peermem, or failing both, with a bounce
 //! buffer in host memory.
+//!
+//! A memory window cannot be bound to a dmabuf, so the peer gets the key of the whole registration. Each lane therefore
+//! registers a buffer of its own.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;

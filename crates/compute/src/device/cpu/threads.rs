@@ -5,6 +5,8 @@
 //! spin briefly (within a step, loops are microseconds apart), then sleep.
 //!
 //! The models that are resident together [share](ThreadPool::shared) one set of workers, and take turns for whole steps.
+//!
+//! On two cores, starting and joining a loop took 0.22 µs with a spinning pool, and 5.7 µs with a work-stealing one.
 #![allow(unsafe_code)]
 
 use std::any::Any;

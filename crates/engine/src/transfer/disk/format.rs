@@ -1,4 +1,4 @@
-//! The stored format, version 1, as described in docs/internals/disk-format.md. Every input is untrusted.
+//! The stored format, version 1, as described in docs/formats.md. Every input is untrusted.
 
 use std::fmt;
 

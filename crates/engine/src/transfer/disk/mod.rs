@@ -1,5 +1,5 @@
 //! The disk tier: a write-through cache of named rBlocks in a directory that outlives the process and that several
-//! processes may share. docs/internals/disk-format.md describes the format.
+//! processes may share. docs/formats.md describes the format.
 //!
 //! One thread writes immutable packs of blocks (`writer`) and keeps track of the directory (`catalog`); several threads
 //! read (`reader`). A block is delivered only after its checksum has been verified. Damaged data is a miss; an I/O
