@@ -45,9 +45,12 @@ pub struct Args {
     #[arg(long, default_value = "ssh")]
     agent: String,
     /// Export an environment variable to the ranks, with the given value or its current one.
+    ///
+    /// The value travels over the agent's standard input, where other accounts cannot see it.
     #[arg(short = 'x', value_name = "VAR[=VALUE]")]
     export: Vec<String>,
-    /// Directory for one output file per rank; an earlier `rank.0` is kept as `rank.0.~1~`. By default all output is printed, prefixed with the rank.
+    /// Directory for one output file per rank; an earlier `rank.0` is kept as `rank.0.~1~`. By default all output is
+    /// printed, prefixed with the rank.
     #[arg(long)]
     output: Option<PathBuf>,
     /// The distkv subcommand and arguments that each rank runs.

@@ -1,4 +1,7 @@
 //! Prometheus metrics, named as LLM serving dashboards expect.
+//!
+//! A metric's help text is its row in `docs/metrics.md`. `Registry::register` appends a period to the text, and
+//! `encode_descriptor` does not.
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -127,20 +130,32 @@ impl Metrics {
         };
         let mut registry = Registry::default();
         for (name, help, latency) in [
-            ("time_to_first_token", "Time from request arrival to first token", &metrics.time_to_first_token),
-            ("inter_token_latency", "Time between consecutive output tokens", &metrics.inter_token),
+            (
+                "time_to_first_token",
+                "The time from a request's arrival to its first output token (TTFT)",
+                &metrics.time_to_first_token,
+            ),
+            ("inter_token_latency", "The time between two consecutive output tokens", &metrics.inter_token),
             (
                 "time_per_output_token",
-                "Per-request mean time per output token, excluding the first",
+                "Each request's mean time per output token, not counting the first token",
                 &metrics.time_per_output_token,
             ),
-            ("e2e_request_latency", "Time from request arrival to last token", &metrics.e2e),
-            ("request_queue_time", "Time spent queued before prefill", &metrics.queue),
+            ("e2e_request_latency", "The time from a request's arrival to its last token", &metrics.e2e),
+            (
+                "request_queue_time",
+                "The time that a request waits in the queue before its prefill starts",
+                &metrics.queue,
+            ),
         ] {
             registry.register_with_unit(name, help, Unit::Seconds, latency.buckets.clone());
         }
-        registry.register("request_success", "Finished requests, by finish reason", metrics.success.clone());
-        registry.register("request_failure", "Requests that failed with an error", metrics.failure.clone());
+        registry.register(
+            "request_success",
+            "Finished requests, by their reason: `stop`, `length`, or `abort` if the client has left, for example",
+            metrics.success.clone(),
+        );
+        registry.register("request_failure", "Requests that ended with an error", metrics.failure.clone());
         registry.register_collector(Box::new(EngineCollector(stats.clone(), encode_engine)));
         vllm_metrics::register(&mut registry, &metrics, stats, model);
         metrics.registry = Mutex::new(registry);
@@ -194,14 +209,19 @@ pub(crate) fn encode_speculation(
     let SpeculationStats { proposals, proposed_tokens, accepted } = stats;
     let (kind, full) = (ConstCounter::new(0u64).metric_type(), |name| format!("{prefix}spec_decode_num_{name}"));
     for (name, help, value) in [
-        ("drafts", "Proposals that speculative decoding has verified", proposals),
-        ("draft_tokens", "Tokens in those proposals", proposed_tokens),
-        ("accepted_tokens", "Proposed tokens that were accepted", accepted.iter().sum()),
+        ("drafts", "The proposals of speculative decoding that the model has checked.", proposals),
+        ("draft_tokens", "The tokens that speculative decoding has proposed.", proposed_tokens),
+        ("accepted_tokens", "The proposed tokens that the model has accepted.", accepted.iter().sum()),
     ] {
         ConstCounter::new(value).encode(encoder.encode_descriptor(&full(name), help, None, kind)?)?;
     }
     let name = full("accepted_tokens_per_pos");
-    let mut family = encoder.encode_descriptor(&name, "Accepted tokens, by their place in the proposal", None, kind)?;
+    let mut family = encoder.encode_descriptor(
+        &name,
+        "The accepted tokens, by their position within the proposal, from 0.",
+        None,
+        kind,
+    )?;
     for (position, count) in accepted.into_iter().enumerate() {
         ConstCounter::new(count).encode(family.encode_family(&[("position", position)])?)?;
     }
@@ -216,11 +236,25 @@ pub(crate) fn encode_common_counters(
 ) -> fmt::Result {
     let prompt = stats.prompt_tokens + stats.counters.cached_tokens;
     for (name, help, value) in [
-        ("prompt_tokens", "Prompt tokens computed or found in the prefix cache", prompt),
-        ("generation_tokens", "Tokens generated", stats.generated_tokens),
-        ("prefix_cache_queries", "Prompt tokens looked up in the prefix cache", prompt),
-        ("prefix_cache_hits", "Prompt tokens found in the prefix cache", stats.counters.cached_tokens),
-        ("num_preemptions", "Requests preempted", stats.counters.preemptions),
+        ("prompt_tokens", "Prompt tokens, whether they were computed or found in the prefix cache.", prompt),
+        (
+            "generation_tokens",
+            "Generated tokens. This includes those that a speculative step generates beyond a stop string, although \
+             the client never gets them.",
+            stats.generated_tokens,
+        ),
+        ("prefix_cache_queries", "The prompt tokens that were looked up in the prefix cache.", prompt),
+        (
+            "prefix_cache_hits",
+            "The prompt tokens that were found in the prefix cache. Their share of those that were looked up is the \
+             hit rate.",
+            stats.counters.cached_tokens,
+        ),
+        (
+            "num_preemptions",
+            "How often a running request was taken out of the batch to make way for others.",
+            stats.counters.preemptions,
+        ),
     ] {
         let metric = ConstCounter::new(value);
         metric.encode(encoder.encode_descriptor(&format!("{prefix}{name}"), help, None, metric.metric_type())?)?;
@@ -251,32 +285,57 @@ fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Re
         let metric = ConstGauge::new(value);
         metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
     };
-    gauge("num_requests_running", "Requests in the running batch", s.running as f64)?;
-    gauge("num_requests_waiting", "Requests waiting in the queue", s.waiting as f64)?;
+    gauge("num_requests_running", "The requests in the running batch.", s.running as f64)?;
+    gauge("num_requests_waiting", "The requests that wait in the queue.", s.waiting as f64)?;
     gauge(
         "background_requests_running",
-        "The running requests that are in the background",
+        "The background requests in the running batch.",
         s.backlog.background.running.into(),
     )?;
     gauge(
         "background_requests_waiting",
-        "The waiting requests that are in the background",
+        "The background requests that wait in the queue.",
         s.backlog.background.waiting.into(),
     )?;
-    gauge("kv_cache_usage_perc", "Fraction of local rBlocks in use, from 0 to 1", usage)?;
+    gauge(
+        "kv_cache_usage_perc",
+        "The fraction of the node's rBlocks that are in use or lent, from 0 to 1 despite the name. Blocks that hold \
+         only cached prefixes do not count.",
+        usage,
+    )?;
     encode_common_counters(&mut encoder, "", s)?;
     let mut counter = |name: &str, help: &str, value: u64| {
         let metric = ConstCounter::new(value);
         metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
     };
-    counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.counters.recoveries)?;
-    counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.counters.recomputed_tokens)?;
-    counter("helped_tokens", "Tokens computed for long prompts of other nodes", s.counters.helped_tokens)?;
-    counter("images_encoded", "Images that the vision tower has encoded", s.images_encoded)?;
-    counter("split_steps", "Steps computed in two halves to overlap exchanges with creditors", s.counters.split_steps)?;
-    counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks.sent)?;
-    counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks.fetched)?;
-    counter("partials_rejected", "Attention partials dropped: late, unexpected or malformed", s.partials_rejected)?;
+    counter("kv_recoveries", "The requests that recovered after a creditor lost their KV.", s.counters.recoveries)?;
+    counter(
+        "kv_recomputed_tokens",
+        "The tokens that were recomputed because their KV was lost.",
+        s.counters.recomputed_tokens,
+    )?;
+    counter(
+        "helped_tokens",
+        "Prompt tokens that this node has computed for other nodes in cooperative prefill.",
+        s.counters.helped_tokens,
+    )?;
+    counter("images_encoded", "Images that the vision tower has encoded.", s.images_encoded)?;
+    counter(
+        "split_steps",
+        "Steps that were split in two, so that one half was computed while the other waited for creditors.",
+        s.counters.split_steps,
+    )?;
+    counter("kv_moved_out_blocks", "The rBlocks of running requests that have migrated to creditors.", s.blocks.sent)?;
+    counter(
+        "kv_moved_home_blocks",
+        "The rBlocks of running requests that have migrated back from creditors.",
+        s.blocks.fetched,
+    )?;
+    counter(
+        "partials_rejected",
+        "Attention results from creditors that were dropped because they were late, unexpected or malformed.",
+        s.partials_rejected,
+    )?;
     encode_speculation(&mut encoder, "", s.speculation)?;
     let (computing, idle) = s.device_ns;
     if computing > 0 {
@@ -284,11 +343,28 @@ fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Re
             let metric = ConstCounter::new(ns as f64 / 1e9);
             metric.encode(encoder.encode_descriptor(name, help, Some(&Unit::Seconds), metric.metric_type())?)
         };
-        seconds("gpu_computing", "GPU time spent computing steps, measured on the GPU", computing)?;
-        seconds("gpu_idle", "GPU time spent waiting for the next step or for sampling parameters", idle)?;
+        seconds(
+            "gpu_computing",
+            "The time that the GPU has spent on steps, including the gaps between a step's kernels. The metric appears \
+             once a GPU has computed a step.",
+            computing,
+        )?;
+        seconds(
+            "gpu_idle",
+            "The time that the GPU has waited for the CPU although requests were running. The metric appears once a \
+             GPU has computed a step.",
+            idle,
+        )?;
     }
     let kind = ConstGauge::new(0u64).metric_type();
-    let mut family = encoder.encode_descriptor("rblocks", "Number of rBlocks, by state", None, kind)?;
+    let mut family = encoder.encode_descriptor(
+        "rblocks",
+        "The number of rBlocks in each state: `live` (used by this node's requests), `free`, `cached` (holding a \
+         prefix until the memory is needed), `lent` (to other nodes), `borrowed` (from other nodes) and `unreplicated` \
+         (borrowed, and lacking the second copy that `--kv-replicas 2` asks for).",
+        None,
+        kind,
+    )?;
     for (state, blocks) in [
         ("live", live),
         ("free", s.blocks.free),

@@ -71,7 +71,7 @@ impl Reader<'_> {
             let spelled = format!("--{key}");
             let (name, keys) = words::canonical(&spelled, own);
             let arg = words::find(own, &name);
-            if arg.is_none() && table::rule(&name).is_none() {
+            if name == "--config" || arg.is_none() && table::rule(&name).is_none() {
                 return Err(format!("`{key}` is not an option"));
             }
             let is_switch = words::max_values(&name, own) == 0;

@@ -1,4 +1,5 @@
-//! Maps the values of vLLM's options to options of ours.
+//! Maps the values of vLLM's options to options of ours. The doc comment of an option's function is its row in
+//! `docs/vllm.md`.
 
 use distkv_command::args::options::{MAX_CHUNK_TOKENS, MAX_SEQUENCES, block_tokens};
 use std::ffi::OsString;
@@ -23,20 +24,26 @@ fn number(text: &str) -> Result<u64, String> {
     whole.or(decimal).ok_or_else(|| format!("`{text}` is not a number such as 4096, 4K or 25.6k"))
 }
 
+/// Limits the context, as in vLLM. The values `auto` and -1 mean the model's own limit, and not the longest context
+/// that fits into memory.
 pub(super) fn max_model_len(text: &str) -> Mapped {
     let tokens = if text == "-1" || text.eq_ignore_ascii_case("auto") { 0 } else { number(text)? };
     Ok(vec![("--max-model-len", tokens.to_string())])
 }
 
+/// Sets `--chunk-tokens`, the number of prompt tokens per step, which replaces the limit on a step's time. A value
+/// above 32768 is lowered to 32768.
 pub(super) fn max_num_batched_tokens(text: &str) -> Mapped {
     Ok(vec![("--chunk-tokens", number(text)?.min(MAX_CHUNK_TOKENS.into()).to_string())])
 }
 
+/// Sets `--max-sequences`. A value above 4096 is lowered to 4096.
 pub(super) fn max_num_seqs(text: &str) -> Mapped {
     Ok(vec![("--max-sequences", number(text)?.min(MAX_SEQUENCES.into()).to_string())])
 }
 
-/// The option of earlier releases that `--runner` and `--convert` have replaced.
+/// Is the option of earlier releases of vLLM. `generate` sets `--runner generate`, `score` sets `--runner pooling`, and
+/// `embed` and `classify` set `--convert`.
 pub(super) fn task(text: &str) -> Mapped {
     match text {
         "auto" => Ok(Vec::new()),
@@ -48,17 +55,20 @@ pub(super) fn task(text: &str) -> Mapped {
     }
 }
 
+/// Sets `--kv-memory`, the size of the KV cache.
 pub(super) fn kv_cache_memory_bytes(text: &str) -> Mapped {
     Ok(vec![("--kv-memory", number(text)?.to_string())])
 }
 
+/// Sets `--host-kv-memory`, the size of the host tier, in GiB.
 pub(super) fn kv_offloading_size(text: &str) -> Mapped {
     let gib = text.parse::<f64>().ok().filter(|gib| (0.0..1e9).contains(gib));
     let gib = gib.ok_or_else(|| format!("`{text}` is not a number of GiB"))?;
     Ok(vec![("--host-kv-memory", ((gib * f64::from(1 << 30)) as u64).to_string())])
 }
 
-/// All backends enforce the same constraints, so the choice of one has no effect.
+/// Its `reasoning_parser` sets `--reasoning-parser`. Its `backend` has no effect, because all backends enforce the same
+/// constraints. Other keys are refused unless they are false or empty.
 pub(super) fn structured_outputs_config(text: &str) -> Mapped {
     let config: Map<String, Value> = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
     let given = config.into_iter().filter(|(key, value)| key != "backend" && *value != false && *value != "");
@@ -69,12 +79,14 @@ pub(super) fn structured_outputs_config(text: &str) -> Mapped {
     given.map(map).collect()
 }
 
-/// Sizes that our blocks cannot have, such as 1, only select one of vLLM's kernels.
+/// Sets `--block-tokens`. DistKV supports multiples of 16 up to 256, and ignores other sizes, which only select one of
+/// vLLM's kernels.
 pub(super) fn block_size(text: &str) -> Mapped {
     let tokens = number(text)?.to_string();
     Ok(block_tokens(&tokens).map(|_| ("--block-tokens", tokens)).into_iter().collect())
 }
 
+/// Sets `--kv-dtype`. The values `auto`, `bfloat16`, `float16`, `fp8` and `fp8_e4m3` are supported.
 pub(super) fn kv_cache_dtype(text: &str) -> Mapped {
     let ours = match text {
         "auto" => return Ok(Vec::new()),
@@ -86,10 +98,12 @@ pub(super) fn kv_cache_dtype(text: &str) -> Mapped {
     Ok(vec![("--kv-dtype", ours.into())])
 }
 
+/// Serves HTTP on a Unix socket, like `--listen unix:PATH`.
 pub(super) fn uds(path: &str) -> Mapped {
     Ok(vec![("--listen", format!("unix:{path}"))])
 }
 
+/// Sets `--allow-origin` for each origin in the list.
 pub(super) fn allowed_origins(text: &str) -> Mapped {
     let origins: Vec<String> = serde_json::from_str(text).map_err(|error| format!("not a JSON list: {error}"))?;
     Ok(origins.into_iter().map(|origin| ("--allow-origin", origin)).collect())
@@ -113,7 +127,12 @@ pub(super) fn with_implied_method(text: &str, models: &[&OsString]) -> String {
     Value::Object(config).to_string()
 }
 
-/// Speculation does not change the output's distribution, so a method that we lack is left out instead of refused.
+/// Configures speculative decoding with the `ngram` method, a draft model, or the model's prediction head. The head's
+/// method is `mtp` or any name that ends with `_mtp`. Its `model` may be a Gemma 4 assistant, which is recognized by
+/// its local `config.json`, by `assistant` in its name, or by the method `gemma4_mtp`. If the method is one that DistKV
+/// lacks, such as EAGLE, or another kind of head is in a separate checkpoint, the option is ignored and the default
+/// speculation stays on, because speculation does not change the output's distribution. `--spec-method`, `--spec-model`
+/// and `--spec-tokens` set single keys of the option.
 pub(super) fn speculative_config(text: &str) -> Mapped {
     #[derive(Deserialize)]
     struct Config {

@@ -12,7 +12,7 @@ pub struct GpuOptions {
     /// or an option needs it.
     #[arg(long, env = "DISTKV_GPU_SELF_TEST", value_enum, default_value_t)]
     gpu_self_test: qualify::Mode,
-    /// Time limit in seconds for each of those checks.
+    /// Time limit in seconds for the check of one GPU feature, after which the check counts as failed.
     #[arg(long, env = "DISTKV_GPU_CHECK_SECONDS", value_name = "SECONDS", default_value_t = DEFAULT_TIME_LIMIT_SECONDS)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..), hide_short_help = true)]
     gpu_check_seconds: u32,
@@ -20,7 +20,8 @@ pub struct GpuOptions {
     #[arg(long, env = "DISTKV_DISABLE_GPU_FEATURES", value_name = "FEATURES", value_delimiter = ',')]
     #[arg(value_parser = optional_feature, hide_short_help = true)]
     disable_gpu_features: Vec<Feature>,
-    /// Use the optional GPU kernels, speculation, shared prefixes and images even where they are slower or not checked.
+    /// Use the optional GPU kernels, speculation, a prediction head, shared prefixes and images even where they are
+    /// slower or not checked.
     #[arg(long, env = "DISTKV_EXPERIMENTAL_GPU_KERNELS", hide_short_help = true)]
     experimental_gpu_kernels: bool,
     /// While a GPU lends KV memory, its own steps leave this many SMs to its debtors' attention (half as many above

@@ -26,7 +26,9 @@ struct ModelFlags {
     /// GGUF), which is downloaded unless it is cached.
     #[arg(id = "MODEL")]
     typed: Option<PathBuf>,
-    /// Alternative to the positional MODEL.
+    /// The model, as an alternative to the positional MODEL.
+    ///
+    /// It is a Hugging Face directory, a .gguf file, or org/name on the Hugging Face Hub (org/name:Q4_K_M for GGUF).
     #[arg(short, long, env = "DISTKV_MODEL", display_order = 1)]
     model: Option<PathBuf>,
     #[command(flatten)]
@@ -118,9 +120,14 @@ pub struct Edition {
     #[arg(long, env = "DISTKV_HF_OVERRIDES", value_name = "JSON", display_order = 4, hide_short_help = true)]
     hf_overrides: Option<Overrides>,
     /// Load the checkpoint's multi-token prediction (MTP) head, which proposes tokens for speculative decoding.
+    ///
+    /// The head may also be in a file `mtp.safetensors` beside the model's files. A GGUF file that holds only a head is
+    /// not supported.
     #[arg(long, env = "DISTKV_PREDICTION_HEAD", help_heading = "Computing")]
     prediction_head: bool,
     /// The assistant of a Gemma 4 model: its prediction head, which is published as a checkpoint of its own.
+    ///
+    /// MODEL is a path, or org/name on the Hub.
     #[arg(
         long,
         env = "DISTKV_ASSISTANT_MODEL",

@@ -85,12 +85,15 @@ pub enum MathArg {
 pub struct EngineOptions {
     /// Device to run the model on: `cpu`, `cuda:N`, `cuda` for the GPU of the launcher's local rank, or `auto`
     /// for that GPU if one is usable.
-    #[arg(long, env = "DISTKV_DEVICE", default_value_t, display_order = 6)]
+    #[arg(long, env = "DISTKV_DEVICE", default_value_t, display_order = 6, help_heading = "Computing")]
     pub device: DeviceName,
     /// Number of CPU compute threads [default: this process's share of the cores].
     #[arg(long, env = "DISTKV_THREADS", help_heading = "Computing")]
     pub threads: Option<usize>,
     /// Do not pin threads to cores.
+    ///
+    /// Under a launcher, threads are never pinned to single cores, and this option only stops CPU ranks from binding
+    /// themselves to NUMA nodes.
     #[arg(long, env = "DISTKV_NO_PIN", help_heading = "Computing")]
     pub no_pin: bool,
     /// Precision of activations in matrix multiplications.
@@ -111,7 +114,7 @@ pub struct EngineOptions {
     #[arg(long, env = "DISTKV_KV_DTYPE", value_enum, default_value_t, help_heading = "Memory")]
     pub kv_dtype: KvDtypeArg,
     /// With --kv-dtype fp8, ignore the KV cache scales that a checkpoint was calibrated with.
-    #[arg(long, env = "DISTKV_NO_KV_SCALES", hide_short_help = true)]
+    #[arg(long, env = "DISTKV_NO_KV_SCALES", hide_short_help = true, help_heading = "Memory")]
     pub no_kv_scales: bool,
     /// What sliding-window layers do with KV that has left their window [default: release on CPUs, keep on GPUs].
     #[arg(long, env = "DISTKV_SLIDING_WINDOW_KV", value_enum, help_heading = "Memory")]
@@ -121,19 +124,30 @@ pub struct EngineOptions {
     #[arg(help_heading = "Memory")]
     pub block_tokens: usize,
     /// Maximum context length in tokens, prompt plus output; 0 or unset uses the model's own limit.
+    ///
+    /// A value above the model's limit is refused, or lowered to that limit for an encoder.
     #[arg(long, env = "DISTKV_MAX_MODEL_LEN", short = 'c', visible_alias = "ctx-size", display_order = 7)]
     pub max_model_len: Option<usize>,
     /// Maximum prompt tokens per step (chunked prefill); if given, steps are not limited by time [default: 256 on CPU,
     /// 4096 on GPU].
+    ///
+    /// The highest value is 32768. With --max-inter-token-ms, both limits apply. An encoder's default is 1024 on a CPU
+    /// and 8192 on a GPU.
     #[arg(long, env = "DISTKV_CHUNK_TOKENS", value_parser = clap::value_parser!(u32).range(1..=MAX_CHUNK_TOKENS as i64))]
     #[arg(help_heading = "Computing")]
     pub chunk_tokens: Option<u32>,
-    /// Target inter-token latency in milliseconds: while requests are decoding, prefill chunks shrink to meet it; 0 sets
-    /// none [default: 20, or as long as efficient steps need].
+    /// Target inter-token latency in milliseconds: while requests are decoding, prefill chunks shrink to meet it; 0
+    /// sets none [default: 20, or as long as efficient steps need].
+    ///
+    /// A chunk keeps at least 4 tokens on a CPU, and 32 on a GPU (64 with experts). `distkv batch` and Python's `LLM`
+    /// have no target by default.
     #[arg(long, env = "DISTKV_MAX_INTER_TOKEN_MS", value_parser = clap::value_parser!(u32).range(..=60000))]
     #[arg(help_heading = "Computing")]
     pub max_inter_token_ms: Option<u32>,
     /// Maximum number of sequences per step [default: 64 on CPU, 256 on GPU].
+    ///
+    /// Each choice of a request is one sequence, and the highest value is 4096. An encoder's default is 256 inputs on a
+    /// CPU and 1024 on a GPU.
     #[arg(long, env = "DISTKV_MAX_SEQUENCES", value_parser = clap::value_parser!(u32).range(1..=MAX_SEQUENCES as i64))]
     #[arg(visible_alias = "max-num-seqs", display_order = 8)]
     pub max_sequences: Option<u32>,
@@ -383,6 +397,9 @@ pub struct FabricOptions {
     pub cluster: String,
     /// File containing the cluster key, any secret of at least 16 bytes (`distkv keygen` creates one); nodes with a
     /// different key are ignored. The default file is created if it is missing [default: ~/.config/distkv/cluster.key].
+    ///
+    /// Without a writable home directory, a node that is alone takes a random key, and one that needs peers does not
+    /// start.
     #[arg(long, env = "DISTKV_CLUSTER_KEY_FILE", help_heading = "Cluster")]
     pub cluster_key_file: Option<PathBuf>,
     /// Disable encryption and authentication of connections between nodes; for trusted networks only. Must be the same
@@ -397,6 +414,9 @@ pub struct FabricOptions {
     #[arg(long, env = "DISTKV_FABRIC_PORTS", help_heading = "Cluster")]
     pub fabric_ports: Option<Ports>,
     /// Fail at startup if RDMA is unavailable.
+    ///
+    /// The ranks of an instance must also reach each other over RDMA. A lender that RDMA does not reach is still used
+    /// over TCP, with a warning.
     #[arg(long, env = "DISTKV_REQUIRE_RDMA", help_heading = "RDMA")]
     pub require_rdma: bool,
     #[command(flatten)]
@@ -473,6 +493,8 @@ impl FabricOptions {
 #[derive(Clone, Debug, clap::Args)]
 pub struct RdmaOptions {
     /// RDMA devices to use, e.g. `mlx5_0`, or `mlx5_0:1` for one port [default: NCCL_IB_HCA, or any].
+    ///
+    /// NCCL_IB_HCA may have NCCL's prefixes `^` and `=`.
     #[arg(long, env = "DISTKV_VERBS_DEVICES", value_delimiter = ',', help_heading = "RDMA")]
     pub verbs_devices: Vec<String>,
     /// Number of RDMA ports to open at the start. Cached KV is loaded over all, and over any others on the GPU's PCI
@@ -484,6 +506,8 @@ pub struct RdmaOptions {
     #[arg(long, env = "DISTKV_NEAR", value_parser = near, help_heading = "RDMA")]
     pub near: Option<Near>,
     /// GID index to use [default: NCCL_IB_GID_INDEX, or automatic, preferring RoCE v2 over IPv4].
+    ///
+    /// As in NCCL, NCCL_IB_GID_INDEX applies only to RoCE ports.
     #[arg(long, env = "DISTKV_VERBS_GID_INDEX", help_heading = "RDMA")]
     pub verbs_gid_index: Option<u8>,
     /// P_Key of the InfiniBand partition, e.g. `0x8001` [default: the first in each port's table].
@@ -496,6 +520,8 @@ pub struct RdmaOptions {
     #[arg(long, env = "DISTKV_VERBS_SERVICE_LEVEL", help_heading = "RDMA")]
     pub verbs_service_level: Option<u8>,
     /// Retransmission timeout of a queue pair, 4.096 µs × 2^N; raise it on large or congested fabrics.
+    ///
+    /// 14 means 67 ms. NCCL uses 20.
     #[arg(long, env = "DISTKV_VERBS_TIMEOUT", value_name = "N", help_heading = "RDMA")]
     #[arg(default_value_t = VerbsConfig::default().timeout)]
     pub verbs_timeout: u8,

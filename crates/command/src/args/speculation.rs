@@ -21,16 +21,21 @@ const DEFAULT_TOKENS: usize = 7;
 pub struct SpeculationOptions {
     /// Most tokens to propose per request and step; fewer if few are accepted or the load is high. 0 turns speculative
     /// decoding off [default: 7].
+    ///
+    /// The highest value is 15.
     #[arg(long, env = "DISTKV_SPECULATIVE_TOKENS", value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u8).range(0..=MAX_PROPOSED as i64))]
     speculative_tokens: Option<u8>,
-    /// Verify every proposal, even if that is slower; for measurements.
+    /// Verify every proposal of speculative decoding, even if that is slower; for measurements.
     #[arg(long, env = "DISTKV_ALWAYS_SPECULATE")]
     always_speculate: bool,
     /// A small model with the same tokenizer, which proposes tokens where the context suggests none.
     #[arg(long, env = "DISTKV_DRAFT_MODEL", value_name = "MODEL")]
     draft_model: Option<PathBuf>,
-    /// Most tokens that a draft model or a prediction head proposes per request and step [default: --speculative-tokens].
+    /// Most tokens that a draft model or a prediction head proposes per request and step [default:
+    /// --speculative-tokens].
+    ///
+    /// A value above 7 also raises the default of --speculative-tokens.
     #[arg(long, env = "DISTKV_DRAFT_TOKENS", value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=MAX_PROPOSED as i64))]
     draft_tokens: Option<u8>,

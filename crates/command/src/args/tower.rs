@@ -18,9 +18,14 @@ pub struct TowerOptions {
     #[arg(long, env = "DISTKV_LANGUAGE_MODEL_ONLY", help_heading = "Images")]
     language_model_only: bool,
     /// The vision tower of a GGUF model [default: the one in its directory or repository].
+    ///
+    /// There is no default if MODEL names the .gguf file itself.
     #[arg(long, env = "DISTKV_MMPROJ", value_name = "FILE", help_heading = "Images")]
     mmproj: Option<PathBuf>,
     /// Overrides fields of the model's preprocessor_config.json, e.g. '{"max_pixels": 1048576}'.
+    ///
+    /// `resample` may be 1 (Lanczos), 2 (bilinear) or 3 (bicubic). A request can override the same fields, except
+    /// `image_mean`, `image_std` and `do_normalize`.
     #[arg(long, env = "DISTKV_MM_PROCESSOR_KWARGS", value_name = "JSON", help_heading = "Images")]
     mm_processor_kwargs: Option<String>,
     /// Sets the color behind transparent pixels, e.g. '{"image": {"rgba_background_color": [0, 0, 0]}}' [default: white].

@@ -14,6 +14,9 @@ use crate::key_line::KeyLimits;
 pub struct AccessOptions {
     /// API key that clients must send as a bearer token. Without it, they need the one that `distkv key` prints, except
     /// for your own account at a node that listens only on this host.
+    ///
+    /// Only this key may use the routes that affect all clients. Prefer the variable, because other accounts can read a
+    /// command line.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true, display_order = 5)]
     pub api_key: Option<String>,
     /// File of additional API keys, one per line, each with an optional name and limits (`distkv keygen --name`); reloaded

@@ -23,12 +23,14 @@ pub struct ClientOptions {
     )]
     pub response_store: Bytes,
     /// The most tokens that a choice may generate, whatever its request asks for.
+    ///
+    /// The node that receives a request applies it. On a node without a model, it applies to all models.
     #[arg(long, env = "DISTKV_MAX_OUTPUT_TOKENS", value_name = "N", help_heading = "Requests")]
     pub max_output_tokens: Option<NonZeroUsize>,
     /// TLS certificate chain (PEM); enables HTTPS. SIGHUP makes the node read it and its key again.
     #[arg(long, env = "DISTKV_TLS_CERT", value_name = "FILE", requires = "tls_key", help_heading = "Requests")]
     pub tls_cert: Option<PathBuf>,
-    /// TLS private key (PEM).
+    /// TLS private key (PEM) of --tls-cert.
     #[arg(long, env = "DISTKV_TLS_KEY", value_name = "FILE", requires = "tls_cert", help_heading = "Requests")]
     pub tls_key: Option<PathBuf>,
     /// Chat template that overrides the model's: a file path, or the template text.

@@ -16,6 +16,8 @@ pub struct HostOptions {
     #[arg(long, default_value_t = 29501, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub master_port: u16,
     /// With --nnodes: confirms that this host serves no HTTP, because its ranks follow those of another host.
+    ///
+    /// It is refused on a host that has the first rank of an instance.
     #[arg(long, requires = "nnodes")]
     pub headless: bool,
 }

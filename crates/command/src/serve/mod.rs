@@ -15,7 +15,7 @@ mod vllm;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Command, FromArgMatches};
+use clap::{Arg, ArgAction, ArgGroup, Args, Command, FromArgMatches};
 use distkv_support::Bytes;
 
 pub use self::access::AccessOptions;
@@ -37,6 +37,7 @@ use crate::join::JoinOptions;
 /// The options of a node together with those of one of its models, if it has any.
 #[derive(Clone, clap::Args)]
 #[command(group = ArgGroup::new("what").args(["MODEL", "model", "no_model"]).required(true).multiple(true))]
+#[command(arg = config_option())]
 #[command(after_help = "Examples:
   distkv serve smollm2.gguf --port 8000 --fabric-listen 127.0.0.1:7946
   distkv serve --no-model --kv-memory 64GiB --port 8001 --join 127.0.0.1:7946
@@ -64,9 +65,12 @@ pub struct ServeOptions {
     /// free host memory, divided among the host's ranks].
     #[arg(long, env = "DISTKV_KV_MEMORY", display_order = 9)]
     pub kv_memory: Option<Bytes>,
-    /// Size of the host tier of a GPU model, e.g. 64GiB; 0 turns it off. It caches blocks that the GPU evicts, and holds
-    /// the part of a request that does not fit on the GPU (--creditor-threads). Other nodes may borrow it too [default: a
-    /// cache only, in a quarter of free host memory, divided among the host's GPUs].
+    /// Size of the host tier of a GPU model, e.g. 64GiB; 0 turns it off. It caches blocks that the GPU evicts, and
+    /// holds the part of a request that does not fit on the GPU (--creditor-threads). Other nodes may borrow it too
+    /// [default: a cache only, in a quarter of free host memory, divided among the host's GPUs].
+    ///
+    /// If the default tier cannot be page-locked, the node warns. It then runs without a tier if that would have up to
+    /// 4 GiB, and keeps a larger one with slower copies.
     #[arg(long, env = "DISTKV_HOST_KV_MEMORY", help_heading = "Memory")]
     pub host_kv_memory: Option<Bytes>,
     /// Also keep the prefix cache in this directory, where it survives a restart. Ranks may share it.
@@ -78,14 +82,17 @@ pub struct ServeOptions {
     /// KV cache size in tokens, instead of --kv-memory.
     #[arg(long, env = "DISTKV_KV_TOKENS", conflicts_with = "kv_memory", help_heading = "Memory")]
     pub kv_tokens: Option<usize>,
-    /// Fraction of the KV cache that other nodes may borrow [default: 0.5; 1 with --no-model; with --max-resident, all but
-    /// a floor].
+    /// Fraction of the KV cache that other nodes may borrow [default: 0.5; 1 with --no-model; with --max-resident, all
+    /// but a floor].
+    ///
+    /// The default is never below 0.5.
     #[arg(long, env = "DISTKV_LEND", value_parser = fraction, help_heading = "Memory")]
     pub lend: Option<f64>,
     /// Neither lend to instances of other models nor borrow from them.
     #[arg(long, env = "DISTKV_ISOLATE_MODEL", conflicts_with = "no_model", help_heading = "Memory")]
     pub isolate_model: bool,
-    /// CPU threads that compute attention over lent KV cache [default: 1; for --host-kv-memory, half of --threads].
+    /// CPU threads that compute attention over the KV cache that this node lends in host memory [default: 1; for
+    /// --host-kv-memory, half of --threads].
     #[arg(long, env = "DISTKV_CREDITOR_THREADS", value_parser = clap::value_parser!(u16).range(1..=1024))]
     #[arg(help_heading = "Computing")]
     pub creditor_threads: Option<u16>,
@@ -101,9 +108,13 @@ pub struct ServeOptions {
     #[arg(long, env = "DISTKV_PLACE", value_enum, default_value_t, help_heading = "Requests")]
     pub place: RequestPlacement,
     /// Number of other nodes to wait for before reporting ready [default: all ranks of a launched job; 1 with --join].
+    ///
+    /// In a launched job, it cannot lower the default.
     #[arg(long, env = "DISTKV_MIN_MEMBERS", help_heading = "Cluster")]
     pub min_members: Option<usize>,
     /// Graceful shutdown timeout after SIGTERM or SIGINT, in seconds; a second signal exits immediately.
+    ///
+    /// Running requests get four fifths of this time.
     #[arg(long, env = "DISTKV_DRAIN_SECONDS", default_value_t = 25, help_heading = "Requests")]
     pub drain_seconds: u32,
     #[command(flatten)]
@@ -130,6 +141,14 @@ pub struct ServeOptions {
     pub is_one_of_several: bool,
     #[arg(skip)]
     pub source: OptionsSource,
+}
+
+/// Only for the help and for completions: `--config` is replaced by its file's options before clap parses the line.
+fn config_option() -> Arg {
+    let help = "Read options from a YAML file, whose keys are the options' names without the leading dashes. The \
+                command line overrides the file, and the file overrides environment variables";
+    let option = Arg::new("config").long("config").value_name("FILE").value_parser(clap::value_parser!(PathBuf));
+    option.action(ArgAction::Append).help(help).help_heading(None).display_order(4).hide_short_help(true)
 }
 
 impl ServeOptions {

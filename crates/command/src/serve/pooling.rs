@@ -9,10 +9,12 @@ use crate::args::model::ModelArg;
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Embeddings and scores")]
 pub struct PoolingOptions {
-    /// Whether the model generates text, or computes embeddings or scores.
+    /// Whether the model generates text (`generate`), or computes embeddings or scores (`pooling`). With `auto`, its
+    /// files decide.
     #[arg(long, env = "DISTKV_RUNNER", value_enum, default_value_t, hide_short_help = true)]
     pub runner: RunnerType,
-    /// Serve the model as an embedding model or as a classifier, whatever it was saved as.
+    /// Serve the model as an embedding model (`embed`) or as a classifier (`classify`), whatever it was saved as.
+    /// `none` converts nothing.
     #[arg(long, env = "DISTKV_CONVERT", value_enum, default_value_t, hide_short_help = true)]
     pub convert: ConvertArg,
     /// Changes to how embeddings and scores are computed, e.g. '{"pooling_type": "CLS", "use_activation": false}'.

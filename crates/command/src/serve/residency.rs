@@ -13,6 +13,9 @@ pub struct ResidencyOptions {
     #[arg(conflicts_with = "no_model")]
     pub always_resident: Vec<String>,
     /// Most models with a KV cache that stay on the device together, if they fit. Encoders do not count.
+    ///
+    /// The highest value is 12. On a GPU, a creditor that stops replying holds up all resident models until
+    /// --exchange-deadline-ms.
     #[arg(long, env = "DISTKV_MAX_RESIDENT", value_name = "N", default_value_t = 1, conflicts_with = "no_model")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=MAX_RESIDENT))]
     pub max_resident: u8,

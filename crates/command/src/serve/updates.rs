@@ -25,16 +25,19 @@ pub struct UpdateOptions {
     /// Highest rank of an adapter. A GPU reserves memory for --max-loras adapters of this rank.
     #[arg(long, env = "DISTKV_MAX_LORA_RANK", default_value_t = 16, value_name = "N", value_parser = within(1, MAX_RANK))]
     pub max_lora_rank: usize,
-    /// The same for an adapter's updates of routed experts [default: 0 on GPUs, otherwise --max-lora-rank].
+    /// Highest rank of an adapter's updates of routed experts [default: 0 on GPUs, otherwise --max-lora-rank].
+    ///
+    /// With 0, adapters that update experts are refused.
     #[arg(long, env = "DISTKV_MAX_EXPERT_LORA_RANK", value_name = "N", value_parser = within(0, MAX_RANK))]
     pub max_expert_lora_rank: Option<usize>,
     /// Add the routes that pause the cluster and replace its weights. Outputs then include their stop token.
     #[arg(long, env = "DISTKV_ENABLE_TRAINING_API", conflicts_with = "no_model")]
     pub enable_training_api: bool,
-    /// Those routes read adapters and checkpoints only below this directory, and none from the Hub.
+    /// The routes that load adapters and checkpoints read them only below this directory, and none from the Hub.
     #[arg(long, env = "DISTKV_ALLOWED_UPDATE_PATH", value_name = "DIR")]
     pub allowed_update_path: Option<PathBuf>,
-    /// Whether the logprobs of output tokens are taken before or after temperature, penalties and truncation.
+    /// Whether the logprobs of output tokens are taken before (`raw_logprobs`) or after (`processed_logprobs`)
+    /// temperature, penalties and truncation.
     #[arg(long, env = "DISTKV_LOGPROBS_MODE", value_parser = ["raw_logprobs", "processed_logprobs"])]
     #[arg(default_value = "raw_logprobs", value_name = "MODE")]
     pub logprobs_mode: String,
@@ -43,6 +46,8 @@ pub struct UpdateOptions {
     #[arg(allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..=MAX_LOGPROBS.into()))]
     pub max_logprobs: i64,
     /// Add to replies the experts that a mixture has selected for each token, as `routed_experts`.
+    ///
+    /// It needs --enable-training-api or --enable-lora.
     #[arg(long, env = "DISTKV_ENABLE_RETURN_ROUTED_EXPERTS", conflicts_with = "no_model")]
     pub enable_return_routed_experts: bool,
 }

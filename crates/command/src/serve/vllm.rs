@@ -1,5 +1,5 @@
 //! vLLM-compatible options with no native equivalent. Each is either honored or rejected with advice. Most are hidden
-//! from `--help`, and described in `docs/vllm.md`.
+//! from `--help`, and their doc comments are their rows in `docs/vllm.md`.
 
 use std::num::NonZeroUsize;
 
@@ -35,29 +35,54 @@ enum Dtype {
 #[derive(Clone, Debug, clap::Args)]
 pub struct VllmOptions {
     /// Fraction of GPU memory to use, from 0 to 1; the KV cache gets what the model leaves of it.
+    ///
+    /// It cannot be combined with --kv-memory or --kv-tokens, and it changes the default of --device to `auto`.
     #[arg(long, env = "DISTKV_GPU_MEMORY_UTILIZATION", value_parser = fraction, display_order = 10)]
-    #[arg(conflicts_with_all = ["kv_memory", "kv_tokens"])]
+    #[arg(conflicts_with_all = ["kv_memory", "kv_tokens"], help_heading = "Memory")]
     pub gpu_memory_utilization: Option<f64>,
-    /// Expected data type of the weights. This option converts nothing: a mismatch is an error.
+    /// Expected data type of the weights. This option converts nothing.
+    ///
+    /// The model runs on a CPU in the type of its files, and on a GPU in bf16, or in f16 with `--kv-dtype f16`. Another
+    /// 16-bit type gets a note in the log, and `float32` is refused unless the model runs in it. Encoders ignore the
+    /// option.
     #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t, help_heading = "Computing")]
     dtype: Dtype,
+    /// Starts that many instances on this host, or on the hosts of `--nnodes`. They lend KV memory to each other. Each
+    /// instance has its own HTTP port, but clients need only the one of `--port`, because requests are forwarded
+    /// between instances. `distkv batch` refuses a value above 1.
     #[arg(long, hide = true, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
     pub data_parallel_size: u16,
+    /// Names the syntax of tool calls, which is otherwise detected from the chat template. The values are `apertus`,
+    /// `deepseek_v3`, `deepseek_v31`, `deepseek_v32`, `deepseek_v4`, `gemma4`, `glm45`, `glm47`, `granite`, `granite4`,
+    /// `hermes`, `kimi_k2`, `llama3_json`, `llama4_json`, `llama4_pythonic`, `minimax_m2`, `mistral`, `olmo3`,
+    /// `openai`, `pythonic`, `qwen3_coder` and `qwen3_xml`, and others are refused.
     #[arg(long, hide = true, value_name = "NAME")]
     pub tool_call_parser: Option<ToolParser>,
+    /// Names the syntax of reasoning, which is otherwise detected from the chat template. The values are `apertus`,
+    /// `deepseek_r1`, `deepseek_v3`, `deepseek_v4`, `gemma4`, `glm45`, `kimi_k2`, `minimax_m2`, `mistral`,
+    /// `nemotron_v3`, `olmo3`, `openai_gptoss` and `qwen3`, and others are refused.
     #[arg(long, hide = true, value_name = "NAME")]
     pub reasoning_parser: Option<ReasoningParser>,
+    /// Stops requests from reusing the KV of other requests. It cannot be combined with `--kv-disk`.
     #[arg(long, hide = true, conflicts_with = "kv_disk")]
     pub no_enable_prefix_caching: bool,
+    /// Seeds the random numbers of requests that have no `seed` of their own. The nodes of a cluster draw different
+    /// series from the same value, so their samples differ. Only a node that serves alone repeats its series after a
+    /// restart.
     #[arg(long, hide = true)]
     pub seed: Option<u64>,
-    /// `vllm` ignores the model's sampling defaults.
+    /// With `auto`, the model's files supply the default sampling parameters. With `vllm`, the model's defaults are
+    /// ignored. A path is not accepted.
     #[arg(long, hide = true, value_parser = ["auto", "vllm"], default_value = "auto")]
     pub generation_config: String,
+    /// Sets the defaults of `temperature`, `top_p`, `top_k`, `min_p` and `repetition_penalty`. `max_new_tokens` caps
+    /// the output, as `--max-output-tokens` does. Other fields are refused.
     #[arg(long, hide = true, value_name = "JSON", value_parser = overrides)]
     override_generation_config: Option<SamplingOverrides>,
-    /// Expected format of the weights. Like `--dtype`, it converts nothing.
+    /// Converts nothing. The node refuses to start if the checkpoint is not quantized, or is FP8 where the option names
+    /// an integer format or the reverse. The values are `fp8`, `awq`, `awq_marlin`, `gptq`, `gptq_marlin`,
+    /// `compressed-tensors`, `mxfp4` and `gguf`, and others are refused.
     #[arg(long, hide = true, value_parser = QUANTIZATIONS)]
     pub quantization: Option<String>,
 }

@@ -103,22 +103,49 @@ impl Collector for CacheMetrics {
             })
         };
         let (bytes, seconds) = (Some(&Unit::Bytes), Some(&Unit::Seconds));
-        counter("prefix_cache_tier_hits", "Prompt tokens found in a tier", None, |hits| hits.tokens as f64)?;
-        counter("prefix_cache_tier_hit", "KV of the tokens found in a tier", bytes, |hits| hits.bytes as f64)?;
-        counter("prefix_cache_tier_operations", "Loads or pins, including misses", None, |hits| {
-            hits.operations as f64
-        })?;
-        counter("prefix_cache_tier_latency", "Time of loads or pins", seconds, |hits| hits.nanoseconds as f64 / 1e9)?;
+        counter(
+            "prefix_cache_tier_hits",
+            "The prompt tokens that were found in each tier of the prefix cache: `local` (the node's pool), `host` \
+             (its host tier), `disk`, `peer` (fetched from another node) and `pinned` (attended to at the node that \
+             has them).",
+            None,
+            |hits| hits.tokens as f64,
+        )?;
+        counter(
+            "prefix_cache_tier_hit",
+            "The size of the KV that was found in each tier of the prefix cache.",
+            bytes,
+            |hits| hits.bytes as f64,
+        )?;
+        counter(
+            "prefix_cache_tier_operations",
+            "The attempts to get a prefix from each tier, including those that found nothing.",
+            None,
+            |hits| hits.operations as f64,
+        )?;
+        counter(
+            "prefix_cache_tier_latency",
+            "The total time of the attempts to get a prefix from each tier.",
+            seconds,
+            |hits| hits.nanoseconds as f64 / 1e9,
+        )?;
         let mut gauge = |name: &str, help: &str, value: fn(Usage) -> u64| {
             let mut family = encoder.encode_descriptor(name, help, bytes, MetricType::Gauge)?;
             tiers.iter().filter_map(|tier| Some((tier.name, tier.usage?))).try_for_each(|(name, usage)| {
                 ConstGauge::new(value(usage)).encode(family.encode_family(&[("tier", name)])?)
             })
         };
-        gauge("prefix_cache_tier_used", "Cached KV in a tier; in memory, only what no request is using", |usage| {
-            usage.used
-        })?;
-        gauge("prefix_cache_tier_capacity", "Size of a tier", |usage| usage.capacity)
+        gauge(
+            "prefix_cache_tier_used",
+            "The cached KV in each of this node's own tiers: `local`, `host` and `disk`. In memory, KV that a running \
+             request uses does not count.",
+            |usage| usage.used,
+        )?;
+        gauge(
+            "prefix_cache_tier_capacity",
+            "The size of each of this node's own tiers: `local`, `host` and `disk`.",
+            |usage| usage.capacity,
+        )
     }
 }
 

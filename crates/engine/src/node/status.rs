@@ -271,13 +271,29 @@ impl Collector for ControlMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let control = self.0.control();
         let members = ConstGauge::new(self.0.members() as u64);
-        let (name, help) = ("cluster_members", "Other nodes that are up");
+        let (name, help) = ("cluster_members", "The other nodes that this node considers alive.");
         members.encode(encoder.encode_descriptor(name, help, None, members.metric_type())?)?;
         for (name, help, value) in [
-            ("control_unsealed", "Datagrams dropped for a wrong cluster key or name", control.unsealed),
-            ("control_garbage", "Messages that were malformed or from another release", control.garbage),
-            ("control_loans_lapsed", "Granted loans that expired without being repaid", control.lapsed),
-            ("control_loans_lost", "Loans to this node that were lost", control.lost),
+            (
+                "control_unsealed",
+                "Datagrams that were dropped because their sender has another cluster key or cluster name.",
+                control.unsealed,
+            ),
+            (
+                "control_garbage",
+                "Control messages that were malformed, or came from another release of DistKV.",
+                control.garbage,
+            ),
+            (
+                "control_loans_lapsed",
+                "Loans of this node's memory that expired because the borrower neither renewed nor returned them.",
+                control.lapsed,
+            ),
+            (
+                "control_loans_lost",
+                "Loans of other nodes' memory to this node that were lost, for example because the creditor died.",
+                control.lost,
+            ),
         ] {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
@@ -292,7 +308,10 @@ pub struct RankMetrics(pub Vec<RankInfo>);
 
 impl Collector for RankMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let (name, help) = ("rank_weight_bytes", "Weights of each rank of a tensor- or pipeline-parallel instance");
+        let (name, help) = (
+            "rank_weight_bytes",
+            "The size of each rank's share of the weights. The metric exists only with tensor or pipeline parallelism.",
+        );
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for RankInfo { rank, host, stage, tensor_rank, weight_bytes, .. } in &self.0 {
             // The encoder does not escape label values.

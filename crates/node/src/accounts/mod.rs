@@ -65,21 +65,31 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Accounts {
     pub(crate) fn register(&self, registry: &mut Registry) {
-        registry.register("http_responses", "Responses, by route and status", self.responses.clone());
+        registry.register(
+            "http_responses",
+            "This node's HTTP responses. A stream that fails counts with its error's status, and 499 means that the \
+             client has left",
+            self.responses.clone(),
+        );
         registry.register(
             "usage_records_lost",
-            "Records that the usage log had no room for",
+            "Records for which the usage log had no room",
             self.lost_records.clone(),
         );
         let build = Family::<[(&str, &str); 1], Gauge>::default();
         build.get_or_create(&[("version", distkv_engine::qualify::build())]).set(1);
-        registry.register("build_info", "The release and its commit", build);
+        registry.register("build_info", "Always 1. The label has the release and its commit", build);
     }
 
     /// The metrics that name keys, which are only for the operator.
     pub fn private_metrics(&self) -> Registry {
         let mut registry = Registry::default();
-        registry.register("key_tokens", "Tokens of ended requests, by key and kind", self.key_tokens.clone());
+        registry.register(
+            "key_tokens",
+            "The `prompt`, `cached` and `output` tokens of ended requests, by the name of the API key. Only the \
+             operator gets this metric, so give Prometheus that key",
+            self.key_tokens.clone(),
+        );
         registry
     }
 

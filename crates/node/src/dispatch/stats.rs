@@ -108,17 +108,43 @@ impl RequestStats {
 pub(crate) fn register(state: &Arc<Node>, registry: &mut Registry) {
     let RequestStats { placed, taken_in, declined, lost, refused, continued, moved } = &state.requests;
     for (name, help, counter) in [
-        ("requests_placed_elsewhere", "Requests forwarded to another instance", placed),
-        ("requests_taken_in", "Requests run for clients of other nodes", taken_in),
-        ("requests_declined", "Forwarding attempts that were not accepted", declined),
-        ("requests_lost", "Requests that could not be resumed after losing their runner", lost),
-        ("peer_requests_refused", "Connections of nodes refused as unauthenticated, replayed or malformed", refused),
+        (
+            "requests_placed_elsewhere",
+            "Requests from this node's clients that it has forwarded to another instance. One that moves between \
+             instances counts once",
+            placed,
+        ),
+        ("requests_taken_in", "Requests that other nodes have forwarded to this one", taken_in),
+        (
+            "requests_declined",
+            "This node's attempts to forward a request that the other instance did not accept",
+            declined,
+        ),
+        ("requests_lost", "Forwarded requests that lost their instance and could not be resumed anywhere", lost),
+        (
+            "peer_requests_refused",
+            "Connections to `/peer/requests` that this node has refused or closed because they had the wrong key, were \
+             replayed or were malformed",
+            refused,
+        ),
     ] {
         registry.register(name, help, counter.clone());
     }
     for (name, help, counters) in [
-        ("requests_continued", "Failovers of a request after losing its runner, by reason", continued),
-        ("requests_moved", "Requests withdrawn from an instance in order to run later or elsewhere, by reason", moved),
+        (
+            "requests_continued",
+            "How often a forwarded request was resumed after its instance stopped running it. The reason is `leaving` \
+             (the instance handed it back, as in a shutdown), `exhausted` (no KV memory was left), `failed`, \
+             `rejected`, `down` (the node was declared dead), or the state of the connection: `closed`, `silent`, \
+             `unreachable` or `garbage`",
+            continued,
+        ),
+        (
+            "requests_moved",
+            "How often this node has withdrawn a request of its clients from an instance, to run it later or \
+             elsewhere. The reason is `queue` or `load` for what the request was waiting for, or `slow_client`",
+            moved,
+        ),
     ] {
         registry.register(name, help, counters.family.clone());
     }
@@ -133,9 +159,18 @@ impl Collector for Gauges {
         let Some(state) = self.0.upgrade() else { return Ok(()) };
         let (descriptions, bytes) = state.library.usage();
         for (name, help, value) in [
-            ("requests_held", "Requests that wait for their clients to read", state.ingress.held()),
-            ("descriptions", "Descriptions in memory, of models that are not loaded here", descriptions),
-            ("description_bytes", "Estimated memory of those descriptions", bytes),
+            ("requests_held", "The requests that wait for their clients to read.", state.ingress.held()),
+            (
+                "descriptions",
+                "The descriptions, such as the tokenizer and the chat template, that this node has in use for models \
+                 that it has not loaded.",
+                descriptions,
+            ),
+            (
+                "description_bytes",
+                "The estimated memory of the descriptions of models that this node has not loaded.",
+                bytes,
+            ),
         ] {
             ConstGauge::new(value as i64).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }

@@ -99,10 +99,15 @@ impl Residence {
     /// Registers the metrics that outlive the resident model.
     pub(crate) fn register(&self, state: &Arc<Node>, registry: &mut Registry) {
         let ResidenceCounters { loads, failures, swapping, waits } = &self.counters;
-        registry.register("model_loads", "Loads that have succeeded", loads.clone());
-        registry.register("model_load_failures", "Loads that have failed", failures.clone());
-        registry.register_with_unit("model_swap", "Time spent loading and unloading", Unit::Seconds, swapping.clone());
-        let help = "Time that a request has waited for its model, if that was not resident";
+        registry.register("model_loads", "The loads of a model that have succeeded", loads.clone());
+        registry.register("model_load_failures", "The loads of a model that have failed", failures.clone());
+        registry.register_with_unit(
+            "model_swap",
+            "The time spent loading and unloading models",
+            Unit::Seconds,
+            swapping.clone(),
+        );
+        let help = "The time that a request has waited for its model, if that was not resident";
         registry.register_with_unit("model_wait", help, Unit::Seconds, waits.clone());
         registry.register_collector(Box::new(Gauges(Arc::downgrade(state))));
     }
@@ -125,10 +130,10 @@ impl Collector for Gauges {
         let pool = |model: u8| resident(model).map_or(0, |it| it.bytes_of(it.engine.stats().blocks.total) as i64);
         let waiting = |model: u8| row.turns.iter().find(|it| it.model == model).map_or(0, |it| it.waiting.into());
         let gauges: [(_, _, &dyn Fn(u8) -> i64); 4] = [
-            ("model_loaded", "1 if the model is resident and takes requests", &is_loaded),
-            ("model_requests_waiting", "Requests that wait for the model to be loaded", &waiting),
-            ("model_weight_bytes", "Planned device memory of a resident model's weights", &weights),
-            ("model_kv_bytes", "Size of a resident model's KV pool", &pool),
+            ("model_loaded", "1 if the model is resident and takes requests, and otherwise 0.", &is_loaded),
+            ("model_requests_waiting", "The requests that wait at this node for the model to be loaded.", &waiting),
+            ("model_weight_bytes", "The planned size of the model's weights, or 0 while it is not resident.", &weights),
+            ("model_kv_bytes", "The size of the model's KV pool, or 0 while it is not resident.", &pool),
         ];
         for (name, help, value) in gauges {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
@@ -136,7 +141,12 @@ impl Collector for Gauges {
                 ConstGauge::new(value(model)).encode(family.encode_family(&label(&name))?)?;
             }
         }
-        let sleeping = encoder.encode_descriptor("sleeping", "1 if the node is asleep", None, MetricType::Gauge)?;
+        let sleeping = encoder.encode_descriptor(
+            "sleeping",
+            "1 if the node is asleep, and otherwise 0.",
+            None,
+            MetricType::Gauge,
+        )?;
         ConstGauge::new(i64::from(residence.is_asleep())).encode(sleeping)
     }
 }
