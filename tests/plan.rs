@@ -50,6 +50,18 @@ fn a_large_model_gets_stages_and_quiet_ones_a_gpu_together() {
 }
 
 #[test]
+fn inspect_reads_sizes_and_lengths_as_serve_does() {
+    let folder = configs();
+    let inspect = |options| distkv(folder.path(), &format!("model inspect large --gpu h100 --json {options}")).unwrap();
+    let sizes = |options| serde_json::from_str::<Value>(&inspect(options)).unwrap().to_string();
+    let short = sizes("--host-memory 1TiB -tp 4 -pp 2 --max-model-len 32K");
+    assert_eq!(
+        short,
+        sizes("--host-memory 1TiB --tensor-parallel-size 4 --pipeline-parallel-size 2 --max-model-len 32768")
+    );
+}
+
+#[test]
 fn usage_records_and_a_trace_give_the_same_plan_and_measured_steps_change_it() {
     let folder = configs();
     let (mut trace, mut records) = (String::from("Timestamp;Model;Request tokens;Response tokens\r\n"), String::new());
@@ -73,6 +85,10 @@ fn usage_records_and_a_trace_give_the_same_plan_and_measured_steps_change_it() {
     let capacity = |report: &Value| report["layouts"][0]["capacity"].as_f64().unwrap();
     assert!((0.98..1.02).contains(&(capacity(&with("usage.jsonl")) / capacity(&of_trace))), "{of_trace:#}");
     assert!((0.4..0.6).contains(&(capacity(&slower) / capacity(&of_trace))), "{slower:#} {of_trace:#}");
+    let compared = with("trace.csv --compare usage.jsonl");
+    let replayed = [0, 1, 2, 3].map(|at| compared["comparison"][at]["result"]["capacity"].as_f64());
+    let is_near = |found: Option<f64>| (0.9..1.1).contains(&(found.unwrap() / capacity(&of_trace)));
+    assert!(replayed[..3].iter().copied().all(is_near) && replayed[3].is_none(), "{compared:#}");
     let merged = plan(folder.path(), "a,b=small --gpu h200 --gpus 1 --trace trace.csv");
     assert_eq!(merged["layouts"][0]["entries"][0]["models"][0]["requests_s"].as_f64().map(f64::round), Some(1.0));
     for (arguments, reason) in [

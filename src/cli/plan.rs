@@ -1,5 +1,6 @@
 //! `distkv plan`: divides GPUs among models, and writes the layout that `distkv serve --config` starts.
 
+mod comparison;
 mod loads;
 mod report;
 
@@ -9,8 +10,10 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use distkv_cluster::control::residency_row::MAX_MODELS;
 use distkv_command::args::model::{self as model_arg, Edition};
+use distkv_model::load::ModelFiles;
 use distkv_sim::capacity::Objectives;
 use distkv_sim::plan::{Load, MAX_GPUS, ModelProfile, Planner, ROUNDS, Trial};
+use distkv_sim::report::Violation;
 use distkv_support::log::status_line;
 use distkv_support::progress_style;
 use indicatif::ProgressBar;
@@ -49,6 +52,10 @@ pub struct Args {
     /// Scale a model's step times to those that `distkv bench model --json FILE` has measured on such a GPU.
     #[arg(long, value_name = "NAME=FILE")]
     measured: Vec<String>,
+    /// Also simulate ten minutes of the plan, and of the best assignments of whole GPUs and of fixed parts of GPUs. With
+    /// TRACE, they all get that load instead of the one that they were made for. This takes minutes.
+    #[arg(long, value_name = "TRACE")]
+    compare: Option<Option<PathBuf>>,
     /// Write the layout to this file, for `distkv serve --config`.
     #[arg(long, value_name = "FILE", value_parser = report::FILE.parser())]
     out: Option<PathBuf>,
@@ -82,8 +89,8 @@ fn of_model<'a>(models: &[Named], option: &str, value: &'a str) -> anyhow::Resul
     Ok((index.with_context(|| format!("{option} {value}: {name} is none of the models, which are {}", names()))?, rest))
 }
 
-/// Reads the models and their load.
-fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<ModelProfile>)> {
+/// Reads the models, their load, and the load of `--compare`.
+fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<ModelProfile>, Option<Vec<Load>>)> {
     ensure!(args.models.len() <= MAX_MODELS, "a plan has at most {MAX_MODELS} models");
     let (mut named, mut files) = (Vec::<Named>::new(), Vec::new());
     for word in &args.models {
@@ -111,31 +118,44 @@ fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<ModelProfile>)> {
         let (index, file) = of_model(&named, "--measured", value)?;
         measured[index] = Some(Measured::read(file.as_ref()).with_context(|| format!("--measured {value}"))?);
     }
-    let (loads, span) = args.load.read(&named)?;
+    let read_loads = |source: &loads::LoadArgs| {
+        let (loads, span) = source.read(&named)?;
+        let load = |((named, files), mut jobs): ((&Named, &ModelFiles), Vec<_>)| {
+            loads::fit(&mut jobs, named.name(), files.config.max_positions).map(|()| Load::new(jobs, span))
+        };
+        named.iter().zip(&files).zip(loads).map(load).collect::<anyhow::Result<Vec<_>>>()
+    };
+    let (loads, other_trace) = (read_loads(&args.load)?, args.compare.clone().flatten());
+    let unseen = other_trace.map(|trace| read_loads(&args.load.with_trace(trace)).context("--compare")).transpose()?;
     let mut models = Vec::new();
-    for (((named, files), mut jobs), measured) in named.iter().zip(&files).zip(loads).zip(measured) {
-        loads::fit(&mut jobs, named.name(), files.config.max_positions)?;
-        let (load, host_gpus) = (Load::new(jobs, span), usize::from(args.gpus_per_host));
+    for (((named, files), load), measured) in named.iter().zip(&files).zip(loads).zip(measured) {
+        let host_gpus = usize::from(args.gpus_per_host);
         let derivation = Derivation { model: files, gpu: args.gpu, all_reduce_ns: None, measured };
         let (variants, working_bytes) =
             derivation.variants(host_gpus, load.longest as usize).with_context(|| named.name().to_owned())?;
         models.push(ModelProfile { variants, working_bytes, load });
     }
-    Ok((named, models))
+    Ok((named, models, unseen))
+}
+
+fn run_trials(trials: &[Trial<'_>]) -> Result<Vec<Option<f64>>, Violation> {
+    trials.par_iter().map(Trial::run).collect()
+}
+
+fn progress(template: &str, steps: usize) -> ProgressBar {
+    let bar = ProgressBar::new(steps as u64).with_style(progress_style(template));
+    bar.enable_steady_tick(Duration::from_secs(1));
+    bar
 }
 
 pub fn run(args: &Args) -> anyhow::Result<()> {
-    let (named, models) = read(args)?;
+    let (named, models, unseen) = read(args)?;
     let [ttft, inter_token] = [args.limit_ttft_ms, args.limit_tpot_ms].map(|ms| Duration::from_millis(ms.into()));
     let mut planner = Planner::new(&models, Objectives { ttft, inter_token, ttft_p99: Duration::MAX });
-    let bar = ProgressBar::new(ROUNDS as u64 + 1).with_style(progress_style("planning {bar:30} {elapsed}"));
-    bar.enable_steady_tick(Duration::from_secs(1));
-    let layouts = planner.best(args.gpus.into(), |trials| {
-        let ratios = trials.par_iter().map(Trial::run).collect();
-        bar.inc(1);
-        ratios
-    });
-    let layouts = layouts.map_err(|violation| anyhow!("invariant violated in the simulator: {}", violation.broken))?;
+    let broken = |violation: Violation| anyhow!("invariant violated in the simulator: {}", violation.broken);
+    let bar = progress("planning {bar:30} {elapsed}", ROUNDS + 1);
+    let layouts =
+        planner.best(args.gpus.into(), |trials| run_trials(trials).inspect(|_| bar.inc(1))).map_err(broken)?;
     bar.set_position(ROUNDS as u64);
     let fewest = planner.fewest_gpus(args.gpus.into());
     bar.finish_and_clear();
@@ -145,6 +165,16 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
             args.gpus
         ),
         (true, None) => bail!("no number of these GPUs meets the objectives; raise --limit-tpot-ms or --limit-ttft-ms"),
-        (false, _) => report::Report::new((&named, &models), &mut planner, &layouts, fewest).emit(args, &named),
+        (false, _) => {}
     }
+    let mut report = report::Report::new((&named, &models), &mut planner, &layouts, fewest);
+    if args.compare.is_some() {
+        let bar = progress("comparing {bar:30} {elapsed}", comparison::ASSIGNMENTS);
+        let own = || models.iter().map(|model| &model.load).collect();
+        let loads = unseen.as_ref().map_or_else(own, Vec::from_iter);
+        let compared = comparison::compare((&planner, &layouts[0]), args.gpus.into(), (&loads, unseen.is_some()), &bar);
+        bar.finish_and_clear();
+        report.add_comparison((&named, &models), &mut planner, compared.map_err(broken)?);
+    }
+    report.emit(args, &named)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use distkv_schedule::interface::StepTime;
 use serde::Serialize;
 
+use super::bracket::Bracket;
 use super::config::Config;
 use super::report::{Latencies, Report};
 
@@ -91,10 +92,10 @@ pub fn best(
     best
 }
 
-/// Starts at `speed`, and tries lower speeds only if it `descends`. `precision` is a ratio like [`PRECISION`].
+/// Starts at `guess`, and tries lower speeds only if it `descends`. `precision` is a ratio like [`PRECISION`].
 pub(crate) fn search(
     config: &Config,
-    [first, mut speed]: [f64; 2],
+    [first, guess]: [f64; 2],
     (objectives, precision): (Objectives, f64),
     descends: bool,
     mut run: impl FnMut(f64, Config) -> Report,
@@ -107,9 +108,8 @@ pub(crate) fn search(
         failed_at: None,
         report: Report::default(),
     };
-    // The step grows, so that a good first guess saves runs and a bad one costs few.
-    let mut step = precision - 1e-9;
-    while (first / RANGE..=first * RANGE).contains(&speed) {
+    let mut bracket = Bracket::around(guess, if descends { first / RANGE } else { guess }..=first * RANGE, precision);
+    while let Some(speed) = bracket.next_speed() {
         let mut probe = Config { objectives: Some(objectives), ..config.clone() };
         probe.jobs.iter_mut().for_each(|job| job.at = job.at.mul_f64(first / speed));
         let report = run(speed, probe);
@@ -120,19 +120,8 @@ pub(crate) fn search(
         if passed || found.speed == 0.0 {
             found.report = report;
         }
-        if passed {
-            found.speed = speed
-        } else {
-            found.failed_at = Some(speed)
-        }
-        speed = match found.failed_at {
-            None => speed * step,
-            Some(_) if found.speed == 0.0 && descends => speed / step,
-            Some(_) if found.speed == 0.0 => break,
-            Some(failed) if failed <= found.speed * precision => break,
-            Some(failed) => (failed * found.speed).sqrt(),
-        };
-        step = (step * step).min(4.0);
+        bracket.record(passed);
+        (found.speed, found.failed_at) = (bracket.passed, bracket.failed);
     }
     found
 }

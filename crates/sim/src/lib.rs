@@ -22,6 +22,7 @@
 //! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
 
 pub mod baseline;
+mod bracket;
 pub mod capacity;
 pub mod ceiling;
 pub mod checker;

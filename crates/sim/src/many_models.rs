@@ -8,6 +8,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::baseline::Baseline;
+use super::bracket::Bracket;
 use super::capacity::Objectives;
 use super::ceiling::Ceiling;
 use super::config::{Config, Ingress, Paths, Routing, Setup};
@@ -18,10 +19,7 @@ pub const HOUR: f64 = 3600.0;
 const UNLOAD: Duration = Duration::from_secs(1);
 /// Larger than in a real node, which makes a run faster.
 const BLOCK_TOKENS: u32 = 512;
-/// [`Scenario::capacity`] tries rates from the [`Ceiling`] downwards by this factor, until one passes or they fall below this
-/// part of it. It then bisects to this ratio.
-const STEP: f64 = 0.6;
-const LOWEST: f64 = 1e-3;
+/// Of [`Scenario::capacity`], as a ratio.
 const PRECISION: f64 = 1.04;
 /// At this interval, one of the [`LEADERS`] most popular models changes places with any other, within [`FADE`] seconds.
 const SHIFT: f64 = 600.0;
@@ -63,17 +61,14 @@ impl Scenario {
     /// because more of its requests wait for loads.
     pub fn capacity(&self) -> Result<(f64, Report), Violation> {
         let (ceiling, objectives) = (Ceiling::of(&self.at_rate(1.0)).requests_s(), Objectives::INTERACTIVE);
-        let (mut best, mut failed) = ((0.0, Report::default()), ceiling);
-        while failed > PRECISION * best.0 && failed > LOWEST * ceiling {
-            let rate = if best.0 > 0.0 { (failed * best.0).sqrt() } else { failed * STEP };
+        let (mut bracket, mut best) = (Bracket::below(ceiling, PRECISION), Report::default());
+        while let Some(rate) = bracket.next_speed() {
             let report = self.at_rate(rate).run_within(Some(objectives));
-            match report.violation {
-                Some(violation) => return Err(violation),
-                None if objectives.are_met(&report) => best = (rate, report),
-                None => failed = rate,
-            }
+            report.violation.clone().map_or(Ok(()), Err)?;
+            bracket.record(objectives.are_met(&report));
+            best = if bracket.passed == rate { report } else { best };
         }
-        Ok(best)
+        Ok((bracket.passed, best))
     }
 
     /// With this mean `rate` of requests per second.

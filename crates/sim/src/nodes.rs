@@ -58,6 +58,14 @@ impl Resident {
         let cost = CostModel { blocks, weight_bytes: bytes, ..on_one_host(cost.clone()) };
         Self { setup: Setup::of_ranks(cost, 1), kind: Kind::Elastic, load }
     }
+
+    /// The same with `--kv-tokens`. It still lends all but its floor.
+    pub fn with_pool(mut self, tokens: u32) -> Self {
+        let Setup { cost, lend, .. } = &mut self.setup;
+        let floor = std::mem::replace(&mut cost.blocks, tokens / cost.block_tokens);
+        *lend = lend.max(1.0 - f64::from(floor) / f64::from(cost.blocks));
+        Self { kind: Kind::Sized, ..self }
+    }
 }
 
 impl Config {
@@ -68,6 +76,13 @@ impl Config {
         let groups = Some(Groups { room, models, first_listed: self.instances.min(1) });
         self.paths = Paths { ingress: Ingress::Any, names, swapping: nodes, load, groups, ..Paths::default() };
         (self.instances, self.setup.cost) = (self.instances + nodes, on_one_host(self.setup.cost.clone()));
+    }
+
+    /// No instance or resident model lends memory, so clients do not retry a request that is too long for its pool.
+    pub fn without_loans(mut self) -> Self {
+        let residents = self.paths.groups.iter_mut().flat_map(|groups| &mut groups.models);
+        residents.map(|model| &mut model.setup).chain([&mut self.setup]).for_each(|setup| setup.lend = 0.0);
+        Self { give_up: true, ..self }
     }
 
     /// With `objectives`, the run stops once it can no longer meet them.

@@ -127,6 +127,11 @@ pub(super) fn fit(jobs: &mut [Job], name: &str, context: usize) -> anyhow::Resul
 }
 
 impl LoadArgs {
+    /// The same rates, with another trace.
+    pub(super) fn with_trace(&self, path: PathBuf) -> Self {
+        Self { trace: Some(path), rate: self.rate.clone() }
+    }
+
     /// Adds the requests of `--trace` to `loads`, and returns their span.
     fn add_trace(path: &PathBuf, models: &[Named], loads: &mut [Vec<Job>]) -> anyhow::Result<Duration> {
         let by_name = match usage::files::has_records(path) {
@@ -175,5 +180,22 @@ impl LoadArgs {
             *jobs = Rate { requests_s, ..UNUSED }.jobs(span, index)?;
         }
         Ok((loads, span))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_record_is_cut_to_each_models_busiest_stretch() {
+        let jobs = |start_ms: usize, count: usize, gap_ms: usize| {
+            (0..count)
+                .map(move |at| Job { at: Duration::from_millis((start_ms + at * gap_ms) as u64), ..Job::default() })
+        };
+        let quiet = jobs(100_000, 100, 60_000).chain(jobs(9_000_000, 30, 1000));
+        let mut loads = [jobs(0, MAX_REQUESTS, 1).collect(), quiet.collect()];
+        assert_eq!(keep_busiest(&mut loads).unwrap().as_secs_f64().round(), 50.0);
+        assert_eq!(loads.map(|jobs: Vec<_>| (jobs.len(), jobs[0].at)), [MAX_REQUESTS, 30].map(|n| (n, Duration::ZERO)));
     }
 }

@@ -9,6 +9,7 @@ use distkv_support::OwnFile;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::comparison::Compared;
 use super::{Args, Named};
 use crate::cli::model::plan::Sizes;
 use crate::cli::output::outln;
@@ -27,6 +28,8 @@ struct Served {
     requests_s: f64,
     #[serde(flatten)]
     p90: Percentiles,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kv_tokens: Option<u32>,
 }
 
 /// An entry of the file's `layout`.
@@ -56,17 +59,28 @@ pub struct Report {
     layouts: Vec<Rated>,
     /// For the load and its headroom.
     fewest_gpus: Option<usize>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    comparison: Vec<Assignment>,
+}
+
+#[derive(Serialize)]
+struct Assignment {
+    #[serde(flatten)]
+    compared: Compared,
+    layout: Vec<String>,
+    limited_by: Option<String>,
 }
 
 impl Entry {
     fn new((named, models): (&[Named], &[ModelProfile]), planner: &mut Planner<'_>, cell: &Cell) -> Self {
         let (prediction, (variant, instances)) = (planner.predict(cell), cell.instances());
         let variant = &models[cell.models()[0]].variants[variant];
-        let served = |(&index, p90): (&usize, _)| Served {
+        let served = |((&index, p90), kv_tokens): ((&usize, _), _)| Served {
             index,
             name: named[index].name().into(),
             requests_s: models[index].load.requests_s(),
             p90,
+            kv_tokens,
         };
         Self {
             gpus: planner.gpus(cell),
@@ -79,7 +93,7 @@ impl Entry {
             capacity: prediction.capacity,
             simulated: prediction.is_simulated,
             limit: prediction.limit,
-            models: cell.models().iter().zip(prediction.latencies).map(served).collect(),
+            models: cell.models().iter().zip(prediction.latencies).zip(prediction.pools).map(served).collect(),
         }
     }
 
@@ -96,6 +110,7 @@ impl Entry {
             let files = if path.exists() { std::path::absolute(Path::new(".").join(files))? } else { files.into() };
             let mut options = json!({"model": files.to_string_lossy()});
             given_name.iter().for_each(|name| options["served-model-name"] = json!(name));
+            served.kv_tokens.iter().for_each(|tokens| options["kv-tokens"] = json!(tokens));
             anyhow::Ok(options)
         };
         let mut models = self.models.iter().map(model).collect::<anyhow::Result<Vec<_>>>()?;
@@ -131,7 +146,38 @@ impl Report {
             entries.sort_by_key(|entry| Reverse((entry.sizes.tensor_parallel_size, entry.gpus)));
             Rated { gpus: entries.iter().map(|entry| entry.gpus).sum(), capacity: planner.capacity_of(layout), entries }
         };
-        Self { layouts: layouts.iter().take(1 + ALTERNATIVES).map(rated).collect(), fewest_gpus }
+        Self {
+            layouts: layouts.iter().take(1 + ALTERNATIVES).map(rated).collect(),
+            fewest_gpus,
+            comparison: Vec::new(),
+        }
+    }
+
+    pub(super) fn add_comparison(
+        &mut self,
+        models: (&[Named], &[ModelProfile]),
+        planner: &mut Planner<'_>,
+        compared: impl IntoIterator<Item = Compared>,
+    ) {
+        self.comparison.extend(compared.into_iter().map(|compared| {
+            let (mut describe, result) = (|cell| summary(&Entry::new(models, planner, cell)), compared.result.as_ref());
+            let layout = result.iter().flat_map(|result| &result.layout).map(&mut describe).collect();
+            Assignment { layout, limited_by: result.map(|result| describe(&result.weakest)), compared }
+        }));
+    }
+
+    fn print_comparison(&self) {
+        outln!("\nTen simulated minutes give these capacities:\n");
+        for Assignment { compared: Compared { assignment, result }, limited_by, .. } in &self.comparison {
+            let Some((result, limit)) = result.as_ref().zip(limited_by.as_ref()) else {
+                outln!("    none  {assignment}");
+                continue;
+            };
+            outln!("{:8.2}  {assignment:22}  limited by {limit}", result.capacity);
+            if result.refused > 0 {
+                outln!("{:34}refuses {} requests as too long", "", result.refused);
+            }
+        }
     }
 
     pub(super) fn emit(&self, args: &Args, named: &[Named]) -> anyhow::Result<()> {
@@ -205,6 +251,9 @@ impl Report {
                 "{}{capacity:8.2}  {changes}",
                 if number == 1 { "\nThe next best layouts differ in:\n" } else { "" }
             );
+        }
+        if !self.comparison.is_empty() {
+            self.print_comparison();
         }
         let times = if args.measured.is_empty() { "" } else { ", and scaled by --measured" };
         outln!(

@@ -12,10 +12,12 @@ use distkv_schedule::interface::SchedulerConfig;
 use serde::Serialize;
 
 use super::load::Request;
-use super::{Cell, MAX_RESIDENT, ModelProfile};
+use super::sized::SizedCell;
+use super::{Cell, ModelProfile};
+use crate::bracket::Bracket;
 use crate::capacity::Objectives;
 use crate::cost::CostModel;
-use crate::nodes::{FLOOR_TOKENS, max_sequences};
+use crate::nodes::max_sequences;
 
 /// A run has the whole load. It repeats to last this many seconds, or until an instance has had this many requests.
 const SECONDS: f64 = 600.0;
@@ -24,9 +26,7 @@ const REQUESTS: f64 = 10_000.0;
 const MAX_BACKLOG: f64 = 0.05;
 /// The most steps that are taken to be equal.
 const MAX_STRIDE: u64 = 64;
-/// The search descends by this factor, at most to this part of the arithmetic ceiling, and then bisects to this ratio.
-const DESCENT: f64 = 0.6;
-const LOWEST: f64 = 1e-3;
+/// Of a capacity, as a ratio.
 const PRECISION: f64 = 1.015;
 
 /// What a cell runs out of first.
@@ -86,8 +86,8 @@ impl Outcome {
 struct Queue<'a> {
     cost: &'a CostModel,
     /// The size of its KV memory, and the bytes in use.
-    pool: i64,
-    held: i64,
+    pool: u64,
+    held: u64,
     /// The first is next. It may not have arrived yet.
     waiting: VecDeque<Request>,
     /// The computed tokens of that prompt, once it has its memory.
@@ -103,18 +103,12 @@ struct Queue<'a> {
 }
 
 impl Queue<'_> {
-    /// What a request holds on average.
-    fn bytes(&self, request: &Request) -> i64 {
-        ((u64::from(request.prompt) + u64::from(request.output / 2)) * self.cost.token_bytes + self.cost.state_bytes)
-            as i64
-    }
-
     /// Why the next prompt cannot be computed at `now`; `None` if it can.
     fn obstacle(&self, now: f64) -> Option<Option<Limit>> {
         let Some(next) = self.waiting.front().filter(|next| next.at <= now) else { return Some(None) };
         match self.computed {
             None if self.decoding.len() >= max_sequences(self.cost.ranks as usize) => Some(Some(Limit::BatchSize)),
-            None if self.held > 0 && self.held + self.bytes(next) > self.pool => Some(Some(Limit::Memory)),
+            None if self.held > 0 && self.held + next.bytes(self.cost) > self.pool => Some(Some(Limit::Memory)),
             _ => None,
         }
     }
@@ -139,7 +133,7 @@ impl Queue<'_> {
         let (mut rows, mut attention_ns, first) = (0, 0.0, self.started.len());
         while rows < SchedulerConfig::GPU.chunk_rows && self.obstacle(now).is_none() {
             let next = self.waiting[0];
-            self.held += if self.computed.is_none() { self.bytes(&next) } else { 0 };
+            self.held += if self.computed.is_none() { next.bytes(self.cost) } else { 0 };
             let from = self.computed.unwrap_or(next.cached);
             let count = (next.prompt - from).min((SchedulerConfig::GPU.chunk_rows - rows) as u32);
             (rows, attention_ns) =
@@ -166,7 +160,7 @@ impl Queue<'_> {
             let (request, first_token) = self.started[index];
             self.decoding.pop();
             self.keys -= u64::from(request.prompt) + u64::from(request.output);
-            self.held -= self.bytes(&request);
+            self.held -= request.bytes(self.cost);
             self.per_token.extend((request.output > 1).then(|| (now - first_token) / f64::from(request.output - 1)));
         }
     }
@@ -181,18 +175,6 @@ impl Queue<'_> {
     }
 }
 
-/// The KV memory of one of the cell's instances; `None` if a group's models do not fit on their GPU.
-fn pool_bytes(models: &[ModelProfile], cell: &Cell) -> Option<u64> {
-    let (first, rest) = (&models[cell.models()[0]], cell.models()[1..].iter().map(|model| &models[*model]));
-    let pool =
-        first.variants[cell.instances().0].pool_bytes().checked_sub(rest.map(ModelProfile::resident_bytes).sum())?;
-    let of_tokens = |model: &usize, tokens: u32| u64::from(tokens) * models[*model].variants[0].cost.token_bytes;
-    let floors: u64 = cell.models().iter().map(|model| of_tokens(model, FLOOR_TOKENS)).sum();
-    let holds = |model| floors + of_tokens(model, models[*model].load.longest.saturating_sub(FLOOR_TOKENS)) <= pool;
-    let count = cell.models().len();
-    (count == 1 || count <= MAX_RESIDENT && cell.models().iter().all(holds)).then_some(pool)
-}
-
 fn costs<'a>(models: &'a [ModelProfile], cell: &'a Cell) -> impl Iterator<Item = (&'a ModelProfile, &'a CostModel)> {
     cell.models().iter().map(|model| (&models[*model], &models[*model].variants[cell.instances().0].cost))
 }
@@ -203,21 +185,24 @@ fn batches(models: &[ModelProfile], cell: &Cell) -> usize {
 }
 
 /// Replays the load at `speed` times its rate: only the seconds of `window`, if that is given.
-pub(super) fn run(models: &[ModelProfile], cell: &Cell, window: Option<&Range<f64>>, speed: f64) -> Outcome {
+pub(super) fn run(
+    SizedCell { models, cell, pools }: &SizedCell<'_>,
+    window: Option<&Range<f64>>,
+    speed: f64,
+) -> Outcome {
     let (batches, first) = (batches(models, cell), &models[cell.models()[0]]);
     let requests_s = costs(models, cell).map(|(model, _)| model.load.requests_s()).sum::<f64>() / batches as f64;
     let whole =
         0.0..first.load.span * ((speed * SECONDS).min(REQUESTS / requests_s) / first.load.span).round().max(1.0);
-    // The models of a group get equal pools. They borrow too little from each other to count on it.
-    let parts = cell.models().len() * batches / cell.instances().1;
-    let pool = (pool_bytes(models, cell).unwrap_or(0) / parts as u64) as i64;
-    let queue = |(model, cost): (&ModelProfile, _)| {
+    // The models of a group borrow too little from each other to count on it.
+    let queue = |((model, cost), pool): ((&ModelProfile, _), &u64)| {
+        let pool = pool / (batches / cell.instances().1) as u64;
         let requests = model.load.numbers(window.unwrap_or(&whole)).step_by(batches).map(|at| model.load.request(at));
         let waiting = requests.map(|request| Request { at: request.at / speed, ..request }).collect();
         let (decoding, started, per_token) = Default::default();
         Queue { cost, pool, held: 0, waiting, computed: None, decoding, started, steps: 0, keys: 0, per_token }
     };
-    let mut queues = Vec::from_iter(costs(models, cell).map(queue));
+    let mut queues = Vec::from_iter(costs(models, cell).zip(pools).map(queue));
     let start = window.map_or(0.0, |it| it.start / speed);
     let (mut now, mut blocked) = (start, [0.0; 2]);
     while queues.iter().any(|queue| !queue.waiting.is_empty() || !queue.decoding.is_empty()) {
@@ -263,22 +248,12 @@ pub(super) fn ceiling(models: &[ModelProfile], cell: &Cell) -> f64 {
 }
 
 /// The highest speed at which a [`run`] meets the objectives, or 0.
-pub(super) fn capacity(
-    models: &[ModelProfile],
-    cell: &Cell,
-    window: Option<&Range<f64>>,
-    objectives: Objectives,
-) -> f64 {
-    if pool_bytes(models, cell).is_none() {
-        return 0.0;
-    }
+pub(super) fn capacity(sized: &SizedCell<'_>, window: Option<&Range<f64>>, objectives: Objectives) -> f64 {
     // A window may be quieter than the whole, and its queue may grow until it ends.
-    let ceiling = ceiling(models, cell) * if window.is_some() { 2.0 } else { 1.0 };
-    let (mut passed, mut failed) = (0.0, ceiling);
-    while failed > PRECISION * passed && failed > LOWEST * ceiling {
-        let speed = if passed > 0.0 { f64::sqrt(failed * passed) } else { failed * DESCENT };
-        (passed, failed) =
-            if run(models, cell, window, speed).meets(objectives) { (speed, failed) } else { (passed, speed) };
+    let ceiling = ceiling(sized.models, &sized.cell) * if window.is_some() { 2.0 } else { 1.0 };
+    let mut bracket = Bracket::below(ceiling, PRECISION);
+    while let Some(speed) = bracket.next_speed() {
+        bracket.record(run(sized, window, speed).meets(objectives));
     }
-    passed
+    bracket.passed
 }

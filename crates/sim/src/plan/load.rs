@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use distkv_workload::{Job, mix};
 
+use crate::cost::CostModel;
+
 /// A load's variation is that between this many equal parts of its time.
 const PARTS: usize = 6;
-const MAX_HEADROOM: f64 = 1.5;
+pub(super) const MAX_HEADROOM: f64 = 1.5;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request {
@@ -18,6 +20,17 @@ pub(super) struct Request {
     /// The prompt's tokens that an earlier prompt had.
     pub cached: u32,
     pub output: u32,
+}
+
+impl Request {
+    pub fn ms(&self) -> u64 {
+        (1e3 * self.at) as u64
+    }
+
+    /// The KV memory that it holds on average.
+    pub fn bytes(&self, cost: &CostModel) -> u64 {
+        (u64::from(self.prompt) + u64::from(self.output / 2)) * cost.token_bytes + cost.state_bytes
+    }
 }
 
 pub struct Load {

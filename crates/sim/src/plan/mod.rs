@@ -3,11 +3,14 @@
 //! A layout consists of [cells](Cell), each of which has its own GPUs and models. Loans between cells are left out.
 //! [`estimate`] gives a cell's capacity in milliseconds, and [`search`] finds the best layouts by it. The simulator then
 //! [corrects](calibrate) the estimates of the cells that limit the best layout, and the search is repeated.
+//! [`replay`] simulates whole layouts, to compare them.
 
 mod calibrate;
 mod estimate;
 mod load;
+mod replay;
 mod search;
+mod sized;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +19,8 @@ use std::collections::BTreeMap;
 pub use self::calibrate::Trial;
 pub use self::estimate::{Limit, Percentiles};
 pub use self::load::Load;
+pub use self::replay::{Replay, Replayed};
+use self::sized::SizedCell;
 use super::capacity::Objectives;
 use super::cost::CostModel;
 use super::report::Violation;
@@ -30,6 +35,17 @@ const NEAR: f64 = 1.15;
 const TOLERANCE: f64 = 0.97;
 /// The search for the fewest GPUs ends here.
 pub const MAX_GPUS: usize = 1024;
+
+/// What the models of a layout may have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sharing {
+    /// Nothing.
+    WholeGpus,
+    /// A GPU's time, as separate engines with fixed parts of its memory.
+    FixedParts,
+    /// Also its memory, through loans.
+    Pooled,
+}
 
 /// One way to run an instance of a model.
 #[derive(Clone, Debug)]
@@ -112,11 +128,15 @@ pub struct Prediction {
     pub limit: Limit,
     /// Of each of its models, at the given load or, if that is too much, at the capacity.
     pub latencies: Vec<Percentiles>,
+    /// The `--kv-tokens` of each of its models, where the default is not as good.
+    pub pools: Vec<Option<u32>>,
 }
 
+#[derive(Clone)]
 pub struct Planner<'a> {
     models: &'a [ModelProfile],
     objectives: Objectives,
+    sharing: Sharing,
     estimates: BTreeMap<Cell, f64>,
     ceilings: BTreeMap<Cell, f64>,
     /// The ratio of the simulated to the estimated capacity of each [sample](Cell::sample) that has had a [`Trial`].
@@ -125,7 +145,17 @@ pub struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     pub fn new(models: &'a [ModelProfile], objectives: Objectives) -> Self {
-        Self { models, objectives, estimates: BTreeMap::new(), ceilings: BTreeMap::new(), corrections: BTreeMap::new() }
+        let (estimates, ceilings, corrections) = Default::default();
+        Self { models, objectives, sharing: Sharing::Pooled, estimates, ceilings, corrections }
+    }
+
+    /// A new planner for the same models, whose layouts share no more than this.
+    pub fn restricted_to(&self, sharing: Sharing) -> Self {
+        Self { sharing, ..Self::new(self.models, self.objectives) }
+    }
+
+    fn sized(&self, cell: &Cell) -> Option<SizedCell<'a>> {
+        SizedCell::new(self.models, cell, self.objectives, self.sharing)
     }
 
     pub fn gpus(&self, cell: &Cell) -> usize {
@@ -134,8 +164,11 @@ impl<'a> Planner<'a> {
     }
 
     fn estimate(&mut self, cell: &Cell) -> f64 {
-        let (models, objectives) = (self.models, self.objectives);
-        *self.estimates.entry(cell.clone()).or_insert_with(|| estimate::capacity(models, cell, None, objectives))
+        if !self.estimates.contains_key(cell) {
+            let estimate = self.sized(cell).map_or(0.0, |sized| estimate::capacity(&sized, None, self.objectives));
+            self.estimates.insert(cell.clone(), estimate);
+        }
+        self.estimates[cell]
     }
 
     /// A cell that has not been simulated gets the mean correction of its model's other cells, or of the other groups.
@@ -193,7 +226,7 @@ impl<'a> Planner<'a> {
         gpus: usize,
         mut run: impl FnMut(&[Trial<'a>]) -> Result<Vec<Option<f64>>, Violation>,
     ) -> Result<Vec<Layout>, Violation> {
-        let (mut finalists, models, objectives) = (Vec::new(), self.models, self.objectives);
+        let (mut finalists, objectives, lends) = (Vec::new(), self.objectives, self.sharing == Sharing::Pooled);
         for _ in 0..ROUNDS {
             let found = self.search(gpus);
             let Some(leader) = self.rank(found).into_iter().next() else { break };
@@ -202,10 +235,11 @@ impl<'a> Planner<'a> {
             if unchecked.is_empty() {
                 break;
             }
-            let trial = |cell| Trial { models, estimated: self.estimate(&cell), cell, objectives };
-            let trials = Vec::from_iter(unchecked.into_iter().map(trial));
+            let trial =
+                |cell| Some(Trial { sized: self.sized(&cell)?, estimated: self.estimate(&cell), objectives, lends });
+            let trials = Vec::from_iter(unchecked.into_iter().filter_map(trial));
             let ratios = run(&trials)?;
-            self.corrections.extend(trials.into_iter().map(|trial| trial.cell).zip(ratios));
+            self.corrections.extend(trials.into_iter().map(|trial| trial.sized.cell).zip(ratios));
         }
         let (mut best, others) = (self.rank(finalists), self.search(gpus));
         let (others, first) = (self.rank(others), best.first().map_or(0.0, |first| self.capacity_of(first)));
@@ -231,14 +265,17 @@ impl<'a> Planner<'a> {
         Some(enough)
     }
 
+    /// `cell` is from one of the [best](Self::best) layouts.
     pub fn predict(&mut self, cell: &Cell) -> Prediction {
         let (capacity, estimate) = (self.capacity(cell), self.estimate(cell));
-        let at = |speed: f64| estimate::run(self.models, cell, None, speed);
+        let sized = self.sized(cell).expect("a cell with a capacity fits its GPUs");
+        let at = |speed: f64| estimate::run(&sized, None, speed);
         Prediction {
             capacity,
             is_simulated: self.corrections.get(&cell.sample()).is_some_and(Option::is_some),
             limit: at(1.1 * estimate).limit(self.objectives),
             latencies: at(estimate.min(estimate / capacity)).latencies,
+            pools: sized.given_tokens(),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! The quietest models share GPUs, and the others have their own. For each number of quiet models and of their GPUs, the
 //! groups are balanced, and the remaining GPUs go one step at a time to the model that is weakest so far.
 
+use super::load::MAX_HEADROOM;
 use super::{Cell, Layout, Planner, estimate};
 
 /// A layout that cannot reach this part of the best capacity so far is dropped.
@@ -43,7 +44,7 @@ impl<'a> Planner<'a> {
                 if count > 0 && shared as f64 / busy_share < PROMISING * best {
                     continue;
                 }
-                let groups = self.pack(&sharing, shared, PROMISING * best..of_others);
+                let groups = self.pack(&sharing, shared, PROMISING * best..MAX_HEADROOM * of_others);
                 let of_groups = self.capacity_of(&groups);
                 best = best.max(of_groups.min(of_others));
                 for own in [Some(own), self.divide(&others, gpus - shared, Self::safe_capacity)].into_iter().flatten() {

@@ -96,6 +96,36 @@ fn objectives_that_no_step_can_meet_give_no_layout() {
     assert_eq!((planner.best(8, run).unwrap(), planner.fewest_gpus(8)), (Vec::new(), None));
 }
 
+#[test]
+fn a_group_gives_its_memory_to_the_model_that_needs_it() {
+    let lengths = (20_000, 40_000);
+    let long =
+        Synthetic { requests: 20, rate: 0.3, prompt: lengths, output: (500, 900), long_share: 0.0, long: lengths };
+    let loads = [jobs(0.1, 1), long.jobs(2).into_iter().filter(|job| job.at < SPAN).collect(), jobs(0.1, 3)];
+    let (models, cell) = (loads.map(|jobs| model("h100-8b", jobs)), Cell::Group(vec![0, 1, 2]));
+    let sized = Planner::new(&models, OBJECTIVES).sized(&cell).unwrap();
+    let equal = SizedCell { pools: vec![sized.pools.iter().sum::<u64>() / 3; 3], ..sized.clone() };
+    assert!(matches!(sized.given_tokens()[..], [Some(_), None, Some(_)]) && equal.given_tokens() == [None; 3]);
+    let [own, of_equal] = [sized, equal].map(|sized| estimate::capacity(&sized, None, OBJECTIVES));
+    assert!(own > 1.2 * of_equal, "{own} {of_equal}");
+}
+
+#[test]
+fn only_loans_let_models_with_rare_long_contexts_share_a_gpu() {
+    let load = |seed| {
+        let mut jobs = jobs(0.5, seed);
+        jobs[10 * seed as usize].prompt = 100_000;
+        model("h100-8b", jobs)
+    };
+    let (models, layout) = ([1, 2, 3].map(load), vec![Cell::Group(vec![0, 1, 2])]);
+    let planner = Planner::new(&models, OBJECTIVES);
+    let fits = |sharing| planner.restricted_to(sharing).sized(&layout[0]).is_some();
+    assert_eq!([Sharing::WholeGpus, Sharing::FixedParts, Sharing::Pooled].map(fits), [false, false, true]);
+    let config = planner.sized(&layout[0]).unwrap().cluster(|model| &models[model].load, &(0.0..100.0), 0.2);
+    let [apart, pooled] = [config.clone().without_loans(), config].map(|config| config.run_within(None));
+    assert_eq!([apart, pooled].map(|it| (it.too_long, it.unfinished, it.violation)), [(3, 0, None), (0, 0, None)]);
+}
+
 /// For `scripts/test --long`.
 mod long {
     use super::*;
@@ -103,17 +133,13 @@ mod long {
     #[test]
     fn the_plan_is_near_the_best_layout_by_the_simulator() {
         let models = [model("h100-32b", jobs(1.0, 1)), model("h100-8b", jobs(1.0, 2)), model("h100-8b", jobs(0.3, 3))];
-        let (mut planner, mut simulated) = (Planner::new(&models, OBJECTIVES), BTreeMap::new());
+        let mut planner = Planner::new(&models, OBJECTIVES);
         let plan = planner.best(3, run).unwrap().remove(0);
         let predicted = planner.capacity_of(&plan);
-        let mut of_cell = |cell: &Cell| match planner.estimate(cell) {
-            0.0 => 0.0,
-            guess => *simulated.entry(cell.clone()).or_insert_with(|| {
-                calibrate::simulate(&models, cell, (&(0.0..200.0 * guess), guess), OBJECTIVES).unwrap()
-            }),
-        };
-        let mut of_layout = |layout: &Layout| layout.iter().map(&mut of_cell).fold(f64::INFINITY, f64::min);
-        let (own, best) = (of_layout(&plan), all_layouts(&[0, 1, 2], 3).iter().map(of_layout).fold(0.0, f64::max));
+        let mut replay = Replay::new(models.iter().map(|model| &model.load).collect(), true);
+        let all = planner.rank(all_layouts(&[0, 1, 2], 3));
+        let mut best_of = |layouts| replay.best(&mut planner, layouts, (0, 3)).unwrap().unwrap().capacity;
+        let (own, best) = (best_of(vec![plan.clone()]), best_of(all));
         assert!(
             own >= 0.95 * best && (0.85..1.15).contains(&(predicted / own)),
             "{plan:?}: {own}, {predicted}, {best}"
