@@ -4,13 +4,13 @@ import json
 import re
 import subprocess
 import sys
-from functools import cache
+from functools import lru_cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 
 
-@cache
+@lru_cache
 def notices() -> bytes:
     """The licenses of the crates that the program is built from, and where their source is."""
 

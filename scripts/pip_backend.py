@@ -1,0 +1,9 @@
+"""The build backend of `pip install`: maturin, after the crates' licenses have been written where it packs them."""
+
+import os
+
+from maturin import *  # type: ignore[import-not-found]  # noqa: F403
+from notices import ROOT, notices
+
+os.environ["MATURIN_NO_MISSING_BUILD_BACKEND_WARNING"] = "1"
+(ROOT / "THIRD-PARTY-LICENSES").write_bytes(notices())
