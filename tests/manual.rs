@@ -1,5 +1,5 @@
-//! Checks the documentation against the program: links resolve, the options, defaults and metrics that it lists are
-//! exactly those that exist, and the README stays short.
+//! Checks the documentation against the program: links resolve, the options that it mentions exist, the table of
+//! metrics is current, and the README stays short.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,9 +24,13 @@ const FOREIGN_OPTIONS: &[&str] = &[
     "gres-flags",
     "load-format",
     "netns",
+    "network",
+    "nv",
     "profile",
     "release",
     "tokens",
+    "ulimit",
+    "userns",
 ];
 
 fn read(file: impl AsRef<Path>) -> String {
@@ -50,7 +54,10 @@ fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
 /// Returns the path (relative to the repository root) and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
     let mut pages = files(Path::new("docs"), "md");
-    pages.extend(["README.md", "cuda/README.md", "tests/golden/README.md"].map(PathBuf::from));
+    pages.extend(
+        ["README.md", "CONTRIBUTING.md", "SECURITY.md", "cuda/README.md", "tests/README.md", "tests/golden/README.md"]
+            .map(PathBuf::from),
+    );
     pages.sort();
     assert!(pages.len() > 10, "too few documentation pages were found");
     pages.into_iter().map(|page| (page.clone(), read(page))).collect()
@@ -76,19 +83,6 @@ fn code_spans(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// The cells of every table row in `text`, without the rules under the headers.
-fn rows(text: &str) -> impl Iterator<Item = Vec<&str>> {
-    let lines = text.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix('|'));
-    lines.map(|line| line.split('|').map(str::trim).collect())
-}
-
-/// Fails unless `page` lists exactly what the program has.
-fn report_differences(page: &str, documented: &BTreeSet<String>, existing: &BTreeSet<String>) {
-    let missing = existing.difference(documented).map(|item| format!("{page} lacks {item}"));
-    let stale = documented.difference(existing).map(|item| format!("{page} has {item}, but the program does not"));
-    report(missing.chain(stale).collect());
-}
-
 #[test]
 fn the_readme_stays_short() {
     let words = read("README.md").split_whitespace().count();
@@ -99,7 +93,7 @@ fn the_readme_stays_short() {
 fn links_resolve() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut errors = Vec::new();
-    for (path, text) in pages() {
+    for (path, text) in pages().into_iter().chain([("CHANGELOG.md".into(), read("CHANGELOG.md"))]) {
         for (at, _) in text.match_indices("](") {
             let target = text[at + 2..].split(')').next().unwrap();
             if target.contains("://") {
@@ -197,63 +191,6 @@ fn commands(program: &Command) -> BTreeMap<String, &Command> {
     all
 }
 
-/// The options that `--help` shows for `command` itself, by their names with the dashes.
-fn options(command: &Command) -> BTreeMap<String, &Arg> {
-    let shown = command.get_arguments().filter(|argument| !argument.is_hide_set());
-    shown.filter_map(|argument| Some((format!("--{}", argument.get_long()?), argument))).collect()
-}
-
-/// The options of `serve`, including the global ones.
-fn serve_options(program: &Command) -> BTreeMap<String, &Arg> {
-    options(program).into_iter().chain(options(program.find_subcommand("serve").unwrap())).collect()
-}
-
-/// The default as `--help` shows it: a value, or the help text's own `[default: …]` if it depends on other things.
-fn shown_default(option: &Arg) -> String {
-    if let Some(value) = option.get_default_values().first().filter(|_| option.get_action().takes_values()) {
-        return value.to_string_lossy().into_owned();
-    }
-    let help = option.get_long_help().or(option.get_help()).map(ToString::to_string).unwrap_or_default();
-    let described = help.split_once("[default: ").and_then(|(_, rest)| rest.split_once(']'));
-    described.map_or("", |(value, _)| value).to_owned()
-}
-
-/// The two parts of the options' reference: the tables for `serve`, and the table for the other commands.
-fn option_reference() -> (String, String) {
-    let page = read("docs/options.md");
-    let (serve, others) = page.split_once("\n## Other commands\n").unwrap();
-    (serve.to_owned(), others.to_owned())
-}
-
-#[test]
-fn reference_has_the_options_and_defaults_of_serve() {
-    let entry = |option: &str, value: &str| format!("{option} with the default {value:?}");
-    let mut documented = BTreeSet::new();
-    for cells in rows(&option_reference().0) {
-        documented.extend(code_spans(cells[0]).map(|option| entry(option, cells[1])));
-    }
-    let program = distkv::cli::command();
-    let serve = serve_options(&program);
-    let existing: BTreeSet<String> = serve.iter().map(|(name, option)| entry(name, &shown_default(option))).collect();
-    report_differences("docs/options.md", &documented, &existing);
-}
-
-#[test]
-fn reference_has_the_options_of_the_other_commands() {
-    let mut documented = BTreeSet::new();
-    for cells in rows(&option_reference().1) {
-        documented.extend(code_spans(cells[1]).map(|option| format!("{} {option}", cells[0].trim_matches('`'))));
-    }
-    let program = distkv::cli::command();
-    let shared = serve_options(&program);
-    let mut existing = BTreeSet::new();
-    for (name, command) in commands(&program) {
-        let own = options(command).into_keys().filter(|option| !shared.contains_key(option));
-        existing.extend(own.map(|option| format!("{name} {option}")));
-    }
-    report_differences("docs/options.md", &documented, &existing);
-}
-
 #[test]
 fn mentioned_options_exist() {
     let program = distkv::cli::command();
@@ -273,48 +210,49 @@ fn mentioned_options_exist() {
     report(errors);
 }
 
-/// The metrics that have samples in Prometheus or OpenMetrics `text`, written as in the reference: `name{label,label}`.
-fn exported_metrics(text: &str) -> BTreeSet<String> {
-    let mut metrics = BTreeSet::new();
-    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (series, _value) = line.rsplit_once(' ').unwrap();
-        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        // A histogram is represented by its buckets.
-        if name.ends_with("_sum") || name.ends_with("_count") {
-            continue;
-        }
-        let labels = labels.split(',').filter_map(|label| label.split_once('=')).map(|(label, _)| label);
-        let labels: Vec<&str> = labels.filter(|label| !["le", "model_name"].contains(label)).collect();
-        let name = name.trim_end_matches("_bucket");
-        metrics.insert(if labels.is_empty() { name.to_owned() } else { format!("{name}{{{}}}", labels.join(",")) });
+/// The table row of each metric that has samples in OpenMetrics `text`, by its name.
+fn metric_rows(text: &str) -> BTreeMap<String, String> {
+    let mut rows = BTreeMap::new();
+    for family in text.split("# HELP ").skip(1) {
+        let (family_name, help) = family.lines().next().unwrap().split_once(' ').unwrap();
+        let kind = family.lines().find_map(|line| line.strip_prefix("# TYPE ")?.split(' ').nth(1)).unwrap();
+        let Some(sample) = family.lines().skip(1).find(|line| line.starts_with(family_name)) else { continue };
+        let labels = sample.split_once('{').map_or("", |(_, labels)| labels).split(',');
+        let labels = labels.filter_map(|label| Some(label.split_once('=')?.0));
+        let labels = Vec::from_iter(labels.filter(|label| !["le", "model_name"].contains(label))).join(",");
+        let name = if kind == "histogram" { family_name } else { sample.split(['{', ' ']).next().unwrap() };
+        let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+        rows.insert(name.to_owned(), format!("| `{name}{labels}` | {kind} | {help} |\n"));
     }
-    metrics
+    rows
 }
 
+/// `UPDATE_EXPECT=1` makes it rewrite the table.
 #[test]
-fn reference_has_the_metrics() {
+fn the_page_of_metrics_is_current() {
     let dir = tempfile::tempdir().unwrap();
     cluster::model(dir.path());
     // Some metrics appear only with several ranks, on a node that can sleep, or after a request.
     let node = Node::start(dir.path(), &cluster::name(), 256, None, &["-tp", "2", "--enable-sleep-mode"]);
     assert_eq!(node.post(&json!({"prompt": [1, 2, 3], "max_tokens": 2})).0, 200);
     cluster::until("the request to be counted", || node.get("/metrics").contains("request_success_total{"));
-    let mut existing = exported_metrics(&node.get("/metrics"));
+    let mut rows = metric_rows(&node.get("/metrics"));
     // Others appear only once a GPU has computed.
     let on_gpu = Metrics::new(Arc::new(|| EngineStats { device_ns: (1, 1), ..Default::default() }));
-    existing.extend(exported_metrics(&on_gpu.encode().unwrap()));
+    rows.extend(metric_rows(&on_gpu.encode().unwrap()));
     // These have no sample before a failover or a move.
     let source = read("crates/node/src/dispatch/stats.rs");
-    for name in ["requests_continued", "requests_moved"].iter().filter(|name| source.contains(&format!("(\"{name}\"")))
-    {
-        existing.insert(format!("{name}_total{{reason}}"));
+    for name in ["requests_continued", "requests_moved"] {
+        let help = source.split_once(&format!("\"{name}\",")).unwrap().1.split('"').nth(1).unwrap();
+        let help = Vec::from_iter(help.split_whitespace().filter(|word| *word != "\\")).join(" ");
+        rows.insert(name.to_owned(), format!("| `{name}_total{{reason}}` | counter | {help}. |\n"));
     }
-
-    let page = read("docs/metrics.md");
-    let documented: BTreeSet<String> = rows(&page).flat_map(|cells| code_spans(cells[1])).map(str::to_owned).collect();
     // The page does not repeat a metric under its vLLM name.
-    existing.retain(|metric| metric.strip_prefix("vllm:").is_none_or(|own| !documented.contains(own)));
-    report_differences("docs/metrics.md", &documented, &existing);
+    let own = rows.iter().filter(|(name, _)| name.strip_prefix("vllm:").is_none_or(|own| !rows.contains_key(own)));
+    let (page, head) = (read("docs/metrics.md"), "-->\n\n| metric | type | meaning |\n|---|---|---|\n");
+    let current =
+        String::from_iter([page.split_once("-->").unwrap().0, head].into_iter().chain(own.map(|it| &it.1[..])));
+    expect_test::expect_file![Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md")].assert_eq(&current);
 }
 
 #[test]

@@ -11,6 +11,8 @@ pub mod launch;
 pub mod model;
 mod output;
 pub mod plan;
+#[cfg(test)]
+mod reference;
 pub mod run;
 mod secrets;
 pub mod sim;
@@ -53,6 +55,9 @@ enum Command {
     /// Run a file of requests in OpenAI's batch format, and exit.
     Batch(Box<batch::Args>),
     /// Start a distkv command on several hosts, without mpirun or srun.
+    ///
+    /// Signals are passed on to all ranks, and those that still run 30 s after SIGINT or SIGTERM are killed. If one
+    /// rank fails, the others are stopped, and its exit code is returned.
     Launch(launch::Args),
     /// Print the API key that your nodes accept by default.
     Key(key::Args),
@@ -84,6 +89,16 @@ enum Command {
     /// Simulate a cluster with the real control plane, in virtual time and with fault injection.
     Sim(Box<sim::Args>),
     /// Show the state of a running cluster.
+    ///
+    /// KV is the part of the node's fullest pool that is in use or lent. MODEL shows a hash for an instance to which
+    /// this node cannot send requests. In TOKENS OF, several models may count the same memory at other nodes.
+    ///
+    /// REPLIES IN is the predicted time that a creditor needs for one step's queries over all layers, of which
+    /// SURCHARGE comes from its slow replies and failures. ADDS TO A STEP is less, because the node attends to its own
+    /// KV meanwhile.
+    ///
+    /// EXCHANGE is the round-trip time of a 16 KiB message, about one token's attention queries. Links with an RTT are
+    /// control connections, which always use TCP.
     Status(status::Args),
     /// Check which transports and devices work on this machine or between the ranks of a job, and why others do not.
     Doctor(Box<doctor::Args>),
@@ -249,8 +264,8 @@ pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Restores the hidden [`secrets`]. Rewrites mpirun's `-np` in the arguments of `launch`, because clap cannot parse one
-/// dash and two letters.
+/// Restores the hidden [`secrets`]. Rewrites mpirun's `-np` for `launch`, and vLLM's `-tp` and the like for `model`,
+/// because clap cannot parse one dash and two letters.
 fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut all: Vec<_> = given.map(secrets::reveal).collect();
     if all.get(1).is_some_and(|word| word == "launch") {
@@ -258,6 +273,11 @@ fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
             if let Some(text) = word.to_str().filter(|text| text.split('=').next() == Some("-np")) {
                 *word = format!("-{text}").into();
             }
+        }
+    } else if all.get(1).is_some_and(|word| word == "model") {
+        for word in &mut all {
+            let is_size = |long: &&str| long.ends_with("-parallel-size");
+            word.to_str().and_then(vllm::long_form).filter(is_size).into_iter().for_each(|long| *word = long.into());
         }
     }
     all

@@ -3,6 +3,10 @@
 //! Dividing K by a scale and multiplying Q by it leaves the scores unchanged, and likewise for V and the output
 //! projection. Kernels and creditors therefore see no scales. A scale only has to move the values into E4M3's range, so it
 //! is rounded up to a power of two, which changes no bit of a weight's mantissa.
+//!
+//! FP8's error comes from rounding the keys to three mantissa bits. A scale per head, rBlock or token hardly reduces it
+//! (`scripts/kv_precision.py`), so rBlocks store no scales. Halving the KV memory with only a small error would take an
+//! integer format.
 
 use distkv_error::Problem;
 

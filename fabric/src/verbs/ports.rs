@@ -2,6 +2,9 @@
 //!
 //! The best `max_rails` ports are opened at the start. The other usable ones are *spares*: they are offered to peers
 //! like the rest, but are opened, and get the transport's memory registered, only when a connection needs them.
+//!
+//! A lender whose further port is too far from its GPU for GPUDirect RDMA copies that connection's data through host
+//! memory. A borrower that leaves its preferred port keeps its buffers in GPU memory, whatever the distance.
 
 use std::sync::Once;
 use std::time::{Duration, Instant};

@@ -4,7 +4,6 @@
 use std::fmt;
 
 use anyhow::Context;
-use distkv_command::args::requests::token_count;
 use distkv_engine::node::host::HostMemory;
 use distkv_engine::node::memory_plan::{self, Additions, MemoryPlan, Needs, Peers};
 use distkv_kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
@@ -38,8 +37,8 @@ pub struct PlanOptions {
     #[arg(long, requires = "gpu", value_parser = clap::value_parser!(u8).range(1..), value_name = "N")]
     decode_context_parallel_size: Option<u8>,
     /// Recommend the smallest layouts that hold a context of this many tokens [default: the model's longest].
-    #[arg(long, requires = "gpu", value_parser = token_count, value_name = "TOKENS")]
-    max_model_len: Option<u32>,
+    #[arg(long, requires = "gpu", value_parser = crate::cli::vllm::number, value_name = "TOKENS")]
+    max_model_len: Option<u64>,
     /// The free memory of that host, e.g. 2TiB [default: that of this host].
     #[arg(long, requires = "gpu", value_name = "SIZE")]
     host_memory: Option<Bytes>,
@@ -96,7 +95,7 @@ pub struct Plan {
 impl Plan {
     pub fn print(&self, line: impl Fn(&str, String)) {
         line("memory", self.memory_plan.to_string());
-        if self.memory_plan.pool_tokens == 0 {
+        if self.memory_plan.pool_tokens == 0 || self.longest_context == 0 {
             line("", "the model does not fit with these sizes".into());
         } else if self.longest_context < self.memory_plan.pool_tokens {
             line("", format!("beside its index keys or state, a context can have {} tokens", self.longest_context));

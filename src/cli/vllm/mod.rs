@@ -9,6 +9,8 @@ mod layout;
 mod line;
 mod llama_cpp;
 mod models;
+#[cfg(test)]
+mod reference;
 mod table;
 mod values;
 mod words;
@@ -23,6 +25,8 @@ use distkv_engine::node::rank::{self, Rank};
 pub(super) use line::Line;
 use models::Entry;
 use table::Rule;
+pub(super) use table::long_form;
+pub(super) use values::number;
 use words::{Given, Words};
 
 /// Set if the program was called as `vllm`, so that the ranks that it starts have the same defaults.

@@ -1,4 +1,4 @@
-//! What becomes of each of vLLM's options. One that is not listed is ours, or unknown. `docs/vllm.md` lists the same.
+//! What becomes of each of vLLM's options. One that is not listed is ours, or unknown.
 
 use super::groups::GROUPS;
 use super::values::{self, Mapped};
@@ -152,7 +152,7 @@ const RULES: &[(&str, Rule)] = &[
     ("--ssl-cert-reqs", Rule::Refused(NO_CLIENT_CERTIFICATES)),
 ];
 
-pub(super) fn long_form(short: &str) -> Option<&'static str> {
+pub(in crate::cli) fn long_form(short: &str) -> Option<&'static str> {
     SHORT_FORMS.iter().find(|(known, _)| *known == short).map(|(_, long)| *long)
 }
 

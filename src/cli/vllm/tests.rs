@@ -227,40 +227,14 @@ fn a_model_on_the_cpu_is_explained() {
 }
 
 #[test]
-fn the_docs_list_what_becomes_of_each_option() {
-    let page = include_str!("../../../docs/vllm.md");
-    let listed = |heading: &str, column: usize| -> BTreeSet<&str> {
-        let section = page.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
-        let cells = section.lines().filter_map(|row| row.split('|').nth(column));
-        cells.flat_map(|cell| cell.split('`')).filter(|word| word.starts_with("--") && *word != "---").collect()
-    };
-    let (mapped, accepted, refused) = (listed("Mapped", 1), listed("Accepted", 2), listed("Refused", 2));
-    let with_rule = |has: fn(&Rule) -> bool| -> BTreeSet<&str> {
-        table::rules().filter(|(_, rule)| has(rule)).map(|(name, _)| name).collect()
-    };
-    assert_eq!(
-        accepted,
-        with_rule(|rule| matches!(rule, Rule::Switch | Rule::Tuning | Rule::Tunings | Rule::Only(..)))
-    );
-    assert_eq!(refused, with_rule(|rule| matches!(rule, Rule::Refused(_) | Rule::OnlyOff(_) | Rule::OnlyDefault(..))));
-    let translated = with_rule(|rule| matches!(rule, Rule::Renamed(_) | Rule::Mapped(_) | Rule::Variable(_)));
-    assert!(mapped.is_superset(&translated));
-    assert_eq!(with_rule(|_| true).len(), table::rules().count(), "an option has two rules");
-
+fn each_option_of_the_recipes_is_known_and_has_one_rule() {
+    let names = BTreeSet::from_iter(table::rules().map(|(name, _)| name));
+    assert_eq!(names.len(), table::rules().count(), "an option has two rules");
     let program = crate::cli::command();
     let own = program.find_subcommand("serve").unwrap();
-    for name in mapped.difference(&translated) {
-        assert!(words::find(own, name).is_some() && table::rule(name).is_none(), "{name}");
-    }
     for spelled in RECIPE_OPTIONS.split(' ').filter(|name| *name != "--config") {
         let name = words::canonical(spelled, own).0;
-        let is_in = |list: &BTreeSet<&str>| list.contains(&*name) || list.contains(spelled);
-        assert!([&mapped, &accepted, &refused].into_iter().any(is_in), "{spelled}");
-    }
-    for option in ["--tool-call-parser", "--reasoning-parser"] {
-        let row = page.lines().find_map(|row| row.strip_prefix(&format!("| `{option}` | "))).unwrap();
-        let names = row.trim_end_matches(" |").replace('`', "");
-        assert!(serve(&format!("{option} other")).unwrap_err().contains(&format!("use {names}\n")), "{option}");
+        assert!(table::rule(&name).is_some() || words::find(own, &name).is_some(), "{spelled}");
     }
 }
 

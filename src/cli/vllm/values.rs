@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 pub(super) type Mapped = Result<Vec<(&'static str, String)>, String>;
 
 /// Reads a number with vLLM's suffixes: `4k` is 4000, and `4K` is 4096.
-fn number(text: &str) -> Result<u64, String> {
+pub(in crate::cli) fn number(text: &str) -> Result<u64, String> {
     let scaled = |letters: &str, base: u64| {
         let power = letters.chars().position(|letter| text.ends_with(letter))?;
         Some((&text[..text.len() - 1], base.pow(power as u32 + 1)))

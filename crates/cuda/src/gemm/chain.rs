@@ -1,6 +1,8 @@
 //! The GEMV chain: linear layers for small decode batches on Hopper. One persistent kernel runs up to four dependent
 //! layers per launch, and prefetches each layer's weights while the previous one finishes. Layers are queued here until
 //! another kernel that may read their output is launched.
+//!
+//! The kernel must run on all SMs at the same time, which MPS does not guarantee.
 
 #![allow(unsafe_code)]
 

@@ -1,4 +1,7 @@
 //! Adds a prediction head to a configuration, and takes it away.
+//!
+//! transformers has no prediction head for Qwen3.8-Flash-Next, GLM-5.3-Flash or DeepSeek V4, so those heads follow
+//! vLLM's code. The DSpark drafters of Mistral Large 4 and of some DeepSeek V4 checkpoints are not implemented.
 
 use crate::config::{Assistant, FeedForwardKind, Head, History, LatentKind, Mixer, ModelConfig};
 

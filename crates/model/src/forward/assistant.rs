@@ -3,6 +3,10 @@
 //! Its input is the embedding of the newest token and the model's hidden state before that token, both as they are. It
 //! projects them to a narrow residual stream, and runs its layers and its own LM head. To draft a further token, it projects
 //! its normalized output back to the model's size, and takes that in place of the model's hidden state.
+//!
+//! Its queries have the position of the newest token, as in transformers; vLLM gives them the position before it. It
+//! computes the logits of all tokens, and ignores the clusters of tokens with which transformers and vLLM compute only
+//! the likeliest logits of the small assistants.
 
 use distkv_compute::device::{Device, StepKind};
 

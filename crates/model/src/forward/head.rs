@@ -11,6 +11,13 @@
 //! by one. For gated streams, the norm spans all of them, as in vLLM; transformers normalizes each.
 //!
 //! Gemma 4 has [another kind of head](super::assistant).
+//!
+//! Some choices differ from other engines. They can change which tokens are proposed, but never the output. At the
+//! first position, the head gets the embedding of the second token, as in training and in SGLang, whereas vLLM uses
+//! zeros for DeepSeek and GLM. Within an image, it gets the embedding of the placeholder token, whereas vLLM and SGLang
+//! give it the image's. It uses the model's embedding and LM head, and ignores the copies that some checkpoints have.
+//! In a sparse model, it selects keys for every proposed token, even if the configuration has
+//! `index_share_for_mtp_iteration`.
 
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{self, Device, StepKind, StreamWrite};

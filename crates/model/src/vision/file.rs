@@ -1,4 +1,8 @@
 //! Image files as clients send them. Their bytes are untrusted, and decide the format.
+//!
+//! Decoding follows Pillow, with one deliberate difference: 16-bit gray is scaled to 8 bits, whereas Pillow clips it,
+//! which turns most such images white. JPEG files with arithmetic coding are not supported, nor are TIFF files with a
+//! palette, gray with alpha, YCbCr or Group 3 fax compression.
 
 use std::fmt;
 use std::io::Cursor;

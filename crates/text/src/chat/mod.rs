@@ -1,5 +1,8 @@
 //! Chat templates: renders messages to a prompt with the model's Jinja template, emulating the environment of Hugging
 //! Face transformers.
+//!
+//! A template runs in full for every request. Those of gpt-oss and Gemma 4 scan all later messages for each message, so
+//! their time grows with the square of the number of messages.
 
 mod effort;
 mod json;

@@ -7,6 +7,10 @@
 //!
 //! Enqueued work cannot be canceled. If the expected query does not come, the layer runs on whatever its inbox slot
 //! holds, and nothing is sent. That overwrites only the layer's outbox slot, whose last partial the debtor has received.
+//!
+//! This applies only to decode steps that the debtor replays as CUDA graphs, between GPUs that compute in the same
+//! type. Each lane needs about 64 MiB of the creditor's GPU memory. The feature's check uses TCP on the loopback
+//! interface, so it does not cover queries that arrive by GPUDirect RDMA.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,6 +5,9 @@
 //!
 //! On a GPU they also change the rounding. A sequence that runs alone there gets proposals that are a function of its
 //! tokens: [`FixedCosts`] stand in for measured times, and nothing that other sequences have taught the engine is used.
+//!
+//! Other samples of the same prompt are not a source of proposals, because they saved few steps in replays of real
+//! samples.
 
 mod acceptance;
 mod costs;
