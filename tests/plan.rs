@@ -50,6 +50,21 @@ fn a_large_model_gets_stages_and_quiet_ones_a_gpu_together() {
 }
 
 #[test]
+fn the_file_gives_a_group_unequal_pools_if_one_model_needs_more() {
+    let folder = configs();
+    let load = "--rate a=0.1,300,4 --rate b=0.1,4000,100";
+    distkv(
+        folder.path(),
+        &format!("plan a=small b=small {load} --gpu a100-40gb --gpus 1 --limit-tpot-ms 200 --out plan.yaml"),
+    )
+    .unwrap();
+    let file: Value =
+        serde_norway::from_str(&std::fs::read_to_string(folder.path().join("plan.yaml")).unwrap()).unwrap();
+    let pools = [0, 1].map(|at| file["layout"][0]["models"][at]["kv-memory"].as_str());
+    assert!(pools[0].is_some_and(|size| size.ends_with("MiB")) && pools[1].is_none(), "{file:#}");
+}
+
+#[test]
 fn inspect_reads_sizes_and_lengths_as_serve_does() {
     let folder = configs();
     let inspect = |options| distkv(folder.path(), &format!("model inspect large --gpu h100 --json {options}")).unwrap();

@@ -39,6 +39,7 @@ fn cors_allows_localhost_and_configured_origins() {
     let reply = server.send("GET", "/v1/models", &[("Origin", "http://localhost:3000")], b"");
     assert_eq!(reply.status, 401);
     assert!(reply.header("access-control-allow-origin").is_some(), "errors must carry CORS headers");
+    assert!(reply.header("access-control-expose-headers").unwrap().contains("distkv-provenance"));
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Bracket {
 
     /// The steps are even, so that the search does not skip the speeds that pass if low ones fail too.
     pub fn below(ceiling: f64, precision: f64) -> Self {
-        let (steps, bounds) = ((1.0 / DESCENT, 1.0 / DESCENT), DESCENT * LOWEST * ceiling..=ceiling);
+        let (steps, bounds) = ((1.0 / DESCENT, 1.0 / DESCENT), LOWEST * ceiling..=ceiling);
         Self { passed: 0.0, failed: Some(ceiling), speed: DESCENT * ceiling, steps, bounds, precision }
     }
 
@@ -44,9 +44,30 @@ impl Bracket {
             if has_passed { (self.speed, self.failed) } else { (self.passed, Some(self.speed)) };
         self.speed = match self.failed {
             None => self.speed * step,
+            Some(failed) if self.passed == 0.0 && failed > *self.bounds.start() => {
+                self.bounds.start().max(self.speed / step)
+            }
             Some(_) if self.passed == 0.0 => self.speed / step,
             Some(failed) => (failed * self.passed).sqrt(),
         };
         self.steps.0 = (step * step).min(widest);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_descent_tries_its_lower_bound_before_it_gives_up() {
+        let find = |limit: f64| {
+            let mut bracket = Bracket::around(13.0, 10.0..=13.0, 1.02);
+            while let Some(speed) = bracket.next_speed() {
+                bracket.record(speed <= limit);
+            }
+            bracket.passed
+        };
+        assert!((11.0 / 1.02..=11.0).contains(&find(11.0)), "{}", find(11.0));
+        assert_eq!([9.9, 10.0, 20.0].map(find), [0.0, 10.0, 13.0]);
     }
 }

@@ -59,10 +59,11 @@ impl Resident {
         Self { setup: Setup::of_ranks(cost, 1), kind: Kind::Elastic, load }
     }
 
-    /// The same with `--kv-tokens`. It still lends all but its floor.
-    pub fn with_pool(mut self, tokens: u32) -> Self {
+    /// The same with `--kv-memory`. It still lends all but its floor.
+    pub fn with_pool(mut self, bytes: u64) -> Self {
         let Setup { cost, lend, .. } = &mut self.setup;
-        let floor = std::mem::replace(&mut cost.blocks, tokens / cost.block_tokens);
+        let floor = cost.blocks;
+        cost.blocks = (bytes / cost.block_bytes()) as u32;
         *lend = lend.max(1.0 - f64::from(floor) / f64::from(cost.blocks));
         Self { kind: Kind::Sized, ..self }
     }

@@ -173,7 +173,8 @@ impl Derivation<'_> {
         for Recommended { sizes, .. } in sizes.iter().filter_map(|tensor| holding(*tensor, 1)).chain(pipelines) {
             let layout = Layout { tensor: sizes.tensor_parallel_size, pipeline: sizes.pipeline_parallel_size };
             let token_ranks = sizes.decode_context_parallel_size;
-            working_bytes.get_or_insert(planner.plan(planner.partition(layout)?, token_ranks)?.0.working as u64);
+            let (plan, _) = planner.plan(planner.partition(layout)?, token_ranks)?;
+            working_bytes.get_or_insert((plan.working + plan.additions.total()) as u64);
             variants.push(Variant { cost: self.of_instance((&planner, &*weights), layout, token_ranks)?, token_ranks });
         }
         Ok((

@@ -29,7 +29,7 @@ struct Served {
     #[serde(flatten)]
     p90: Percentiles,
     #[serde(skip_serializing_if = "Option::is_none")]
-    kv_tokens: Option<u32>,
+    kv_bytes: Option<u64>,
 }
 
 /// An entry of the file's `layout`.
@@ -75,12 +75,12 @@ impl Entry {
     fn new((named, models): (&[Named], &[ModelProfile]), planner: &mut Planner<'_>, cell: &Cell) -> Self {
         let (prediction, (variant, instances)) = (planner.predict(cell), cell.instances());
         let variant = &models[cell.models()[0]].variants[variant];
-        let served = |((&index, p90), kv_tokens): ((&usize, _), _)| Served {
+        let served = |((&index, p90), kv_bytes): ((&usize, _), _)| Served {
             index,
             name: named[index].name().into(),
             requests_s: models[index].load.requests_s(),
             p90,
-            kv_tokens,
+            kv_bytes,
         };
         Self {
             gpus: planner.gpus(cell),
@@ -110,7 +110,7 @@ impl Entry {
             let files = if path.exists() { std::path::absolute(Path::new(".").join(files))? } else { files.into() };
             let mut options = json!({"model": files.to_string_lossy()});
             given_name.iter().for_each(|name| options["served-model-name"] = json!(name));
-            served.kv_tokens.iter().for_each(|tokens| options["kv-tokens"] = json!(tokens));
+            served.kv_bytes.iter().for_each(|bytes| options["kv-memory"] = json!(format!("{}MiB", bytes >> 20)));
             anyhow::Ok(options)
         };
         let mut models = self.models.iter().map(model).collect::<anyhow::Result<Vec<_>>>()?;

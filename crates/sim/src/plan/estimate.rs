@@ -186,7 +186,7 @@ fn batches(models: &[ModelProfile], cell: &Cell) -> usize {
 
 /// Replays the load at `speed` times its rate: only the seconds of `window`, if that is given.
 pub(super) fn run(
-    SizedCell { models, cell, pools }: &SizedCell<'_>,
+    SizedCell { models, cell, pools, .. }: &SizedCell<'_>,
     window: Option<&Range<f64>>,
     speed: f64,
 ) -> Outcome {

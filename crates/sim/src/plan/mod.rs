@@ -68,7 +68,7 @@ impl Variant {
 pub struct ModelProfile {
     /// At least one, those with the fewest GPUs first. Each holds the model's longest request.
     pub variants: Vec<Variant>,
-    /// What the first variant needs for activations, logits and CUDA graphs.
+    /// What the first variant needs for activations, logits, CUDA graphs and a vision tower.
     pub working_bytes: u64,
     pub load: Load,
 }
@@ -128,8 +128,8 @@ pub struct Prediction {
     pub limit: Limit,
     /// Of each of its models, at the given load or, if that is too much, at the capacity.
     pub latencies: Vec<Percentiles>,
-    /// The `--kv-tokens` of each of its models, where the default is not as good.
-    pub pools: Vec<Option<u32>>,
+    /// The `--kv-memory` of each of its models, where the default is not as good.
+    pub pools: Vec<Option<u64>>,
 }
 
 #[derive(Clone)]
@@ -275,7 +275,7 @@ impl<'a> Planner<'a> {
             is_simulated: self.corrections.get(&cell.sample()).is_some_and(Option::is_some),
             limit: at(1.1 * estimate).limit(self.objectives),
             latencies: at(estimate.min(estimate / capacity)).latencies,
-            pools: sized.given_tokens(),
+            pools: sized.given_pools(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The capacity of whole layouts in the simulator, with the load repeated to last ten minutes.
+//! The capacity of whole layouts in the simulator, with the whole load, repeated to last at least ten minutes.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,8 @@ const SECONDS: f64 = 600.0;
 const PRECISION: f64 = 1.02;
 /// A layout that fails at this part of its predicted capacity has none.
 const LOWEST: f64 = 0.01;
+/// The planner takes a cell to have the speed at which it has failed, divided by this.
+const AVOIDED: f64 = 1.1;
 
 /// What the runs of a cell have shown. It is taken to pass every speed below one that it has passed.
 struct Known {
@@ -52,18 +54,19 @@ impl<'a> Replay<'a> {
         let unknown = Known { passed: 0.0, failed: f64::INFINITY, refused: 0 };
         let known = self.known.entry((sized.cell.clone(), sized.pools.clone())).or_insert(unknown);
         if known.passed < speed && speed < known.failed {
-            let config = sized.cluster(|model| self.loads[model], &(0.0..SECONDS * speed), speed);
+            let config =
+                sized.cluster(|model| self.loads[model], &(0.0..self.loads[0].span.max(SECONDS * speed)), speed);
             let (config, objectives) = (if self.lends { config } else { config.without_loans() }, planner.objectives);
-            let (is_idle, report) = (config.jobs.is_empty(), config.run_within(Some(objectives)));
+            let report = config.run_within(Some(objectives));
             report.violation.clone().map_or(Ok(()), Err)?;
-            if is_idle || objectives.are_met(&report) {
+            if objectives.are_met(&report) {
                 (known.passed, known.refused) = (speed, report.too_long as u64);
             } else {
                 known.failed = speed;
             }
         }
-        // Its further layouts then avoid the cell.
-        planner.ceilings.entry(sized.cell.clone()).and_modify(|ceiling| *ceiling = ceiling.min(known.failed));
+        // This ranks the cell below the best layout so far, so that the planner's further layouts avoid it.
+        planner.ceilings.entry(sized.cell.clone()).and_modify(|ceiling| *ceiling = ceiling.min(known.failed / AVOIDED));
         Ok(known)
     }
 

@@ -15,6 +15,8 @@ use crate::nodes::FLOOR_TOKENS;
 
 /// The models' demands for memory are compared at this part of the cell's arithmetic ceiling, which is near its capacity.
 const TYPICAL_SHARE: f64 = 0.5;
+/// A resident model's lanes take at most this part of its pool's size again, as on a real node.
+const LANES: f64 = 0.1;
 /// The models of a group are resident before the first request.
 const LOAD: Duration = Duration::from_millis(1);
 /// Larger than in a real node, which makes a run faster.
@@ -26,9 +28,11 @@ pub(super) struct SizedCell<'a> {
     pub cell: Cell,
     /// The bytes of KV memory that each of its models has in one instance.
     pub pools: Vec<u64>,
+    /// A node divides its memory like this by itself.
+    pub is_default: bool,
 }
 
-/// The bytes with which nine in ten requests find memory at once, if each output token takes `per_token` seconds of the load.
+/// The bytes with which nine in ten requests find memory at once. `per_token` is in seconds of the unscaled load.
 fn demand(model: &ModelProfile, per_token: f64) -> f64 {
     let (cost, mut ends, mut held) = (&model.variants[0].cost, BinaryHeap::new(), 0);
     let mut seen = Vec::from_iter(model.load.requests().iter().map(|request| {
@@ -64,20 +68,25 @@ impl<'a> SizedCell<'a> {
         let members = Vec::from_iter(cell.models().iter().map(|model| &models[*model]));
         let others = members[1..].iter().map(|model| model.resident_bytes()).sum();
         let total = members[0].variants[cell.instances().0].pool_bytes().checked_sub(others)?;
-        let with = |pools| Some(Self { models, cell: cell.clone(), pools });
+        let with = |pools, is_default| Some(Self { models, cell: cell.clone(), pools, is_default });
         if members.len() == 1 {
-            return with(vec![total]);
+            return with(vec![total], true);
         } else if members.len() > MAX_RESIDENT || sharing == Sharing::WholeGpus {
             return None;
         }
+        let total = if sharing == Sharing::Pooled { (total as f64 / (1.0 + LANES)) as u64 } else { total };
         let of = |tokens: fn(&ModelProfile) -> u32| {
             let bytes = |model: &&ModelProfile| {
-                u64::from(tokens(model).next_multiple_of(BLOCK_TOKENS)) * model.variants[0].cost.token_bytes
+                let cost = &model.variants[0].cost;
+                u64::from(tokens(model).next_multiple_of(BLOCK_TOKENS) + BLOCK_TOKENS) * cost.token_bytes
+                    + cost.state_bytes
             };
             Vec::from_iter(members.iter().map(bytes))
         };
         let (floors, longest) = (of(|_| FLOOR_TOKENS), of(|model| model.load.longest.max(FLOOR_TOKENS)));
         let borrowed = longest.iter().zip(&floors).map(|(longest, floor)| longest - floor).max()?;
+        let surplus = total.checked_sub(floors.iter().sum())? / members.len() as u64;
+        let default = Vec::from_iter(floors.iter().map(|floor| floor + surplus));
         let least = match longest.iter().sum::<u64>() <= total {
             true => longest,
             false if sharing == Sharing::Pooled && floors.iter().sum::<u64>() + borrowed <= total => floors,
@@ -85,18 +94,18 @@ impl<'a> SizedCell<'a> {
         };
         let per_token = objectives.inter_token.as_secs_f64() * TYPICAL_SHARE * estimate::ceiling(models, cell);
         let demands = Vec::from_iter(members.iter().map(|model| demand(model, per_token)));
-        let equal = total / members.len() as u64;
-        let is_enough = demands.iter().zip(&least).all(|(demand, least)| equal >= (*demand as u64).max(*least));
-        with(if is_enough { vec![equal; members.len()] } else { divide(total, &demands, &least) })
+        let is_enough = (0..members.len()).all(|at| default[at] >= least[at].max(demands[at] as u64));
+        with(if is_enough { default } else { divide(total, &demands, &least) }, is_enough)
     }
 
-    /// The `--kv-tokens` of each model. Those with the largest pool have none, and divide what the others leave.
-    pub fn given_tokens(&self) -> Vec<Option<u32>> {
-        let tokens = |(model, pool): (&usize, &u64)| {
-            let tokens = (pool / self.models[*model].variants[0].cost.token_bytes) as u32;
-            (Some(pool) != self.pools.iter().max()).then_some(tokens - tokens % BLOCK_TOKENS)
-        };
-        self.cell.models().iter().zip(&self.pools).map(tokens).collect()
+    /// The `--kv-memory` of each model. The one with the largest pool has none, and takes what the others leave.
+    pub fn given_pools(&self) -> Vec<Option<u64>> {
+        let largest = (0..self.pools.len()).max_by_key(|at| self.pools[*at]);
+        self.pools
+            .iter()
+            .zip(0..)
+            .map(|(pool, at)| (!self.is_default && Some(at) != largest).then_some(*pool))
+            .collect()
     }
 
     /// Its nodes, with the requests that `load` gives each model in `window`, at `speed` times their rate.
@@ -107,13 +116,14 @@ impl<'a> SizedCell<'a> {
         let setup = Setup::of_ranks(cost(first), tensor as usize);
         let mut config = Config { tensor, ..Config::new(1, instances, setup, Vec::new()) };
         if let Cell::Group(group) = &self.cell {
-            let bytes = first.resident_bytes() + first.variants[0].pool_bytes();
-            let resident = |(model, tokens): (&usize, Option<u32>)| {
+            let bytes =
+                group.iter().zip(&self.pools).map(|(model, pool)| self.models[*model].resident_bytes() + pool).sum();
+            let resident = |(model, pool): (&usize, Option<u64>)| {
                 let elastic =
                     Resident::elastic(&cost(&self.models[*model]), self.models[*model].resident_bytes(), LOAD);
-                tokens.into_iter().fold(elastic, Resident::with_pool)
+                pool.into_iter().fold(elastic, Resident::with_pool)
             };
-            let residents = group.iter().zip(self.given_tokens()).map(resident).collect();
+            let residents = group.iter().zip(self.given_pools()).map(resident).collect();
             config.instances = 0;
             config.add_resident_nodes(1, Room { max_resident: group.len() as u8, bytes }, residents);
         }

@@ -105,7 +105,7 @@ fn a_group_gives_its_memory_to_the_model_that_needs_it() {
     let (models, cell) = (loads.map(|jobs| model("h100-8b", jobs)), Cell::Group(vec![0, 1, 2]));
     let sized = Planner::new(&models, OBJECTIVES).sized(&cell).unwrap();
     let equal = SizedCell { pools: vec![sized.pools.iter().sum::<u64>() / 3; 3], ..sized.clone() };
-    assert!(matches!(sized.given_tokens()[..], [Some(_), None, Some(_)]) && equal.given_tokens() == [None; 3]);
+    assert!(matches!(sized.given_pools()[..], [Some(_), None, Some(_)]));
     let [own, of_equal] = [sized, equal].map(|sized| estimate::capacity(&sized, None, OBJECTIVES));
     assert!(own > 1.2 * of_equal, "{own} {of_equal}");
 }
