@@ -100,7 +100,7 @@ fn usage_records_and_a_trace_give_the_same_plan_and_measured_steps_change_it() {
     let capacity = |report: &Value| report["layouts"][0]["capacity"].as_f64().unwrap();
     assert!((0.98..1.02).contains(&(capacity(&with("usage.jsonl")) / capacity(&of_trace))), "{of_trace:#}");
     assert!((0.4..0.6).contains(&(capacity(&slower) / capacity(&of_trace))), "{slower:#} {of_trace:#}");
-    let compared = with("trace.csv --compare usage.jsonl");
+    let compared = with("trace.csv --compare=usage.jsonl");
     let replayed = [0, 1, 2, 3].map(|at| compared["comparison"][at]["result"]["capacity"].as_f64());
     let is_near = |found: Option<f64>| (0.9..1.1).contains(&(found.unwrap() / capacity(&of_trace)));
     assert!(replayed[..3].iter().copied().all(is_near) && replayed[3].is_none(), "{compared:#}");

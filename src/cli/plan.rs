@@ -54,7 +54,7 @@ pub struct Args {
     measured: Vec<String>,
     /// Also simulate ten minutes of the plan, and of the best assignments of whole GPUs and of fixed parts of GPUs. With
     /// TRACE, they all get that load instead of the one that they were made for. This takes minutes.
-    #[arg(long, value_name = "TRACE")]
+    #[arg(long, value_name = "TRACE", require_equals = true)]
     compare: Option<Option<PathBuf>>,
     /// Write the layout to this file, for `distkv serve --config`.
     #[arg(long, value_name = "FILE", value_parser = report::FILE.parser())]
@@ -131,9 +131,10 @@ fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<ModelProfile>, Option<Ve
     for (((named, files), load), measured) in named.iter().zip(&files).zip(loads).zip(measured) {
         let host_gpus = usize::from(args.gpus_per_host);
         let derivation = Derivation { model: files, gpu: args.gpu, all_reduce_ns: None, measured };
-        let (variants, working_bytes) =
+        let (variants, plan) =
             derivation.variants(host_gpus, load.longest as usize).with_context(|| named.name().to_owned())?;
-        models.push(ModelProfile { variants, working_bytes, load });
+        let working_bytes = (plan.working + plan.additions.total()) as u64;
+        models.push(ModelProfile { variants, working_bytes, lane_bytes: plan.lanes as u64, load });
     }
     Ok((named, models, unseen))
 }
@@ -168,6 +169,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         (false, _) => {}
     }
     let mut report = report::Report::new((&named, &models), &mut planner, &layouts, fewest);
+    report.write(args, &named)?;
     if args.compare.is_some() {
         let bar = progress("comparing {bar:30} {elapsed}", comparison::ASSIGNMENTS);
         let own = || models.iter().map(|model| &model.load).collect();
@@ -176,5 +178,6 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         bar.finish_and_clear();
         report.add_comparison((&named, &models), &mut planner, compared.map_err(broken)?);
     }
-    report.emit(args, &named)
+    report.emit(args);
+    Ok(())
 }

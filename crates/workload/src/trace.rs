@@ -170,7 +170,8 @@ fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) 
         Format::Azure => time_of_day(time),
         _ => seconds(time, delimiter == b';').and_then(|s| Duration::try_from_secs_f64(s).ok()),
     };
-    let at = at.ok_or(format!("{time:?} is not a valid timestamp"))?;
+    let unit = if matches!(format, Format::Azure) { "" } else { " in seconds" };
+    let at = at.ok_or(format!("{time:?} is not a valid timestamp{unit}"))?;
     Ok(Job { at, prompt: number(1)?, output: number(2)?, ..Job::default() })
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use distkv_command::args::model::{self as model_arg, Edition};
 use distkv_engine::node::host::HostMemory;
-use distkv_engine::node::memory_plan::launches_per_layer;
+use distkv_engine::node::memory_plan::{MemoryPlan, launches_per_layer};
 use distkv_kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use distkv_model::load::ModelFiles;
 use distkv_model::share::{Division, Layout};
@@ -159,9 +159,9 @@ impl Derivation<'_> {
         Planner::new(self.model, weights, (self.gpu.memory, Some(host_gpus)), HostMemory { available: 0, cgroup: None })
     }
 
-    /// The instances that hold a context of `tokens`, the smallest first, and the working memory of that one. Only the
+    /// The instances that hold a context of `tokens`, the smallest first, and the memory plan of that one. Only the
     /// largest tensor size has stages, because a host's links are better used by tensor parallelism.
-    pub fn variants(&self, host_gpus: usize, tokens: usize) -> anyhow::Result<(Vec<Variant>, u64)> {
+    pub fn variants(&self, host_gpus: usize, tokens: usize) -> anyhow::Result<(Vec<Variant>, MemoryPlan)> {
         let weights = self.weights()?;
         let mut planner = self.planner(&*weights, host_gpus);
         planner.scales_batch = true;
@@ -169,18 +169,14 @@ impl Derivation<'_> {
         sizes.retain(|size| size.is_power_of_two() && host_gpus.is_multiple_of(*size));
         let holding = |tensor, pipeline| planner.that_holds(Layout { tensor, pipeline }, tokens.max(MIN_POOL_TOKENS));
         let pipelines = (2..=planner.max_stages()).filter_map(|stages| holding(*sizes.last()?, stages)).take(2);
-        let (mut variants, mut working_bytes) = (Vec::new(), None);
+        let (mut variants, mut smallest) = (Vec::new(), None);
         for Recommended { sizes, .. } in sizes.iter().filter_map(|tensor| holding(*tensor, 1)).chain(pipelines) {
             let layout = Layout { tensor: sizes.tensor_parallel_size, pipeline: sizes.pipeline_parallel_size };
             let token_ranks = sizes.decode_context_parallel_size;
-            let (plan, _) = planner.plan(planner.partition(layout)?, token_ranks)?;
-            working_bytes.get_or_insert((plan.working + plan.additions.total()) as u64);
+            smallest.get_or_insert(planner.plan(planner.partition(layout)?, token_ranks)?.0);
             variants.push(Variant { cost: self.of_instance((&planner, &*weights), layout, token_ranks)?, token_ranks });
         }
-        Ok((
-            variants,
-            working_bytes.with_context(|| format!("no instance of these GPUs holds it with {tokens} tokens"))?,
-        ))
+        Ok((variants, smallest.with_context(|| format!("no instance of these GPUs holds it with {tokens} tokens"))?))
     }
 
     fn of_instance(&self, planned: Planned<'_>, layout: Layout, token_ranks: usize) -> anyhow::Result<CostModel> {

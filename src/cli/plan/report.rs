@@ -59,6 +59,8 @@ pub struct Report {
     layouts: Vec<Rated>,
     /// For the load and its headroom.
     fewest_gpus: Option<usize>,
+    /// Of all models together.
+    load_requests_s: f64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     comparison: Vec<Assignment>,
 }
@@ -149,6 +151,7 @@ impl Report {
         Self {
             layouts: layouts.iter().take(1 + ALTERNATIVES).map(rated).collect(),
             fewest_gpus,
+            load_requests_s: models.1.iter().map(|model| model.load.requests_s()).sum(),
             comparison: Vec::new(),
         }
     }
@@ -180,7 +183,8 @@ impl Report {
         }
     }
 
-    pub(super) fn emit(&self, args: &Args, named: &[Named]) -> anyhow::Result<()> {
+    /// Writes the best layout to `--out`.
+    pub(super) fn write(&self, args: &Args, named: &[Named]) -> anyhow::Result<()> {
         let best = &self.layouts[0];
         if let Some(path) = &args.out {
             let layout = best.entries.iter().map(|entry| entry.options(named)).collect::<anyhow::Result<Vec<_>>>()?;
@@ -189,22 +193,26 @@ impl Report {
                 "{HEAD} Start it with\n#   srun -n {gpus} --ntasks-per-node {per_host} -m block distkv serve --config FILE\n{}",
                 serde_norway::to_string(&json!({"device": "cuda", "layout": layout}))?
             );
-            if path == Path::new("-") {
+            if is_stdout(args) {
                 outln!("{}", text.trim_end());
                 return Ok(());
             }
             FILE.write(path, &text)?;
         }
-        if args.json {
-            outln!("{:#}", json!(self))
-        } else {
-            self.print(args)
-        }
         Ok(())
+    }
+
+    pub(super) fn emit(&self, args: &Args) {
+        match args.json {
+            _ if is_stdout(args) => {}
+            true => outln!("{:#}", json!(self)),
+            false => self.print(args),
+        }
     }
 
     fn print(&self, args: &Args) {
         let (best, gpu) = (&self.layouts[0], args.gpu.name);
+        outln!("The load has {:.3} requests per second.", self.load_requests_s);
         outln!(
             "{} of {} {gpu} GPUs carry {:.2} times the load within the objectives.",
             best.gpus,
@@ -247,10 +255,9 @@ impl Report {
         for (number, Rated { capacity, entries, .. }) in self.layouts.iter().enumerate().skip(1) {
             let is_new = |entry: &&Entry| best.entries.iter().all(|other| summary(other) != summary(entry));
             let changes = Vec::from_iter(entries.iter().filter(is_new).map(summary)).join("; ");
-            outln!(
-                "{}{capacity:8.2}  {changes}",
-                if number == 1 { "\nThe next best layouts differ in:\n" } else { "" }
-            );
+            let is_estimate = entries.iter().any(|entry| !entry.simulated && entry.capacity <= *capacity);
+            let capacity = format!("{}{capacity:.2}", if is_estimate { "~" } else { "" });
+            outln!("{}{capacity:>8}  {changes}", if number == 1 { "\nThe next best layouts differ in:\n" } else { "" });
         }
         if !self.comparison.is_empty() {
             self.print_comparison();
@@ -262,6 +269,11 @@ impl Report {
              Step times are derived from each model's shape and the GPU's published rates{times}."
         );
     }
+}
+
+/// True if the layout's file takes the place of the report.
+fn is_stdout(args: &Args) -> bool {
+    args.out.as_deref() == Some(Path::new("-"))
 }
 
 fn summary(entry: &Entry) -> String {

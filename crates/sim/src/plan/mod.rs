@@ -70,6 +70,8 @@ pub struct ModelProfile {
     pub variants: Vec<Variant>,
     /// What the first variant needs for activations, logits, CUDA graphs and a vision tower.
     pub working_bytes: u64,
+    /// What it sets aside for lanes if it has the GPU to itself.
+    pub lane_bytes: u64,
     pub load: Load,
 }
 
