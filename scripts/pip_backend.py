@@ -3,7 +3,7 @@
 import os
 import shutil
 
-from maturin import *  # type: ignore[import-not-found]  # noqa: F403
+from maturin import *  # type: ignore[import-not-found]
 from notices import ROOT, notices
 
 if not shutil.which("cargo"):
