@@ -89,8 +89,14 @@ fn of_model<'a>(models: &[Named], option: &str, value: &'a str) -> anyhow::Resul
     Ok((index.with_context(|| format!("{option} {value}: {name} is none of the models, which are {}", names()))?, rest))
 }
 
-/// Reads the models, their load, and the load of `--compare`.
-fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<ModelProfile>, Option<Vec<Load>>)> {
+struct Inputs {
+    named: Vec<Named>,
+    models: Vec<ModelProfile>,
+    /// Each model's load in the trace of `--compare`.
+    unseen: Option<Vec<Load>>,
+}
+
+fn read(args: &Args) -> anyhow::Result<Inputs> {
     ensure!(args.models.len() <= MAX_MODELS, "a plan has at most {MAX_MODELS} models");
     let (mut named, mut files) = (Vec::<Named>::new(), Vec::new());
     for word in &args.models {
@@ -136,7 +142,7 @@ fn read(args: &Args) -> anyhow::Result<(Vec<Named>, Vec<ModelProfile>, Option<Ve
         let working_bytes = (plan.working + plan.additions.total()) as u64;
         models.push(ModelProfile { variants, working_bytes, lane_bytes: plan.lanes as u64, load });
     }
-    Ok((named, models, unseen))
+    Ok(Inputs { named, models, unseen })
 }
 
 fn run_trials(trials: &[Trial<'_>]) -> Result<Vec<Option<f64>>, Violation> {
@@ -150,7 +156,7 @@ fn progress(template: &str, steps: usize) -> ProgressBar {
 }
 
 pub fn run(args: &Args) -> anyhow::Result<()> {
-    let (named, models, unseen) = read(args)?;
+    let Inputs { named, models, unseen } = read(args)?;
     let [ttft, inter_token] = [args.limit_ttft_ms, args.limit_tpot_ms].map(|ms| Duration::from_millis(ms.into()));
     let mut planner = Planner::new(&models, Objectives { ttft, inter_token, ttft_p99: Duration::MAX });
     let broken = |violation: Violation| anyhow!("invariant violated in the simulator: {}", violation.broken);
