@@ -261,13 +261,39 @@ fn family(pid: &str) -> Vec<std::path::PathBuf> {
     lists.iter().flat_map(|list| list.split_whitespace()).flat_map(family).chain([own]).collect()
 }
 
+/// An agent that stays alive and passes on no variables.
+const LIKE_SSH: &str = "#!/bin/sh\nshift\nenv -i HOME=\"$HOME\" sh -c \"$*\"\nexit $?\n";
+
+#[test]
+fn a_remote_rank_requires_the_key_of_the_launchers_environment() {
+    let folder = tempfile::tempdir().unwrap();
+    let overridden = ["-x", "DISTKV_API_KEY=the-key"];
+    for (name, value, more) in [
+        ("DISTKV_API_KEY", "the-key", &[][..]),
+        ("VLLM_API_KEY", "the-key", &[]),
+        ("DISTKV_API_KEY", "old", &overridden),
+    ] {
+        let mut command = launch(folder.path(), &[&["-n", "1"], more, &["--"]].concat());
+        fs::write(folder.path().join("agent"), LIKE_SSH).unwrap();
+        command.args(serve(Stdio::null(), &[]).get_args()).env(name, value).stdout(Stdio::null());
+        let mut launcher = Running(command.stderr(Stdio::piped()).spawn().unwrap());
+        let mut lines = BufReader::new(launcher.0.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let address = http(&lines.find(|line| line.contains("http://")).unwrap());
+        assert!(lines.any(|line| line.ends_with("ready")));
+        assert!(get(&address, "/cluster").contains("401"), "{name}");
+        let mut status = Command::new(env!("CARGO_BIN_EXE_distkv"));
+        assert!(status.args(["status", "--url", &address, "--api-key=the-key"]).output().unwrap().status.success());
+        launcher.signal(Signal::TERM);
+        assert_eq!(launcher.code(), Some(0));
+    }
+}
+
 #[test]
 fn no_key_or_exported_variable_is_on_a_command_line() {
     let folder = tempfile::tempdir().unwrap();
     let rank = serve(Stdio::null(), &["--api-key", "SECRET-key"]);
     let mut command = launch(folder.path(), &["-n", "1", "-x", "INHERITED", "-x", "GIVEN=SECRET 'a'\nb", "--"]);
-    // Like ssh, this agent stays alive and passes on no variables.
-    fs::write(folder.path().join("agent"), "#!/bin/sh\nshift\nenv -i HOME=\"$HOME\" sh -c \"$*\"\nexit $?\n").unwrap();
+    fs::write(folder.path().join("agent"), LIKE_SSH).unwrap();
     command.args(rank.get_args()).env("INHERITED", "SECRET-inherited").stdout(Stdio::null()).stderr(Stdio::piped());
     let mut launcher = Running(command.spawn().unwrap());
     let mut lines = BufReader::new(launcher.0.stderr.take().unwrap()).lines().map_while(Result::ok);

@@ -46,7 +46,7 @@ pub struct Args {
     agent: String,
     /// Export an environment variable to the ranks, with the given value or its current one.
     ///
-    /// The value travels over the agent's standard input, where other accounts cannot see it.
+    /// Variables that begin with `DISTKV_` or `VLLM_` are always exported. The value travels over the agent's standard input, where other accounts cannot see it.
     #[arg(short = 'x', value_name = "VAR[=VALUE]")]
     export: Vec<String>,
     /// Directory for one output file per rank; an earlier `rank.0` is kept as `rank.0.~1~`. By default all output is
@@ -83,6 +83,9 @@ impl Args {
         Self { part: Some(part.clone()), ..Self::local(part.count, export, command) }
     }
 }
+
+/// These variables set options. A remote shell would drop them, and a rank without its API key trusts its own account.
+const OPTION_PREFIXES: [&str; 2] = ["DISTKV_", "VLLM_"];
 
 /// Time that ranks get to exit after a termination signal before they are killed.
 const GRACE: Duration = Duration::from_secs(30);
@@ -188,14 +191,16 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
     let folder = std::env::current_dir().context("cannot determine the working directory")?;
     let size: u32 = hosts.iter().map(|host| host.slots).sum();
     let job: u64 = rand::random();
-    let export = |given: &String| match given.split_once('=') {
+    let export = |given: &str| match given.split_once('=') {
         Some((name, value)) => anyhow::Ok((name.to_owned(), value.to_owned())),
         None => {
-            let value = std::env::var(given).with_context(|| format!("-x {given}: the variable is not set"))?;
-            Ok((given.clone(), value))
+            let value = std::env::var(given).with_context(|| format!("cannot export {given}"))?;
+            Ok((given.to_owned(), value))
         }
     };
-    let exports = args.export.iter().map(export).collect::<Result<_, _>>()?;
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let options = names.filter(|name| args.hostfile.is_some() && OPTION_PREFIXES.iter().any(|it| name.starts_with(it)));
+    let exports = options.chain(args.export.iter().cloned()).map(|it| export(&it)).collect::<Result<_, _>>()?;
     let task = serde_json::to_string(&Task { command: args.command.clone(), exports })?;
     let (mut agents, mut first) = (Vec::new(), 0);
     for (at, host) in hosts.iter().enumerate() {

@@ -38,13 +38,14 @@ fn table<'a>(text: &mut String, options: impl Iterator<Item = &'a Arg>) {
     for option in options {
         let defaults = option.get_default_values().iter().filter(|_| option.get_action().takes_values());
         let default = Vec::from_iter(defaults.map(|value| value.to_string_lossy())).join(",");
-        writeln!(text, "| `--{}` | {default} | {} |", option.get_long().unwrap(), meaning(option)).unwrap();
+        let name = option.get_long().map_or_else(|| option.get_short().unwrap().into(), |long| format!("-{long}"));
+        writeln!(text, "| `-{name}` | {default} | {} |", meaning(option)).unwrap();
     }
     *text += "\n";
 }
 
 fn shown(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().filter(|option| !option.is_hide_set() && option.get_long().is_some())
+    command.get_arguments().filter(|option| !option.is_hide_set() && !option.is_positional())
 }
 
 /// The commands below `parent`, each with the options that `serve` does not have with the same meaning.

@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use super::cluster::{Node, model, name};
+use super::cluster::{Node, model, name, until};
 
 fn prompt(i: usize, len: usize) -> Value {
     json!((0..len).map(|k| (k * 31 + i * 97) % 2048).collect::<Vec<_>>())
@@ -106,6 +106,9 @@ fn a_node_with_another_api_key_is_offered_no_requests() {
     assert_eq!((status, node.requests("placed_elsewhere")), (200, 0), "{response}");
     assert_eq!(node.requests("declined"), 0);
     assert!(other.get("/metrics").contains("requests_taken_in_total 0"));
+    for node in [node, other] {
+        until("the warning", || node.log().contains("a node has other key options"));
+    }
 }
 
 #[test]

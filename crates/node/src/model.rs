@@ -216,7 +216,7 @@ pub fn unknown_model(table: &NameTable, name: &str) -> NodeError {
     let names = Vec::from_iter(table.models().take(LISTED + 1).map(|site| site.name().to_owned()));
     if names.is_empty() {
         return NodeError::NoModels(
-            "this node lends memory and serves no model, and it reaches no node that does; start one with --model",
+            "this node lends memory and serves no model, and it reaches no node that does; start one with a model",
         );
     }
     let more = if names.len() > LISTED { " and more; see /v1/models" } else { "" };

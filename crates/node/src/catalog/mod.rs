@@ -260,9 +260,25 @@ pub async fn wait_for_rows(state: &Node) -> bool {
     true
 }
 
+/// Warns about a peer whose key options differ, unless `was_any`. Returns whether there is one.
+fn warn_of_other_keys(state: &Node, was_any: bool) -> bool {
+    let authority = state.member.authority();
+    let differs = |row: &&Row| row.listing.is_some_and(|listing| listing.authority != authority);
+    let other = state.member.directory.read().ledger.rows().find(differs).map(Row::node);
+    if let Some(node) = other.filter(|_| !was_any) {
+        tracing::warn!(
+            %node,
+            "a node has other key options, so it runs none of this node's requests; give all nodes the same --api-key \
+             (with OpenMPI, `mpirun -x DISTKV_API_KEY`)"
+        );
+    }
+    other.is_some()
+}
+
 /// Follows the ledger for as long as the server runs.
 pub async fn follow(state: Arc<Node>) {
     let (mut logged, mut refreshing) = (BTreeMap::new(), None::<tokio::task::JoinHandle<_>>);
+    let mut has_other_keys = false;
     for tick in (0..CONFLICT_TICKS).cycle() {
         let (is_due, table) = (!survey(&state, Ask::Announced).is_empty(), current(&state));
         if is_due && refreshing.as_ref().is_none_or(|task| task.is_finished()) {
@@ -272,6 +288,7 @@ pub async fn follow(state: Arc<Node>) {
         complete_at(&state);
         if tick == 0 {
             logged = overview::log_conflicts(&state, &table, &logged);
+            has_other_keys = warn_of_other_keys(&state, has_other_keys);
             state.library.trim();
             state.held_adapters.trim();
         }

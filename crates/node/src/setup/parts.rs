@@ -98,8 +98,8 @@ fn peer_address(args: &ServeOptions, http: SocketAddr, fabric: IpAddr) -> Option
     let is_unreachable = http.ip().is_loopback() && !fabric.is_loopback();
     if is_unreachable && !is_local {
         status_line(format_args!(
-            "--listen {http} is unreachable from other nodes, so they cannot forward requests here; set --listen \
-             to a network address, or use --place local"
+            "{http} is unreachable from other nodes, so they cannot forward requests here; add \
+             --host 0.0.0.0, or use --place local"
         ));
     }
     (!is_unreachable).then_some(http)
