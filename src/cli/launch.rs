@@ -46,7 +46,7 @@ pub struct Args {
     agent: String,
     /// Export an environment variable to the ranks, with the given value or its current one.
     ///
-    /// Variables that begin with `DISTKV_` or `VLLM_` are always exported. The value travels over the agent's standard input, where other accounts cannot see it.
+    /// Variables that begin with `DISTKV_` or `VLLM_` need no -x. The value travels over the agent's standard input, where other accounts cannot see it.
     #[arg(short = 'x', value_name = "VAR[=VALUE]")]
     export: Vec<String>,
     /// Directory for one output file per rank; an earlier `rank.0` is kept as `rank.0.~1~`. By default all output is
@@ -84,8 +84,11 @@ impl Args {
     }
 }
 
-/// These variables set options. A remote shell would drop them, and a rank without its API key trusts its own account.
-const OPTION_PREFIXES: [&str; 2] = ["DISTKV_", "VLLM_"];
+/// True for a variable that sets an option of the ranks. A remote shell would drop it, and a rank without its API key
+/// trusts its own account. The launcher arranges the rendezvous itself.
+fn sets_option(name: &str) -> bool {
+    (name.starts_with("DISTKV_") || name.starts_with("VLLM_")) && name != "DISTKV_RENDEZVOUS"
+}
 
 /// Time that ranks get to exit after a termination signal before they are killed.
 const GRACE: Duration = Duration::from_secs(30);
@@ -199,7 +202,7 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
         }
     };
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let options = names.filter(|name| args.hostfile.is_some() && OPTION_PREFIXES.iter().any(|it| name.starts_with(it)));
+    let options = names.filter(|name| args.hostfile.is_some() && sets_option(name));
     let exports = options.chain(args.export.iter().cloned()).map(|it| export(&it)).collect::<Result<_, _>>()?;
     let task = serde_json::to_string(&Task { command: args.command.clone(), exports })?;
     let (mut agents, mut first) = (Vec::new(), 0);

@@ -263,7 +263,7 @@ pub async fn wait_for_rows(state: &Node) -> bool {
 /// Warns about a peer whose key options differ, unless `was_any`. Returns whether there is one.
 fn warn_of_other_keys(state: &Node, was_any: bool) -> bool {
     let authority = state.member.authority();
-    let differs = |row: &&Row| row.listing.is_some_and(|listing| listing.authority != authority);
+    let differs = |row: &&Row| !row.is_leaving() && row.listing.is_some_and(|it| it.authority != authority);
     let other = state.member.directory.read().ledger.rows().find(differs).map(Row::node);
     if let Some(node) = other.filter(|_| !was_any) {
         tracing::warn!(
