@@ -7,7 +7,7 @@ mod sessions;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::ValueEnum;
 use distkv_cluster::control::row::Tier;
 use distkv_command::args::requests::{Tokens, TraceFormat, read_trace, token_count};
@@ -365,13 +365,12 @@ fn label(mode: &str, router: Option<&String>) -> String {
 }
 
 fn check_invariants(reports: &[Report]) -> anyhow::Result<()> {
-    match reports.iter().find_map(|report| report.violation.as_ref()) {
-        None => Ok(()),
-        Some(v) => {
-            let ms = v.at_ns as f64 / 1e6;
-            bail!("invariant violated: seed {}, event {} at {ms:.3} ms ({}): {}", v.seed, v.event, v.what, v.broken)
-        }
-    }
+    let violations = Vec::from_iter(reports.iter().filter_map(|report| report.violation.as_ref()).map(|v| {
+        let ms = v.at_ns as f64 / 1e6;
+        format!("seed {}, event {} at {ms:.3} ms ({}): {}", v.seed, v.event, v.what, v.broken)
+    }));
+    ensure!(violations.is_empty(), "invariant violated: {}", violations.join("; "));
+    Ok(())
 }
 
 fn cost(name: &str) -> anyhow::Result<CostModel> {

@@ -380,6 +380,47 @@ fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete
     );
 }
 
+/// An engine accepts a prompt by its length, and only its scheduler counts the windows of an image.
+#[test]
+fn nodes_that_accept_a_request_and_then_miss_memory_get_it_once_per_retry() {
+    let (mut ingress, away) = (Ingress::new(Some(1)), || RequestError::MemoryAway("away".into()));
+    // The first tick is due at once.
+    ingress.wait(Duration::ZERO);
+    let (mut offered, mut asked) = ((A, 1), BTreeMap::new());
+    let actions = loop {
+        assert_ne!(asked.insert(offered.0, ingress.now), Some(ingress.now), "it has come back without a pause");
+        let failed = OfferReply::Output { position: 0, output: RunnerOutput::Failed(away()) };
+        let mut actions = ingress.reply(offered.0, offered.1, [OfferReply::Accepted(source(1).into()), failed]);
+        if !matches!(actions.last(), Some(DispatchAction::Send(_, IngressMessage::Offer(_)) | DispatchAction::Fail(..)))
+        {
+            actions.extend(ingress.wait(4 * TICK));
+        }
+        if matches!(actions.last(), Some(DispatchAction::Fail(..))) {
+            break actions;
+        }
+        let [(node, offer)] = &offers(actions)[..] else { panic!("it is not offered again") };
+        offered = (*node, offer.id.attempt);
+        assert!(ingress.now.as_secs() <= 120);
+    };
+    let failure = DispatchAction::Fail(ID, DispatchFailure::Failed(away()));
+    assert_eq!((actions.last(), ingress.now.as_secs()), (Some(&failure), 120));
+}
+
+#[test]
+fn a_request_that_was_kept_for_long_waits_for_memory_anew() {
+    let mut ingress = Ingress::new(Some(1));
+    ingress.nodes.holders.pop();
+    let accepted = || OfferReply::Accepted(source(1).into());
+    let away =
+        || OfferReply::Output { position: 0, output: RunnerOutput::Failed(RequestError::MemoryAway("away".into())) };
+    ingress.reply(A, 1, [accepted(), away()]);
+    assert_eq!(offers(ingress.wait(4 * TICK))[0].0, A);
+    ingress.reply(A, 2, [accepted()]);
+    ingress.now += Duration::from_secs(200);
+    ingress.reply(A, 2, [away()]);
+    assert_eq!(offers(ingress.wait(4 * TICK)).len(), 1);
+}
+
 #[test]
 fn a_request_that_has_lost_too_many_runners_names_the_loss_after_a_wait_for_memory() {
     let mut ingress = Ingress::running(Some(1), &[5]);

@@ -112,6 +112,8 @@ struct Seat {
     member: Option<NodeId>,
     /// What its latest instance could lend, as long as that memory is expected back.
     lendable: LendableRow,
+    /// Since when the group has served without it.
+    unused_since: Option<Duration>,
 }
 
 /// The requests that wait for one model to have its turn on the device.
@@ -602,10 +604,19 @@ impl Residency {
         if is_empty && self.turns.iter().all(|turn| self.is_unresponsive(now, turn.model)) {
             self.refill(now);
         }
-        // The group has settled without these seats, so their memory is not coming back.
-        if !is_empty && self.turns.is_empty() && self.residents.iter().all(Resident::is_serving) && !self.is_asleep() {
-            for (index, seat) in self.seats.iter_mut().enumerate() {
-                if self.residents.iter().all(|resident| resident.seat != index) {
+        let is_serving = !is_empty && self.residents.iter().all(Resident::is_serving) && !self.is_asleep();
+        self.forget_unused_seats(now, is_serving);
+    }
+
+    /// An empty seat's memory is expected back until the turns that were waiting have passed without filling it. Later
+    /// turns count only if they are firm, because requests that wait for this memory keep adding others.
+    fn forget_unused_seats(&mut self, now: Duration, is_serving: bool) {
+        for (index, seat) in self.seats.iter_mut().enumerate() {
+            if self.residents.iter().any(|resident| resident.seat == index) {
+                seat.unused_since = None;
+            } else if is_serving {
+                let since = *seat.unused_since.get_or_insert(now);
+                if self.turns.iter().all(|turn| turn.since > since && !turn.is_firm) {
                     seat.lendable = LendableRow::default();
                 }
             }

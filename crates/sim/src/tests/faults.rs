@@ -86,6 +86,12 @@ fn a_prompt_with_an_image_is_not_too_long_while_memory_is_away() {
     assert_eq!(World::new(Config::small(1404)).run().report.violation, None);
 }
 
+/// In this run, two requests need the memory of an empty seat, and their models take turns on its device.
+#[test]
+fn requests_that_wait_for_an_empty_seat_do_not_keep_its_memory_away() {
+    assert_eq!(World::new(Config::small(248)).run().report.violation, None);
+}
+
 /// A fault-free configuration with 64 rBlocks per instance.
 fn fault_free(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
     let config = Config::small(1);

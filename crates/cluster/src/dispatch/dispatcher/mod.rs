@@ -440,7 +440,7 @@ impl<R: Payload> Dispatcher<R> {
 
     /// The request's current offer has ended without success. It is to be [placed](Self::place) next, if it still exists.
     fn fail_at_runner(&mut self, now: Duration, id: RequestId, failure: DispatchFailure) {
-        let Binding { node, model, source, .. } = self.unbind(id).expect("the request has an offer");
+        let Binding { node, model, source, since, .. } = self.unbind(id).expect("the request has an offer");
         let (request, is_local) = (self.requests.get_mut(&id).expect("the request exists"), node == self.own);
         // An error of the node's own engine or link is final, so a request that breaks engines does not go round the cluster.
         let is_final = match &failure {
@@ -481,7 +481,7 @@ impl<R: Payload> Dispatcher<R> {
         };
         self.actions.extend((!is_local).then_some(DispatchAction::Note(id, note)));
         request.is_forwarded &= source.is_none();
-        request.search.failed(node, failure, source.is_some());
+        request.search.failed(node, failure, source.map(|_| now - since));
     }
 
     // ---- the end of an offer ----------------------------------------------------------

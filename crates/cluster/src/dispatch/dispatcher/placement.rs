@@ -64,6 +64,9 @@ pub(super) struct Search {
     pub is_hopeless: bool,
     /// When all nodes had first refused it.
     waits_since: Option<Duration>,
+    /// A node has accepted it, and then found that memory is away. Other nodes may do the same, so only an acceptance
+    /// that lasts ends the search.
+    awaits_memory: bool,
 }
 
 fn more_telling(earlier: Option<DispatchFailure>, later: DispatchFailure) -> DispatchFailure {
@@ -71,14 +74,20 @@ fn more_telling(earlier: Option<DispatchFailure>, later: DispatchFailure) -> Dis
 }
 
 impl Search {
-    pub fn failed(&mut self, node: NodeId, failure: DispatchFailure, was_accepted: bool) {
+    /// `kept_for` is how long the node has had the request, if it has accepted it.
+    pub fn failed(&mut self, node: NodeId, failure: DispatchFailure, kept_for: Option<Duration>) {
         use OfferRefusal::*;
+        let was_accepted = kept_for.is_some();
+        if kept_for.is_some_and(|time| time > PATIENCE || !failure.is_memory_away()) {
+            self.stop_awaiting_memory();
+        }
         if failure.is_fault() {
             self.unexhausted.insert(node);
         } else if failure.is_lack_of_memory() {
             self.unexhausted.remove(&node);
         }
         if failure.is_memory_away() {
+            self.awaits_memory |= was_accepted;
             self.refusing.push(node);
             return self.note(failure);
         }
@@ -117,11 +126,20 @@ impl Search {
     }
 
     pub fn accepted(&mut self) {
-        self.refusing.clear();
-        (self.failure, self.waits_since, self.returns) = (None, None, 0);
+        if !self.awaits_memory {
+            self.refusing.clear();
+            (self.failure, self.waits_since, self.returns) = (None, None, 0);
+        }
+    }
+
+    fn stop_awaiting_memory(&mut self) {
+        if std::mem::take(&mut self.awaits_memory) {
+            self.accepted();
+        }
     }
 
     pub fn progressed(&mut self, runner: Option<NodeId>) {
+        self.stop_awaiting_memory();
         self.unexhausted.extend(runner);
         (self.losses, self.too_long, self.is_hopeless) = (0, 0, false);
         // It has outgrown what was too little elsewhere.

@@ -88,6 +88,24 @@ fn the_quietest_members_give_way_and_the_others_go_on_serving() {
 }
 
 #[test]
+fn the_memory_of_an_empty_seat_is_expected_back_only_from_the_turns_that_were_waiting() {
+    let mut node = Node::with(2, &[(40, Sized), (40, Sized), (90, Sized), (90, Sized), (90, Sized)]);
+    (0..2).for_each(|model| drop(node.run(Input::Preload(model))));
+    let mut instance = crate::policy::tests::row(1);
+    instance.others.is_isolated = true;
+    let seen = |seat| SeatOutlook { seat, lendable: Some(LendableRow::of(&instance)), ..SeatOutlook::default() };
+    node.feed(Input::Tick(Outlook { seats: vec![seen(0), seen(1)], ..Outlook::default() }));
+    let expected = |node: &mut Node| {
+        node.feed(tick());
+        (0..2).filter(|seat| node.residency.seat_row(*seat).lendable != LendableRow::default()).count()
+    };
+    assert_eq!(node.run(request(1, 2)).last(), Some(&(2, 90)));
+    assert_eq!((node.feed(request(2, 4)), expected(&mut node)), (vec![Open(4)], 2));
+    assert_eq!(node.run(opened(4)), [(2, 0), (4, 90)]);
+    assert_eq!((node.feed(request(3, 2)), expected(&mut node)), (vec![Open(2)], 1));
+}
+
+#[test]
 fn an_always_resident_member_refuses_only_the_models_that_do_not_fit_with_it() {
     let mut node = Node::with(2, &[(30, Sized), (30, Sized), (80, Sized), (40, Sized)]);
     assert_eq!(node.run(ALONE), [(3, 40), (0, 30)]);
