@@ -92,6 +92,12 @@ fn requests_that_wait_for_an_empty_seat_do_not_keep_its_memory_away() {
     assert_eq!(World::new(Config::small(248)).run().report.violation, None);
 }
 
+/// In this run, a background request loses its lender to a swap, and the only other node has a model in use.
+#[test]
+fn a_background_request_returns_to_the_node_that_has_refused_it() {
+    assert_eq!(World::new(Config::small(929)).run().report.violation, None);
+}
+
 /// A fault-free configuration with 64 rBlocks per instance.
 fn fault_free(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
     let config = Config::small(1);

@@ -240,6 +240,8 @@ impl<R: Payload> Dispatcher<R> {
                 if self.retries.len() >= MAX_UNPLACED && !self.requests[&id].is_accepted {
                     return self.give_up(id, DispatchFailure::Refused(OfferRefusal::LoadQueueFull));
                 }
+                // A node that has the model loaded may take it before then.
+                self.requests.entry(id).and_modify(|request| request.search.refusing.clear());
                 self.retries.insert(id);
                 return;
             }
