@@ -28,6 +28,7 @@ pub(super) fn concerns_seats(row: &Row, known: &Row) -> bool {
         row
     };
     row.residency == known.residency
+        || row.stamp.incarnation != known.stamp.incarnation
         || without_demand(row.clone()) != without_demand(Row { stamp: row.stamp, ..known.clone() })
 }
 

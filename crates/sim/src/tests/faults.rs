@@ -98,6 +98,12 @@ fn a_background_request_returns_to_the_node_that_has_refused_it() {
     assert_eq!(World::new(Config::small(929)).run().report.violation, None);
 }
 
+/// In this run, a node with several seats rejoins, and then only the demand for its models changes.
+#[test]
+fn further_seats_learn_that_their_node_has_rejoined() {
+    assert_eq!(World::new(Config::small(1522)).run().report.violation, None);
+}
+
 /// A fault-free configuration with 64 rBlocks per instance.
 fn fault_free(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
     let config = Config::small(1);
