@@ -14,6 +14,8 @@ from pathlib import Path
 # Seconds that a process gets to end by itself, and then again after each signal.
 GRACE = 5.0
 COMMAND_CHARACTERS = 200
+# `execve` sets the start of the code after the environment.
+VSIZE, START_CODE, ENV_START, ENV_END = 20, 23, 47, 48
 
 
 def read(pid: int, name: str) -> list[str]:
@@ -22,6 +24,18 @@ def read(pid: int, name: str) -> list[str]:
         return Path(f"/proc/{pid}/{name}").read_bytes().decode(errors="replace").split("\0")
     except OSError:
         return []
+
+
+def environment(pid: int) -> list[str]:
+    """Waits for a process that is in `execve`, whose environment reads as empty."""
+    deadline = time.monotonic() + GRACE
+    while (entries := read(pid, "environ")) == [""] and time.monotonic() < deadline:
+        # The fields of proc_pid_stat(5) from the third on. Zombies and kernel threads have no memory.
+        fields = "".join(read(pid, "stat")).rpartition(")")[2].split()
+        if not fields or fields[VSIZE] == "0" or (fields[START_CODE] != "0" and fields[ENV_START] == fields[ENV_END]):
+            break
+        time.sleep(0.001)
+    return entries
 
 
 class Leftovers:
@@ -39,7 +53,7 @@ class Leftovers:
             return entry.startswith(self.marker("")) if step is None else entry == self.marker(step)
 
         pids = sorted(int(name) for name in os.listdir("/proc") if name.isdigit())
-        return [pid for pid in pids if any(map(is_marker, read(pid, "environ")))]
+        return [pid for pid in pids if any(map(is_marker, environment(pid)))]
 
     def wait(self, step: str | None, seconds: float) -> list[int]:
         """Returns the processes that still run after that time."""

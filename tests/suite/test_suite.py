@@ -129,6 +129,14 @@ class LeftBehind(unittest.TestCase):
     def test_a_process_that_is_about_to_end_is_not_named(self):
         self.assertEqual(self.run_steps(60, tidy="sleep 0.3 &"), [])
 
+    def test_a_process_is_found_while_it_starts_another_program(self):
+        processes, again = leftovers.Leftovers(), 'exec sh -c "$0" "$0"'
+        name, value = processes.marker("a").split("=")
+        with subprocess.Popen(["/bin/sh", "-c", again, again], env={name: value}) as child:
+            found = [processes.find("a") for _ in range(100)]
+            child.kill()
+        self.assertEqual(found, [[child.pid]] * 100)
+
     def test_the_processes_of_other_steps_and_other_runs_are_left_alone(self):
         with subprocess.Popen(["env", leftovers.Leftovers().marker("a"), "cat"], stdin=subprocess.PIPE) as other:
             self.assertEqual(self.run_steps(0, a="true", ab="sleep 1"), [])
