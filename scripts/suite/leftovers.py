@@ -14,7 +14,7 @@ from pathlib import Path
 # Seconds that a process gets to end by itself, and then again after each signal.
 GRACE = 5.0
 COMMAND_CHARACTERS = 200
-# `execve` sets the start of the code after the environment.
+# Positions in /proc/PID/stat, counted from the field after the process's name.
 VSIZE, START_CODE, ENV_START, ENV_END = 20, 23, 47, 48
 
 
@@ -30,7 +30,7 @@ def environment(pid: int) -> list[str]:
     """Waits for a process that is in `execve`, whose environment reads as empty."""
     deadline = time.monotonic() + GRACE
     while (entries := read(pid, "environ")) == [""] and time.monotonic() < deadline:
-        # The fields of proc_pid_stat(5) from the third on. Zombies and kernel threads have no memory.
+        # Zombies and kernel threads have no memory. START_CODE stays 0 until `execve` has set up the environment.
         fields = "".join(read(pid, "stat")).rpartition(")")[2].split()
         if not fields or fields[VSIZE] == "0" or (fields[START_CODE] != "0" and fields[ENV_START] == fields[ENV_END]):
             break
