@@ -105,6 +105,7 @@ pub struct ResidentRow {
     pub left_ms: u32,
     /// See [`Outlook`](crate::residency::Outlook).
     pub is_pinned: bool,
+    /// Its unloading has to wait for its loans: they fit nowhere else, or only on residents that are leaving with it.
     pub is_needed: bool,
     /// The recent rate of its requests.
     pub hourly_requests: u32,

@@ -140,6 +140,18 @@ fn a_member_does_not_leave_its_loans_to_one_that_leaves_with_it() {
 }
 
 #[test]
+fn other_nodes_price_the_wait_of_several_members_for_their_loans() {
+    let mut node = Node::with(3, &[(30, Sized), (30, Sized), (30, Sized), (90, Sized)]);
+    (0..3).for_each(|model| drop(node.run(Input::Preload(model))));
+    node.run(lent_by_second_seat(false));
+    let wait = |node: &Node| Site::new(NodeId(1), node.residency.row(node.now), |_| None).wait(id(3));
+    [request(1, 3), opened(3)].into_iter().for_each(|input| drop(node.feed(input)));
+    assert_eq!(wait(&node), Some((LOAN_PATIENCE + LOAD).as_secs_f64()));
+    node.feed(Input::Release(1));
+    assert_eq!(wait(&node), Some(LOAD.as_secs_f64()));
+}
+
+#[test]
 fn a_member_whose_memory_is_needed_gives_way_last() {
     let mut node = Node::with(2, &[(30, Sized); 3]);
     (0..2).for_each(|model| drop(node.run(Input::Preload(model))));
