@@ -105,12 +105,21 @@ pub struct ResidentRow {
     pub left_ms: u32,
     /// See [`Outlook`](crate::residency::Outlook).
     pub is_pinned: bool,
-    /// Its unloading has to wait for its loans: they fit nowhere else, or only on residents that are leaving with it.
     pub is_needed: bool,
+    /// The node is waiting for its loans, in order to unload it.
+    pub is_retiring: bool,
     /// The recent rate of its requests.
     pub hourly_requests: u32,
     /// The recent mean of [`Pressure::occupancy`](crate::residency::price::Pressure::occupancy), in percent.
     pub occupancy: u8,
+}
+
+impl ResidentRow {
+    /// True if unloading it has to wait for its loans. Even if it is not needed, they may fit only on the residents that are
+    /// leaving with it.
+    pub fn awaits_loans(&self) -> bool {
+        self.is_needed || self.is_retiring
+    }
 }
 
 /// A *seat* is a place for one instance on a node's device, and has a ledger row. The first seat is the node itself. Debtors

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use distkv_kv::rblock::NodeId;
 use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
+use distkv_schedule::fairness::BACKGROUND;
 
 use super::message::{
     HEARTBEAT_TIMEOUT, IngressMessage, OfferId, OfferRefusal, OfferReply, RequestOffer, RunnerFrame, RunnerOutput,
@@ -15,7 +16,8 @@ use super::*;
 use crate::control::cost::Sizes;
 use crate::control::directory::Directory;
 use crate::control::ledger::Ledger;
-use crate::control::residency_row::ModelId;
+use crate::control::residency_row::{KnownModel, ModelId, ResidencyRow};
+use crate::control::row::Row;
 use crate::policy::routing::{Load, Prompt};
 use crate::policy::tests::row;
 
@@ -123,15 +125,19 @@ fn offers(actions: Vec<DispatchAction<Text>>) -> Vec<(NodeId, RequestOffer<Text>
 
 impl Ingress {
     fn new(weights_of_b: Option<u8>) -> Self {
+        Self::with(0, row(B.0), weights_of_b)
+    }
+
+    fn with(tenant: u64, row_of_b: Row, weights_of_b: Option<u8>) -> Self {
         let (directory, mut ledger) = (Directory::new(NodeId(0).first_instance()), Ledger::default());
-        [A, B].into_iter().for_each(|node| assert!(ledger.merge(row(node.0))));
+        [row(A.0), row_of_b].into_iter().for_each(|row| assert!(ledger.merge(row)));
         directory.set_ledger(ledger);
         let (dispatcher, nodes) =
             (Dispatcher::new(directory), Nodes { holders: vec![(A, Some(1))], ..Nodes::default() });
         let mut ingress = Self { dispatcher, nodes, now: Duration::ZERO, queues: BTreeMap::new() };
         let job = DispatchJob {
             request: Text,
-            tenant: 0,
+            tenant,
             max_tokens: 3,
             bytes: 0,
             pin: None,
@@ -419,6 +425,39 @@ fn a_request_that_was_kept_for_long_waits_for_memory_anew() {
     ingress.now += Duration::from_secs(200);
     ingress.reply(A, 2, [away()]);
     assert_eq!(offers(ingress.wait(4 * TICK)).len(), 1);
+}
+
+#[test]
+fn the_wait_for_a_load_does_not_renew_the_wait_for_memory() {
+    let mut ingress = Ingress::new(Some(1));
+    ingress.nodes.holders.pop();
+    let away = || RequestError::MemoryAway("away".into());
+    let replies = || {
+        let failed = OfferReply::Output { position: 0, output: RunnerOutput::Failed(away()) };
+        [OfferReply::Accepted(source(1).into()), failed]
+    };
+    ingress.reply(A, 1, replies());
+    assert_eq!(offers(ingress.wait(4 * TICK))[0].0, A);
+    ingress.now += Duration::from_secs(200);
+    let failure = DispatchAction::Fail(ID, DispatchFailure::Failed(away()));
+    assert_eq!(ingress.reply(A, 2, replies()).last(), Some(&failure));
+}
+
+#[test]
+fn a_background_request_that_may_not_start_a_swap_returns_to_a_refusing_node_once_a_second() {
+    let mut busy = ResidencyRow::fixed(ModelId([1; 6]));
+    busy.models.push(KnownModel { id: ModelId([0; 6]), load_ms: 0, has_failed: false });
+    busy.models.iter_mut().for_each(|model| model.load_ms = 10_000);
+    (busy.residents[0].is_pinned, busy.residents[0].hourly_requests) = (false, 3600);
+    let mut ingress = Ingress::with(BACKGROUND, Row { residency: Some(busy.into()), ..row(B.0) }, Some(1));
+    let mut offered = Vec::new();
+    for attempt in 1..=5 {
+        let mut actions = ingress.reply(A, attempt, [OfferReply::Refused(OfferRefusal::Asleep)]);
+        actions.extend(ingress.wait(Duration::from_secs(2)));
+        assert_eq!(Vec::from_iter(offers(actions).into_iter().map(|(node, _)| node)), [A]);
+        offered.push(ingress.now);
+    }
+    assert!(offered[1..].array_windows().all(|[a, b]| (*b - *a).as_secs() == 1), "{offered:?}");
 }
 
 #[test]

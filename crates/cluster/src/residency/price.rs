@@ -110,7 +110,8 @@ impl Site {
                 // Its turn is the first, and counts a whole load.
                 Stage::Loading => busy += left - self.load(model),
                 Stage::Serving => {
-                    stays[model] = left + pressure.drain + if is_needed { LOAN_PATIENCE.as_secs_f64() } else { 0.0 };
+                    let loans = if resident.awaits_loans() { LOAN_PATIENCE.as_secs_f64() } else { 0.0 };
+                    stays[model] = left + pressure.drain + loans;
                     let bytes = if row.group.is_some() { bytes } else { 0 };
                     let rate = resident.hourly_requests.into();
                     group.members.push(Member { model, bytes, is_pinned, is_needed, rate });

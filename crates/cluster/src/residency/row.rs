@@ -40,7 +40,8 @@ impl Residency {
                 bytes: resident.bytes,
                 left_ms: ms(until.saturating_sub(now)),
                 is_pinned: self.is_pinned(resident),
-                is_needed: resident.is_needed || resident.is_retiring,
+                is_needed: resident.is_needed,
+                is_retiring: resident.is_retiring,
                 hourly_requests: advertised_rate(self.models[resident.model].rate),
                 occupancy: (resident.occupancy * 100.0).round() as u8,
             })

@@ -250,7 +250,7 @@ impl Lifecycle {
         while self.change.is_none() && self.advance(cx, activity) {}
         let row = self.residency.row(now);
         let is_free = self.work.is_none()
-            && row.residents.iter().all(|it| it.stage != Stage::Unloading && it.left_ms == 0 && !it.is_needed);
+            && row.residents.iter().all(|it| it.stage != Stage::Unloading && it.left_ms == 0 && !it.awaits_loans());
         let waits = self.residency.waiting().any(|(_, name, _)| !self.openings.contains(&name));
         self.neglected_since = (is_free && waits).then(|| self.neglected_since.unwrap_or(now));
         if !self.is_fixed {

@@ -44,6 +44,8 @@ struct Binding {
     /// What other requests gain from the load that this one has asked for. It is part of the price of staying.
     credit: Delay,
     since: Duration,
+    /// When `source` was set.
+    accepted_at: Option<Duration>,
     /// Where the request goes once it has been withdrawn.
     next: Option<NodeId>,
 }
@@ -382,6 +384,7 @@ impl<R: Payload> Dispatcher<R> {
         if binding.source.replace(source).is_some() {
             return Ok(());
         }
+        binding.accepted_at = Some(now);
         self.router.accepted(binding.ticket);
         if binding.node != self.own && !std::mem::replace(&mut request.is_forwarded, true) {
             self.actions.push_back(DispatchAction::Note(id, DispatchNote::Forwarded(binding.node)));
@@ -440,7 +443,7 @@ impl<R: Payload> Dispatcher<R> {
 
     /// The request's current offer has ended without success. It is to be [placed](Self::place) next, if it still exists.
     fn fail_at_runner(&mut self, now: Duration, id: RequestId, failure: DispatchFailure) {
-        let Binding { node, model, source, since, .. } = self.unbind(id).expect("the request has an offer");
+        let Binding { node, model, source, accepted_at, .. } = self.unbind(id).expect("the request has an offer");
         let (request, is_local) = (self.requests.get_mut(&id).expect("the request exists"), node == self.own);
         // An error of the node's own engine or link is final, so a request that breaks engines does not go round the cluster.
         let is_final = match &failure {
@@ -481,7 +484,7 @@ impl<R: Payload> Dispatcher<R> {
         };
         self.actions.extend((!is_local).then_some(DispatchAction::Note(id, note)));
         request.is_forwarded &= source.is_none();
-        request.search.failed(node, failure, source.map(|_| now - since));
+        request.search.failed(node, failure, accepted_at.map(|at| now - at));
     }
 
     // ---- the end of an offer ----------------------------------------------------------

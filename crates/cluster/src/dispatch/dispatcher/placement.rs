@@ -39,6 +39,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const AWAY_PATIENCE: Duration = Duration::from_secs(120);
 /// The time for which two nodes may each believe that they keep an always-resident model.
 const PIN_PATIENCE: Duration = Duration::from_millis(600);
+/// How often a background request that waits for a swap goes back to the nodes that have refused it.
+const RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What has gone wrong with a request's offers.
 #[derive(Default)]
@@ -67,6 +69,8 @@ pub(super) struct Search {
     /// A node has accepted it, and then found that memory is away. Other nodes may do the same, so only an acceptance
     /// that lasts ends the search.
     awaits_memory: bool,
+    /// See [`RETURN_INTERVAL`].
+    next_return: Duration,
 }
 
 fn more_telling(earlier: Option<DispatchFailure>, later: DispatchFailure) -> DispatchFailure {
@@ -121,6 +125,14 @@ impl Search {
     pub fn queued(&mut self) {
         if !self.refusing.is_empty() && self.returns < MAX_RETURNS {
             self.returns += 1;
+            self.refusing.clear();
+        }
+    }
+
+    /// A node that has the model loaded may take the request before the swap is allowed.
+    fn waits_for_swap(&mut self, now: Duration) {
+        if now >= self.next_return && !self.refusing.is_empty() {
+            self.next_return = now + RETURN_INTERVAL;
             self.refusing.clear();
         }
     }
@@ -240,8 +252,7 @@ impl<R: Payload> Dispatcher<R> {
                 if self.retries.len() >= MAX_UNPLACED && !self.requests[&id].is_accepted {
                     return self.give_up(id, DispatchFailure::Refused(OfferRefusal::LoadQueueFull));
                 }
-                // A node that has the model loaded may take it before then.
-                self.requests.entry(id).and_modify(|request| request.search.refusing.clear());
+                self.requests.entry(id).and_modify(|request| request.search.waits_for_swap(now));
                 self.retries.insert(id);
                 return;
             }
@@ -271,7 +282,16 @@ impl<R: Payload> Dispatcher<R> {
         let mut resume = request.tokens.clone();
         resume.pop_if(|_| planted(Bug::ShortResume));
         request.attempt += 1;
-        request.stage = Stage::Offered(Binding { node, model, ticket, source: None, credit, since: now, next: None });
+        request.stage = Stage::Offered(Binding {
+            node,
+            model,
+            ticket,
+            source: None,
+            credit,
+            since: now,
+            accepted_at: None,
+            next: None,
+        });
         let offer = RequestOffer {
             id: OfferId { request: id, attempt: request.attempt },
             model,

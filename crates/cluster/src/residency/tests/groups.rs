@@ -141,11 +141,12 @@ fn a_member_does_not_leave_its_loans_to_one_that_leaves_with_it() {
 
 #[test]
 fn other_nodes_price_the_wait_of_several_members_for_their_loans() {
-    let mut node = Node::with(3, &[(30, Sized), (30, Sized), (30, Sized), (90, Sized)]);
-    (0..3).for_each(|model| drop(node.run(Input::Preload(model))));
-    node.run(lent_by_second_seat(false));
-    let wait = |node: &Node| Site::new(NodeId(1), node.residency.row(node.now), |_| None).wait(id(3));
-    [request(1, 3), opened(3)].into_iter().for_each(|input| drop(node.feed(input)));
+    let mut node = Node::with(4, &[(25, Sized), (25, Sized), (25, Sized), (25, Sized), (50, Sized)]);
+    (0..4).for_each(|model| drop(node.run(Input::Preload(model))));
+    // The first two are the quiet ones, which give way.
+    [lent_by_second_seat(false), request(2, 2), request(3, 3)].into_iter().for_each(|input| drop(node.run(input)));
+    let wait = |node: &Node| Site::new(NodeId(1), node.residency.row(node.now), |_| None).wait(id(4));
+    [request(1, 4), opened(4)].into_iter().for_each(|input| drop(node.feed(input)));
     assert_eq!(wait(&node), Some((LOAN_PATIENCE + LOAD).as_secs_f64()));
     node.feed(Input::Release(1));
     assert_eq!(wait(&node), Some(LOAD.as_secs_f64()));
