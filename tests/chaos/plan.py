@@ -247,11 +247,11 @@ class Plan:
     def expected_warnings(self) -> list[str]:
         """What a cluster without faults may warn of: the layouts that its seed has mixed, and too small a pool."""
         # As an instance ends, a peer may be fetching its cached blocks, or a waiting prompt may count on its memory.
-        of_swaps = ["recomputed instead error=the instance was stopped", "request failed prompt is too long"]
+        of_swaps = ["recomputed instead error=the instance was stopped", "request failed error=prompt is too long"]
         # A model that lends less may take the place of one whose memory a running completion would have needed.
         of_swaps += ["the completion does not fit any more"]
         # The clients check that only a request with several choices loses its adapter.
-        of_swaps += ["request failed no node has the adapter"] * self.updates
+        of_swaps += ["request failed error=no node has the adapter"] * self.updates
         return ["another shape", "cannot both lend", "the KV pool is enlarged", *of_swaps * bool(self.guests)]
 
     def block_options(self) -> list[str]:
