@@ -159,7 +159,7 @@ pub enum LayerParam {
     IndexInputNorm,
     IndexInputNormBias,
     /// The slopes and biases by which the heads of attention and of its indexer [scale with the
-    /// position](distkv_compute::device::MixerKernels::scale_heads).
+    /// position](distkv_compute::device::LatentKernels::scale_heads).
     QuerySlopes,
     QueryOffsets,
     IndexQuerySlopes,

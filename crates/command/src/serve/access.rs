@@ -41,6 +41,7 @@ pub struct AccessOptions {
     pub share_cache_between_keys: bool,
     /// Allowed CORS origins, e.g. https://chat.example, or * for all. Localhost origins are always allowed.
     #[arg(long, env = "DISTKV_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', help_heading = "Requests")]
+    #[allow(rustdoc::bare_urls, reason = "the comment is a help text")]
     pub allow_origin: Vec<String>,
 }
 

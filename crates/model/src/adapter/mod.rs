@@ -1,7 +1,7 @@
 //! LoRA adapters on the host.
 //!
 //! An [`Adapter`] is independent of the file that it came from: it has the base model's order of rows and columns, and its
-//! scaling is applied. In this form it is hashed, sent to other nodes, and [cut](sites) for a device.
+//! scaling is applied. In this form it is hashed, sent to other nodes, and cut for a device.
 
 mod base_copies;
 mod file;
