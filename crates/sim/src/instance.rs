@@ -9,6 +9,7 @@ mod encoder;
 pub mod head;
 mod inputs;
 mod requests;
+mod scores;
 pub mod stages;
 mod worker;
 

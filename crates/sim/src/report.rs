@@ -116,6 +116,10 @@ pub struct Report {
     pub recomputed: u64,
     /// Prompt tokens that helpers computed, including turns that a broken ring wasted.
     pub helped: u64,
+    /// Prompt logprobs that were checked, including those of retried requests.
+    pub scored: u64,
+    /// Prompt logprobs that an instance computed again, after a preemption or a loss.
+    pub rescored: u64,
     /// Pipeline stages that were killed or hung.
     pub stage_faults: u64,
     /// Batch items that a lost loan invalidated on their way through the stages.

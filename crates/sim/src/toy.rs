@@ -43,6 +43,21 @@ pub fn next(total: u64) -> u32 {
     (mix(total, 7) % u64::from(VOCAB)) as u32
 }
 
+/// The logprob of `token`, given the sum of all KV before it.
+pub fn logprob(total: u64, token: u32) -> u32 {
+    mix(total, token.into()) as u32
+}
+
+/// The logprobs that a single fault-free instance gives the tokens of `prompt` after the first.
+pub fn prompt_logprobs(tenant: u64, prompt: &[u32]) -> Vec<u32> {
+    let mut total = tenant;
+    let step = |(&[token, next], position): (&[u32; 2], u32)| {
+        total = advance(total, position, &[token]);
+        logprob(total, next)
+    };
+    prompt.array_windows().zip(0..).map(step).collect()
+}
+
 /// Adds the KV of `tokens`, which start at `position`, to the sum of all preceding KV.
 pub fn advance(total: u64, position: u32, tokens: &[u32]) -> u64 {
     tokens.iter().zip(position..).fold(total, |total, (token, at)| total.wrapping_add(kv(*token, at, total)))

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use distkv_cluster::control::members::Relay;
 use distkv_cluster::dispatch::message::RunnerOutput;
+use distkv_error::Problem;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::sequence::SeqId;
 use distkv_schedule::waits::Waiter;
 
+use super::scores::ScoreCounts;
 use crate::network::{Port, Slot};
 use crate::packet::Packet;
 use crate::path::Weights;
@@ -82,6 +84,11 @@ pub enum SimAction {
     Prefilled {
         request: usize,
         cached: usize,
+    },
+    /// A request's prompt logprobs are due, and have been checked.
+    Scored {
+        request: usize,
+        counts: Result<ScoreCounts, Problem>,
     },
     Output {
         seq: SeqId,

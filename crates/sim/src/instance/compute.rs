@@ -13,29 +13,38 @@ use crate::features::ImageAttention;
 use crate::local_groups::Rows;
 use crate::toy;
 
+/// The results of one sequence's rows in a step.
+#[derive(Clone, Default)]
+pub(super) struct Computed {
+    /// The tokens sampled from its last row and from its proposal.
+    pub tokens: Vec<u32>,
+    /// If prompts are scored: for each of its logit rows, the sum of all KV up to that row.
+    pub logits: Vec<u64>,
+}
+
 impl Worker {
-    /// Computes one sequence's rows of the batch. Returns the sequence id and the tokens sampled from its last
-    /// row and from its proposal.
-    pub(super) fn compute(&mut self, iteration: &Iteration, index: usize) -> (SeqId, Vec<u32>) {
-        let (item, mut next) = (iteration.batch.items[index].clone(), Vec::new());
+    /// Computes one sequence's rows of the batch.
+    pub(super) fn compute(&mut self, iteration: &Iteration, index: usize) -> (SeqId, Computed) {
+        let item = iteration.batch.items[index].clone();
+        let mut computed = Computed::default();
         for (half_rows, half) in iteration.batch.half_rows().zip(0..) {
             if let Some(rows) = intersect(&item.rows, &half_rows) {
                 let in_half = rows.start - half_rows.start..rows.end - half_rows.start;
-                self.compute_rows(iteration, index, rows, (half, &in_half), &mut next);
+                self.compute_rows(iteration, index, rows, (half, &in_half), &mut computed);
             }
         }
-        (item.seq, next)
+        (item.seq, computed)
     }
 
-    /// Computes the batch's `rows` of item `index`, which are also given by their half and their place in it. Appends the
-    /// sampled tokens to `next`.
+    /// Computes the batch's `rows` of item `index`, which are also given by their half and their place in it. Appends their
+    /// results to `computed`.
     fn compute_rows(
         &mut self,
         iteration: &Iteration,
         index: usize,
         rows: Range<u32>,
         (half, in_half): (u8, &Range<u32>),
-        next: &mut Vec<u32>,
+        computed: &mut Computed,
     ) {
         let batch = &iteration.batch;
         let (item, seq) = (&batch.items[index], &batch.seqs[index]);
@@ -62,6 +71,8 @@ impl Worker {
         let sampled = |&token: &u32| if token & CHOSEN == 0 { token } else { self.sampled[(token ^ CHOSEN) as usize] };
         let tokens = Vec::from_iter(batch.tokens[rows.clone()].iter().map(sampled));
         let (mut tokens, first_sampled) = (tokens.into_iter().zip(rows.clone()), item.end() as u32 - 1);
+        let logit_rows = &batch.logit_rows[item.logits.start as usize..item.logits.end as usize];
+        let logit_rows = if self.setup.features.scores_prompts { logit_rows } else { &[] };
         let mut values = Vec::new();
         for slots in batch.slots[rows].chunk_by(|a, b| (a.block, a.offset + 1) == (b.block, b.offset)) {
             values.clear();
@@ -72,7 +83,10 @@ impl Worker {
                 total = remote.fold(total.wrapping_add(value), |total, (_, value)| total.wrapping_add(*value));
                 let sampled = (slot.position >= first_sampled).then(|| toy::next(total));
                 values.push(self.feed_head(batch, row, value, sampled.filter(|_| item.ends)));
-                next.extend(sampled);
+                computed.tokens.extend(sampled);
+                if logit_rows.get(computed.logits.len()) == Some(&(row as u32)) {
+                    computed.logits.push(total);
+                }
             }
             self.debtor.memory.write(slots[0].block, slots[0].offset, &values);
             self.debtor.memory.set_tenant(slots[0].block, tenant);

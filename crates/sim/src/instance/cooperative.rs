@@ -69,10 +69,10 @@ impl Worker {
         (progress.started_layers, progress.busy_until) = (progress.started_layers + 1, now + progress.layer_time);
         let (layers, end) = (progress.started_layers, progress.busy_until);
         if let Some(index) = batch.items.iter().position(|item| item.seq == turn.seq).filter(|_| layers == 1) {
-            let tokens = self.compute(iteration, index);
+            let computed = self.compute(iteration, index);
             // The step's end computes the rows again, unless they have overwritten the state that they started from.
             let has_state = self.setup.local_groups.state_blocks().is_some();
-            self.step.iter_mut().filter(|_| has_state).for_each(|step| step.tokens.extend([tokens.clone()]));
+            self.step.iter_mut().filter(|_| has_state).for_each(|step| step.computed.extend([computed.clone()]));
         }
         self.driver.transfers.provide(now, Point::appended(layers - 1));
         match &mut self.step {

@@ -13,6 +13,7 @@ use distkv_schedule::fairness::Flow;
 use distkv_schedule::sequence::{NewSequence, SeqId, Sequence};
 use distkv_workload::Job;
 
+use super::scores::PromptScores;
 use super::{Instance, SimAction};
 use crate::path::Weights;
 
@@ -26,8 +27,8 @@ struct Running {
     has_started: bool,
     /// High-water mark of the number of tokens with computed KV.
     furthest: usize,
-    /// For each position of the prompt, the token whose logprob has yet to arrive.
-    unscored: BTreeMap<usize, u32>,
+    /// Set until the first token, if the request wants the logprobs of its prompt.
+    scores: Option<PromptScores>,
 }
 
 impl Instance {
@@ -88,7 +89,7 @@ impl Instance {
         // These requests end with a stop token, which a device that runs ahead does not expect.
         let limit = prompt.len() + want + usize::from(features.runs_ahead && request % 2 == 1);
         let is_scored = features.scores_prompts && request.is_multiple_of(2) && output.is_empty();
-        let unscored = prompt[1..].iter().copied().enumerate().take_while(|_| is_scored).collect();
+        let scores = is_scored.then(|| PromptScores::new(job.tenant, &prompt));
         let recorded_from = (features.scores_prompts && request % 4 == 1).then_some(prompt.len() / 2);
         self.steps.iteration.scheduler.add(NewSequence {
             label: Default::default(),
@@ -105,7 +106,7 @@ impl Instance {
         });
         let (tenant, prompt) = (job.tenant, job.prompt as usize);
         let running =
-            Running { request: index, tenant, prompt, generated, want, has_started: false, furthest: 0, unscored };
+            Running { request: index, tenant, prompt, generated, want, has_started: false, furthest: 0, scores };
         self.worker.clients.0.insert(seq, running);
         self.unseen.push(seq);
         if self.steps.iteration.scheduler.stats().is_helping && self.worker.driver.transfers.is_pulling() {
@@ -125,13 +126,6 @@ impl Instance {
     }
 }
 
-/// The logprobs that `item` yields within its prompt, and their first position. A toy logprob is its token.
-pub(super) fn scores(item: &BatchItem, sequence: &Sequence) -> (u32, Vec<Score>) {
-    let first = item.position as usize + item.rows.len() - item.logits.len();
-    let next = sequence.tokens.prompt.iter().skip(first + 1).take(item.logits.len());
-    (first as u32, next.map(|&logprob| Score { logprob, rank: 1, alternatives: Vec::new() }).collect())
-}
-
 /// The requests that run on this instance.
 #[derive(Default)]
 pub(super) struct Clients(BTreeMap<SeqId, Running>);
@@ -142,10 +136,8 @@ impl Clients {
     }
 
     pub fn add_scores(&mut self, seq: SeqId, first: u32, scores: &[Score]) {
-        let Some(running) = self.0.get_mut(&seq) else { return };
-        for (position, score) in (first as usize..).zip(scores) {
-            let token = running.unscored.remove(&position);
-            assert!(token.is_none_or(|token| token == score.logprob), "position {position} has another's logprob");
+        if let Some(collected) = self.0.get_mut(&seq).and_then(|running| running.scores.as_mut()) {
+            collected.add(first, scores);
         }
     }
 
@@ -170,7 +162,7 @@ impl Clients {
             return Verdict::Continues;
         }
         if running.generated == 0 {
-            assert!(running.unscored.is_empty(), "request {request} lacks logprobs: {:?}", running.unscored);
+            actions.extend(running.scores.take().map(|scores| SimAction::Scored { request, counts: scores.finish() }));
             actions.push(SimAction::Prefilled { request, cached: sequence.lookup.cached_tokens() });
         }
         for (index, &token) in next.iter().enumerate() {

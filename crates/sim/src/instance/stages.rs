@@ -13,11 +13,12 @@ use distkv_schedule::batch::Batch;
 use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::sequence::SeqId;
 
+use super::compute::Computed;
 use crate::cost::CostModel;
 
 /// A step that has left the first stage.
 pub struct InFlight {
-    pub(super) tokens: BTreeMap<SeqId, Vec<u32>>,
+    pub(super) computed: BTreeMap<SeqId, Computed>,
     /// The local blocks that the later stages read or write.
     blocks: Vec<BlockRef>,
     /// When the step leaves each stage.
@@ -64,11 +65,12 @@ impl Stages {
         self.stopped.push((stage, now));
     }
 
-    /// Passes on a batch and its tokens, which the first stage has computed during `time`.
+    /// Passes on a batch and its results, which the first stage has computed during `time`.
     pub(super) fn enter(
         &mut self,
         time: Range<Duration>,
-        (batch, tokens): (&Batch, BTreeMap<SeqId, Vec<u32>>),
+        batch: &Batch,
+        computed: BTreeMap<SeqId, Computed>,
         cost: &CostModel,
         table: &RBlockTable,
     ) -> InFlight {
@@ -87,7 +89,15 @@ impl Stages {
             blocks.extend(runs.filter_map(|run| current(run.block)));
         }
         self.busy_until.clone_from(&leaves);
-        InFlight { tokens, blocks, leaves, returns, undelivered: batch.items.len(), ends_request: false, scores: None }
+        InFlight {
+            computed,
+            blocks,
+            leaves,
+            returns,
+            undelivered: batch.items.len(),
+            ends_request: false,
+            scores: None,
+        }
     }
 
     pub(super) fn has_returned(&self, step: &InFlight, now: Duration) -> bool {

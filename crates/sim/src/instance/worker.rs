@@ -20,9 +20,11 @@ use distkv_schedule::tuning::split_steps::SWITCH_NS;
 use distkv_schedule::waits::Watchdog;
 
 use super::actions::{SimAction, Wake};
+use super::compute::Computed;
 use super::cooperative::Progress;
 use super::inputs::Inputs;
-use super::requests::{self, Clients};
+use super::requests::Clients;
+use super::scores;
 use super::stages::{InFlight, Stages};
 use crate::config::Setup;
 use crate::control::Control;
@@ -52,8 +54,8 @@ pub(super) struct Step {
     /// The timer for its end has been set, and has fired.
     is_ending: bool,
     pub is_over: bool,
-    /// The sampled tokens of each sequence that has been computed.
-    pub tokens: BTreeMap<SeqId, Vec<u32>>,
+    /// The results of each sequence that has been computed.
+    pub computed: BTreeMap<SeqId, Computed>,
 }
 
 pub struct Worker {
@@ -177,7 +179,7 @@ impl Executor for Worker {
         self.device_steps = self.device.begin_step(local, Some(launches));
         (self.steps, self.busy) = (self.steps + 1, self.busy + (local - start));
         self.rows += batch.tokens.len() as u64;
-        let (number, tokens) = (self.steps, BTreeMap::new());
+        let number = self.steps;
         if self.debtor.awaits() {
             let at = start + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8;
             self.actions.push(SimAction::Wake { at, what: Wake::StepDeadline(number) });
@@ -191,7 +193,7 @@ impl Executor for Worker {
             launches,
             is_ending: false,
             is_over: false,
-            tokens,
+            computed: BTreeMap::new(),
         });
         self.begin_turn(iteration);
         self.schedule_step_end();
@@ -201,19 +203,21 @@ impl Executor for Worker {
         let &Step { begun, decode_ns, .. } = self.step.as_ref().filter(|step| step.is_over)?;
         self.report_time(self.now() - begun, decode_ns, iteration);
         // Also compute the batch rows invalidated by a lost loan, to verify that their garbage output is harmless.
-        let (mut tokens, batch) = (std::mem::take(&mut self.step.as_mut()?.tokens), &iteration.batch);
+        let mut computed = std::mem::take(&mut self.step.as_mut()?.computed);
+        let batch = &iteration.batch;
         for (index, item) in batch.items.iter().enumerate() {
-            tokens.entry(item.seq).or_insert_with(|| self.compute(iteration, index).1);
+            computed.entry(item.seq).or_insert_with(|| self.compute(iteration, index).1);
         }
-        self.sampled = batch.items.iter().filter(|item| item.ends).flat_map(|item| tokens[&item.seq].clone()).collect();
-        self.step.as_mut()?.tokens = tokens;
+        let ending = batch.items.iter().filter(|item| item.ends);
+        self.sampled = ending.flat_map(|item| &computed[&item.seq].tokens).copied().collect();
+        self.step.as_mut()?.computed = computed;
         Some(Ok(()))
     }
 
     fn request_results(&mut self, iteration: &Iteration) -> Result<Launched<InFlight>, StepError> {
-        let Step { begun, tokens, .. } = self.step.take().expect("a step was submitted");
+        let Step { begun, computed, .. } = self.step.take().expect("a step was submitted");
         let (cost, table) = (&self.setup.cost, self.tiers.main.table());
-        let ticket = self.stages.enter(begun..self.now(), (&iteration.batch, tokens), cost, table);
+        let ticket = self.stages.enter(begun..self.now(), &iteration.batch, computed, cost, table);
         self.actions.extend((cost.stages > 1).then_some(SimAction::Wake { at: ticket.returns, what: Wake::Returned }));
         // The host reads the logits of a prompt, and samples from them too.
         let is_scored = |item: &BatchItem| item.proposal.is_empty() && item.logits.len() > usize::from(item.ends);
@@ -237,12 +241,13 @@ impl Executor for Worker {
         tokens: &mut Vec<u32>,
     ) -> Verdict {
         ticket.undelivered -= 1;
-        let (first, scores) = requests::scores(item, sequence);
+        let computed = &ticket.computed[&item.seq];
+        let (first, scores) = scores::of_step(item, sequence, &computed.logits);
         self.clients.add_scores(item.seq, first, &scores);
         if item.seq == HELPED {
             ticket.scores = Some((first, scores));
         }
-        let verdict = self.clients.deliver(item, sequence, &ticket.tokens[&item.seq], tokens, &mut self.actions);
+        let verdict = self.clients.deliver(item, sequence, &computed.tokens, tokens, &mut self.actions);
         ticket.ends_request |= verdict == Verdict::Over;
         verdict
     }

@@ -10,6 +10,7 @@ mod paths;
 #[cfg(debug_assertions)]
 mod planted;
 mod pooling;
+mod scores;
 mod sessions;
 mod sparse;
 mod stages;

@@ -151,6 +151,11 @@ impl World {
             }
             SimAction::Cancelled(seq) => drop(self.nodes[slot].requests.remove(&seq)),
             SimAction::Prefilled { request, cached } => self.clients.requests[request].cached = cached,
+            SimAction::Scored { request, counts } => {
+                let counts = counts.map_err(|problem| Problem(format!("request {request}: {problem}")))?;
+                self.report.scored += counts.positions;
+                self.report.rescored += counts.repeated;
+            }
             SimAction::Output { seq, request, output } => return self.engine_output(slot, (seq, request), output),
             SimAction::Exhausted { request, tokens } => return self.exhausted(request, from, tokens),
             SimAction::Avoided { time, reason } if self.config.truncates && self.liveness.is_calm(now) => {
