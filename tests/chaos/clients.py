@@ -63,6 +63,7 @@ class Load:
     ) -> None:
         """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
         self.divisors = plan.divisors
+        self.echo_share = 0.5 if plan.scores_prompts else 0.05
         self.chats: Chats | None = None
         self.accounting: Accounting | None = None
         self.updater: Updater | None = None
@@ -110,7 +111,7 @@ class Load:
             "seed": rng.randrange(1 << 30),
             "priority": rng.choice([0, 0, 0, -1, 1]),
             "stream": rng.random() < 0.7,
-            "echo": rng.random() < 0.05,
+            "echo": rng.random() < self.echo_share,
             "ignore_eos": True,
             "logprobs": 0,
             "return_tokens_as_token_ids": True,
@@ -198,6 +199,11 @@ class Load:
         chat = body if "messages" in body else None
         self.journal.count("chats with images", bool(chat))
         for index, choice in enumerate(choices):
+            if body["echo"] and choice:
+                if problem := echo_problem(prompt, choice):
+                    self.journal.fail(f"{problem}: {about}")
+                    continue
+                self.journal.count("prompt logprobs", len(prompt) - 1)
             spans = [(range(it["start"], it["end"]), checkpoint_of(it["version"])) for it in versions.get(index, [])]
             checkpoints = {len(prompt) + at: checkpoint for span, checkpoint in spans for at in span}
             self.completions += [Completion(known, choice, greedy_from, about, chat, adapters, checkpoints)] * bool(
@@ -270,6 +276,14 @@ def scored(logprobs: Json) -> Scored:
     else:
         pairs = list(zip(logprobs["tokens"], logprobs["token_logprobs"], strict=True))
     return [(int(token.removeprefix("token_id:")), logprob) for token, logprob in pairs]
+
+
+def echo_problem(prompt: list[int], choice: Scored) -> str | None:
+    """An echoed prompt arrives whole and once, with a logprob for each token but the first."""
+    if [token for token, _ in choice[: len(prompt)]] != prompt:
+        return "the echoed tokens are not the prompt"
+    unscored = [at for at, (_, logprob) in enumerate(choice) if logprob is None]
+    return None if unscored == [0] else f"the positions without a logprob are {unscored[:10]}"
 
 
 def routed_tokens(encoded: str) -> int:

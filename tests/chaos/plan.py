@@ -110,11 +110,16 @@ class Plan:
     slow_client: bool
     # The model has one KV head, whose tokens the tensor-parallel ranks divide.
     divides_tokens: bool
+    # Half of the requests want the logprobs of their prompts.
+    scores_prompts: bool
 
     @staticmethod
     def of(seed: int) -> "Plan":
         """In half of the seeds, nodes swap and sleep, and may keep several models resident. Those seeds have faults and updates more often."""
         plan, rng = Plan.without_swaps(seed), random.Random(f"swap {seed}")
+        if random.Random(f"scores {seed}").random() < 0.3:
+            # With so few sequences, a step has 8 rows of logits, which scored prompts must share with proposals.
+            plan = dataclasses.replace(plan, scores_prompts=True, max_sequences=3, always_speculate=True)
         if rng.random() < 0.5:
             return plan
         faults = FAULTS if rng.random() < 0.35 else plan.faults
@@ -199,6 +204,7 @@ class Plan:
             swap_faults=[],
             slow_client=False,
             divides_tokens=divides_tokens,
+            scores_prompts=False,
         )
 
     def of_neighbor(self) -> "Plan":
