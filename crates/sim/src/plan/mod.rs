@@ -261,7 +261,8 @@ impl<'a> Planner<'a> {
     ) -> Result<Vec<Layout>, Violation> {
         let (mut finalists, objectives, lends) = (Vec::new(), self.objectives, self.sharing == Sharing::Pooled);
         for _ in 0..ROUNDS {
-            let found = self.search(gpus);
+            let mut found = self.search(gpus);
+            found.extend(finalists.iter().map(|layout: &Layout| self.rebalanced(layout)));
             let Some(leader) = self.rank(found).into_iter().next() else { break };
             let unchecked = self.unchecked(&leader);
             finalists.extend(Some(leader).filter(|leader| !finalists.contains(leader)));

@@ -98,12 +98,28 @@ impl<'a> Planner<'a> {
             let at = groups.iter().position(Vec::is_empty).unwrap_or_else(|| self.best_group_for(model, &groups));
             groups[at].push(model);
         }
+        self.balance(groups, worthwhile.start * PROMISING..worthwhile.end)
+    }
+
+    /// `layout` with its groups balanced anew. After the simulator has corrected some of them, this reaches layouts that a
+    /// search from the start misses, because its way leads through those groups.
+    pub(super) fn rebalanced(&mut self, layout: &[Cell]) -> Layout {
+        let (groups, own): (Vec<_>, Vec<_>) = layout.iter().cloned().partition(|cell| matches!(cell, Cell::Group(_)));
+        let groups = groups.iter().map(|group| group.models().to_vec()).collect();
+        let enough = MAX_HEADROOM * self.capacity_of(&own);
+        let mut layout = [own, self.balance(groups, 0.0..enough)].concat();
+        layout.sort();
+        layout
+    }
+
+    /// Relieves the weakest group for as long as that is possible, and its capacity is in `worthwhile`.
+    fn balance(&mut self, mut groups: Vec<Vec<usize>>, worthwhile: std::ops::Range<f64>) -> Vec<Cell> {
         while let Some((weakest, at)) = groups
             .iter()
             .zip(0..)
             .map(|(group, at)| (self.capacity(&on_one_gpu(group)), at))
             .min_by(|a, b| a.0.total_cmp(&b.0))
-            && (worthwhile.start * PROMISING..worthwhile.end).contains(&weakest)
+            && worthwhile.contains(&weakest)
             && self.relieve(&mut groups, at, weakest)
         {}
         groups.iter().map(|group| on_one_gpu(group)).collect()
