@@ -86,7 +86,7 @@ pub(crate) fn open(token: Option<&str>) -> (crate::tokenizer::Tokenizer, crate::
     let json = std::fs::read_to_string(dir.path().join(TOKENIZER_FILES[0])).unwrap();
     std::fs::write(
         dir.path().join(TOKENIZER_FILES[0]),
-        json.replace(TOY_SPECIALS[2], token.unwrap_or(TOY_SPECIALS[2])),
+        json.replace(TOY_SPECIALS[2], &token.unwrap_or(TOY_SPECIALS[2]).replace('"', "\\\"")),
     )
     .unwrap();
     let tokenizer = crate::tokenizer::Tokenizer::open(dir.path()).unwrap().unwrap();

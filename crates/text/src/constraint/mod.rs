@@ -1,9 +1,12 @@
 //! The grammar of a request's whole output: its reasoning, its tool calls, and the form that the client asks for.
 
+mod culprit;
+
 use distkv_error::Problem;
 use serde::Serialize;
 use serde_json::Value;
 
+pub use self::culprit::Culprit;
 use crate::lark::gbnf::{self, Chars};
 use crate::lark::{json_rule, literal};
 use crate::parser::{self, ControlTokens, ParserConfig, ReasoningMode, Tool};
@@ -57,6 +60,9 @@ pub fn derive<T>(
     work: impl FnOnce(GrammarSource<'_>) -> Result<T, Problem>,
 ) -> Result<T, Problem> {
     let grammar = || {
+        if Culprit::of_syntax(config).is_some() {
+            return Err("this model's syntax for tool calls cannot enforce it; simplify the schema".into());
+        }
         let rules = form.map(|form| form.rules(config)).transpose()?;
         Ok(parser::grammar(config, rules.as_deref(), control))
     };

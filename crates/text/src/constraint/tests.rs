@@ -107,3 +107,13 @@ fn a_word_of_a_gbnf_grammar_may_begin_like_a_keyword() {
     let allowed = ["note", "no", "not note", "not ", "note!"].map(|it| allows(&compiler, &grammar, it));
     assert_eq!(allowed, [true, true, true, false, false]);
 }
+
+#[test]
+fn fixed_whitespace_leaves_one_way_to_write_a_value() {
+    let compiler = toy::open(None).1;
+    let mut schema = json!({"type": "object"});
+    let outputs = [r#"{"a": [1, 2]}"#, r#"{"a":[1,2]}"#, "{\n \"a\": 1}"];
+    assert_eq!(outputs.map(|it| allows(&compiler, &Form::Json(schema.clone()), it)), [true; 3]);
+    crate::lark::fix_whitespace(&mut schema);
+    assert_eq!(outputs.map(|it| allows(&compiler, &Form::Json(schema.clone()), it)), [true, false, false]);
+}

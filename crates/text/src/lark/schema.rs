@@ -4,6 +4,20 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
+use super::unions::UnionEdits;
+use super::{patterns, strings};
+
+/// The keywords that apply further schemas to a value of any type.
+pub const APPLICATORS: [&str; 6] = ["$ref", "allOf", "anyOf", "oneOf", "not", "if"];
+/// The other keywords that constrain a value.
+#[rustfmt::skip]
+const CONDITIONS: [&str; 31] = [
+    "type", "const", "enum", "pattern", "format", "minLength", "maxLength",
+    "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf",
+    "items", "prefixItems", "additionalItems", "unevaluatedItems", "minItems", "maxItems", "uniqueItems", "contains",
+    "properties", "required", "additionalProperties", "patternProperties", "unevaluatedProperties", "propertyNames",
+    "minProperties", "maxProperties", "dependencies", "dependentRequired", "dependentSchemas",
+];
 /// Keywords whose value maps names to subschemas.
 const SCHEMA_MAPS: [&str; 5] = ["properties", "patternProperties", "dependentSchemas", "$defs", "definitions"];
 /// Keywords whose value is data, not a subschema.
@@ -24,6 +38,62 @@ fn for_each_subschema(schema: &mut Map<String, Value>, mut visit: impl FnMut(&st
             inner => visit(keyword, inner),
         }
     }
+}
+
+/// The keywords of `schema` that constrain a value.
+pub fn assertions(schema: &Value) -> impl Iterator<Item = &str> {
+    let keywords = schema.as_object().into_iter().flat_map(Map::keys).map(String::as_str);
+    keywords.filter(|keyword| APPLICATORS.contains(keyword) || CONDITIONS.contains(keyword))
+}
+
+/// A schema directly within another.
+pub struct Subschema<'a> {
+    keyword: &'a str,
+    name: Option<&'a str>,
+    index: Option<usize>,
+    pub schema: &'a Value,
+}
+
+impl Subschema<'_> {
+    /// Its place in the outer schema, such as `.properties.name` or `.anyOf[1]`.
+    pub fn path(&self) -> String {
+        match (self.name, self.index) {
+            (Some(name), _) => format!(".{}.{name}", self.keyword),
+            (_, Some(index)) => format!(".{}[{index}]", self.keyword),
+            _ => format!(".{}", self.keyword),
+        }
+    }
+}
+
+pub fn subschemas(schema: &Value) -> impl Iterator<Item = Subschema<'_>> {
+    let keywords = schema.as_object().into_iter().flatten();
+    keywords.filter(|(keyword, _)| !LITERALS.contains(&keyword.as_str())).flat_map(|(keyword, value)| {
+        let at = |name, index, schema| Subschema { keyword, name, index, schema };
+        match value {
+            Value::Object(map) if SCHEMA_MAPS.contains(&keyword.as_str()) => {
+                map.iter().map(|(name, inner)| at(Some(name.as_str()), None, inner)).collect()
+            }
+            Value::Array(list) => list.iter().enumerate().map(|(index, inner)| at(None, Some(index), inner)).collect(),
+            Value::Object(_) => vec![at(None, None, value)],
+            _ => Vec::new(),
+        }
+    })
+}
+
+/// A copy of `root` without the lookaheads and the discriminated unions that pydantic and zod write. Every value that it
+/// allows is valid for `root`.
+pub fn rewritten(root: &Value) -> Value {
+    fn rewrite(schema: &mut Value, unions: &UnionEdits) {
+        if let Value::Object(map) = schema {
+            for_each_subschema(map, |_, inner| rewrite(inner, unions));
+            patterns::remove_lookaheads(map);
+        }
+        unions.apply(schema);
+    }
+    let mut copy = root.clone();
+    let unions = UnionEdits::of(&copy);
+    rewrite(&mut copy, &unions);
+    copy
 }
 
 /// Gives `root` the form that the grammar is compiled from.
@@ -72,8 +142,6 @@ fn tighten(schema: &mut Value, close: bool) {
     /// The largest `f64` below 2⁶³. The compiler takes no wider range of numbers.
     const MAX_BOUND: i64 = i64::MAX - 1023;
     const BOUNDS: [&str; 6] = ["minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "enum"];
-    const FORMATS: [&str; 10] =
-        ["date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri"];
     const ANNOTATIONS: [&str; 5] = ["title", "description", "default", "examples", "$comment"];
     // Keywords that can add properties beyond the object's own `properties`.
     const OPEN_KEYWORDS: [&str; 7] =
@@ -97,7 +165,7 @@ fn tighten(schema: &mut Value, close: bool) {
         map.get_mut(keyword).filter(is_wider).into_iter().for_each(|bound| *bound = (sign * MAX_BOUND).into());
     }
     map.retain(|keyword, value| match keyword.as_str() {
-        "format" => value.as_str().is_none_or(|format| FORMATS.contains(&format)),
+        "format" => value.as_str().is_none_or(|format| strings::format_regex(format).is_some()),
         "uniqueItems" => *value != false,
         "propertyNames" => *value != json!({}) && *value != json!({"type": "string"}),
         keyword => !ANNOTATIONS.contains(&keyword),
@@ -159,7 +227,13 @@ pub fn detached(root: &Value, part: &Value) -> Value {
 
 /// The schemas of which `part` is a union, after following references into `root`.
 pub fn alternatives<'a>(root: &'a Value, part: &'a Value) -> Vec<&'a Value> {
-    let (mut pending, mut found) = (vec![part], Vec::new());
+    alternatives_via(root, part, |_| {})
+}
+
+/// Like [`alternatives`], and calls `on_way` with each reference and union that leads to them.
+pub fn alternatives_via<'a>(root: &'a Value, part: &'a Value, mut on_way: impl FnMut(&'a Value)) -> Vec<&'a Value> {
+    let mut pending = vec![part];
+    let mut found = Vec::new();
     for _ in 0..MAX_VISITS {
         let Some(schema) = pending.pop() else { return found };
         let single = schema["allOf"].as_array().filter(|all| all.len() == 1);
@@ -167,8 +241,12 @@ pub fn alternatives<'a>(root: &'a Value, part: &'a Value) -> Vec<&'a Value> {
         match (target(root, schema), branches.filter(|_| schema.get("type").is_none())) {
             (Some(target), _) => pending.push(target),
             (None, Some(branches)) => pending.extend(branches.iter().rev()),
-            (None, None) => found.push(schema),
+            (None, None) => {
+                found.push(schema);
+                continue;
+            }
         }
+        on_way(schema);
     }
     vec![part]
 }

@@ -1,7 +1,7 @@
 //! The Lark grammars that enforce a reasoning and tool call format.
 
 use crate::structured_output::MAX_GRAMMAR;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::arguments::rules::{self, Tags};
 use super::arguments::{dsml, gemma};
@@ -13,6 +13,16 @@ impl ToolCallFormat {
     /// Whether the model always emits the opening marker before a tool call.
     fn is_marked(self) -> bool {
         !matches!(self, Self::Llama | Self::Python | Self::NameLine)
+    }
+
+    /// The path of a keyword in the tool's schema that the rules of this syntax would ignore.
+    pub(crate) fn unenforced(self, tool: &Tool) -> Option<String> {
+        let has_tags = self.tags().is_some();
+        if !has_tags && !matches!(self, Self::Python | Self::PythonLines) {
+            return None;
+        }
+        let root = schema::rewritten(&tool.parameters);
+        rules::unenforced_in_list(&root).or_else(|| has_tags.then(|| rules::unenforced_between_tags(&root))?)
     }
 
     /// Lark rules in which `answer` matches free text that may contain tool calls.
@@ -78,7 +88,9 @@ impl ToolCallFormat {
                 // The compiler refuses it.
                 break;
             }
-            let (call, more) = self.call_rules(tool, &format!("arguments-{index}"), control);
+            let parameters = if tool.strict { schema::rewritten(&tool.parameters) } else { Value::Null };
+            let tool = Tool { name: tool.name.clone(), parameters, strict: tool.strict, input: tool.input.clone() };
+            let (call, more) = self.call_rules(&tool, &format!("arguments-{index}"), control);
             rules += &format!("call-{index}: {call}\n{more}");
         }
         rules
@@ -123,6 +135,7 @@ impl ToolCallFormat {
                 let tags = Tags {
                     start: &|key| literal(&format!("<parameter={key}>\n")),
                     end: literal("\n</parameter>\n"),
+                    closing: "</parameter>",
                     any_value: &|rule| format!("{rule}[lazy]: /(?s:.*)\\n<\\/parameter>\\n/\n"),
                 };
                 (format!("{function} {rule} \"</function>\\n\" {}", close()), rules::tagged(rule, tool, &tags))
@@ -170,7 +183,8 @@ fn key_values(tool: &Tool, rule: &str, control: ControlTokens) -> String {
     let start = |name: &str| format!("\"\\n\"? {key} {name} {key_end} \"\\n\"? {value}");
     let any_value = &|rule: &str| until("</arg_value>", rule, control);
     if tool.strict {
-        return rules::tagged(rule, tool, &Tags { start: &|name| start(&literal(name)), end, any_value });
+        let tags = Tags { start: &|name| start(&literal(name)), end, closing: "</arg_value>", any_value };
+        return rules::tagged(rule, tool, &tags);
     }
     format!("{rule}: ({} {rule}-value)*\n{}", start("/[^<\\n]+/"), any_value(&format!("{rule}-value")))
 }
@@ -180,7 +194,12 @@ fn parameters(tool: &Tool, rule: &str) -> String {
     let start = |name: &str| format!("{} {name} {}", literal("<parameter name=\""), literal("\">"));
     let any_value = &|rule: &str| format!("{rule}[lazy]: /(?s:.*)<\\/parameter>\\n/\n");
     if tool.strict {
-        let tags = Tags { start: &|name| start(&literal(name)), end: literal("</parameter>\n"), any_value };
+        let tags = Tags {
+            start: &|name| start(&literal(name)),
+            end: literal("</parameter>\n"),
+            closing: "</parameter>",
+            any_value,
+        };
         return rules::tagged(rule, tool, &tags);
     }
     format!("{rule}: ({} {rule}-value)*\n{}", start("/[^\"<>\\n]+/"), any_value(&format!("{rule}-value")))

@@ -134,4 +134,6 @@ impl ParserConfig {
 #[cfg(test)]
 mod recovery_tests;
 #[cfg(test)]
+mod schema_tests;
+#[cfg(test)]
 mod tests;

@@ -75,6 +75,7 @@ impl OutputParser {
         match (&self.channels, self.state) {
             (Some(channels), _) => channels.phase(),
             (None, State::Start) => Phase::Undecided,
+            (None, State::AfterReasoning) if !self.held.is_empty() => Phase::Undecided,
             (None, State::Content) => Phase::Answer,
             (None, _) => Phase::Preamble,
         }

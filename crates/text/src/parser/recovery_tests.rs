@@ -158,6 +158,16 @@ fn gemmas_strings_may_have_other_quotes_or_lack_the_first() {
 }
 
 #[test]
+fn gemmas_delimiter_inside_a_string_is_text() {
+    for value in ["the token @ ends it", "say @hi@", "@", "f(@x@, @y@)", "x = {k:@v@} and {@k@:@v@,@j@:1}", "[@x@]"] {
+        let value = value.replace('@', QUOTE);
+        check(&config(F::Gemma), &call(F::Gemma, &value), "", "", &[of(&value)]);
+    }
+    let in_list = "<|tool_call>call:f{l:[@a @b@ c@,@d@]}<tool_call|>".replace('@', QUOTE);
+    check(&config(F::Gemma), &in_list, "", "", &[("f", json!({"l": ["a @b@ c".replace('@', QUOTE), "d"]}))]);
+}
+
+#[test]
 fn a_marker_inside_a_value_is_text() {
     for format in FORMATS {
         let tags = "</parameter> and </arg_value> or </function>, </invoke>.\n<parameter=c>\n<parameter name=\"a\">";

@@ -215,7 +215,7 @@ fn formats_are_detected_from_the_chat_template() {
 }
 
 /// Checks outputs against compiled grammars, using the toy tokenizer.
-struct Grammars {
+pub(super) struct Grammars {
     tokenizer: Tokenizer,
     compiler: GrammarCompiler,
 }
@@ -228,7 +228,7 @@ impl Grammars {
     }
 
     /// `token` replaces one of the tokenizer's own.
-    fn with_control_token(token: Option<&str>) -> Self {
+    pub(super) fn with_control_token(token: Option<&str>) -> Self {
         let (tokenizer, compiler) = crate::toy::open(token);
         Self { tokenizer, compiler }
     }
@@ -239,7 +239,7 @@ impl Grammars {
     }
 
     /// For each output, whether the grammar accepts all of it followed by EOS.
-    fn accepts<const N: usize>(
+    pub(super) fn accepts<const N: usize>(
         &self,
         config: &ParserConfig,
         output_rules: Option<&str>,
@@ -252,7 +252,8 @@ impl Grammars {
             let mut matcher = constraint.matcher().unwrap();
             let ids = self.tokenizer.encode(output, false).unwrap();
             ids.iter().chain([&Self::EOS]).all(|id| {
-                let allowed = matcher.next_token_mask().unwrap().allows(*id);
+                let allowed =
+                    matcher.next_token_mask().unwrap_or_else(|e| panic!("{grammar}: {e} in {output}")).allows(*id);
                 allowed && (*id == Self::EOS || matcher.accept(*id).is_ok())
             })
         })
@@ -440,7 +441,7 @@ fn assert_callable(tools: &[Tool], cases: &[(&str, Value, bool)]) {
     }
 }
 
-fn strict(parameters: Value) -> Tool {
+pub(super) fn strict(parameters: Value) -> Tool {
     Tool { name: "f".into(), parameters, strict: true, input: None }
 }
 
@@ -607,6 +608,7 @@ fn the_answer_is_split_from_the_reasoning_however_the_output_arrives() {
     let analysis = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant<|channel|>final<|message|>";
     for (config, preamble, answer) in [
         (&think, "\n<think>ó</think>\n\n", "Yes </think>"),
+        (&think, "<think>a</think>\n", "<b>"),
         (&think, "", " <thin"),
         (&channels, analysis, "Yes."),
         (&channels, "", "Plain."),

@@ -49,7 +49,8 @@ impl Grammar {
         let any_value = &|rule: &str| self.until(rule, END);
         let rules = match tool.strict {
             true => {
-                rules::tagged(rule, tool, &Tags { start: &|key| start(&literal(key)), end: self.tag(END), any_value })
+                let start = &|key: &str| start(&literal(key));
+                rules::tagged(rule, tool, &Tags { start, end: self.tag(END), closing: END.trim_end(), any_value })
             }
             false => {
                 format!("{rule}: ({} {rule}-value)*\n{}", start("/[^\"<>\\n]+/"), any_value(&format!("{rule}-value")))

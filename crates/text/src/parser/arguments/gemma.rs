@@ -1,18 +1,21 @@
 //! The grammar of Gemma 4's tool calls: `call:f{a:1,b:<|"|>x<|"|>}`. Like JSON, but keys are unquoted and strings
-//! have their own delimiter.
+//! have their own delimiter. The parser takes JSON too, so a value whose schema has no rule here is written as JSON.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use crate::structured_output::MAX_GRAMMAR;
 use serde_json::{Map, Value};
 
 use super::MAX_DEPTH;
 use super::rules;
-use crate::lark::schema::{detached, target};
-use crate::lark::{json_rule, literal};
+use crate::lark::schema::{self, detached, target};
+use crate::lark::{json_rule, literal, strings};
 
 /// The string delimiter.
 pub(in super::super) const QUOTE: &str = "<|\"|>";
+
+/// The number of JSON Schema's types.
+const TYPES: usize = 7;
 
 /// Builds Lark rules for the values of a JSON schema in Gemma's syntax.
 pub(in super::super) struct GrammarBuilder<'a> {
@@ -49,10 +52,10 @@ impl<'a> GrammarBuilder<'a> {
         name
     }
 
-    /// Follows `$ref` links.
+    /// Follows the references that have no other keywords.
     fn resolve(&self, mut schema: &'a Value) -> &'a Value {
         for _ in 0..MAX_DEPTH {
-            let Some(other) = target(self.root, schema) else { break };
+            let Some(other) = target(self.root, schema).filter(|_| has_only(schema, &["$ref", "type"])) else { break };
             schema = other;
         }
         schema
@@ -62,42 +65,81 @@ impl<'a> GrammarBuilder<'a> {
         format!("{0} {1} {0}", self.quote, literal(text))
     }
 
+    fn json(&self, schema: &Value) -> String {
+        json_rule(&detached(self.root, schema))
+    }
+
     fn body(&mut self, schema: &'a Value) -> String {
-        let constant = std::slice::from_ref(&schema["const"]);
-        let choices = schema["enum"].as_array().map(Vec::as_slice).or((!schema["const"].is_null()).then_some(constant));
-        if let Some(choices) = choices {
+        if let Some(choices) = schema::choices(schema) {
             let one = |choice: &Value| match choice {
                 Value::String(text) => self.text(text),
                 other => literal(&other.to_string()),
             };
             return choices.iter().map(one).collect::<Vec<_>>().join(" | ");
         }
-        for of in ["anyOf", "oneOf"] {
-            if let Some(all) = schema[of].as_array() {
-                return all.iter().map(|one| self.value(one)).collect::<Vec<_>>().join(" | ");
-            }
+        if let Some(all) = schema["anyOf"].as_array().filter(|_| has_only(schema, &["anyOf", "type"])) {
+            return all.iter().map(|one| self.value(one)).collect::<Vec<_>>().join(" | ");
         }
-        match schema["type"].as_str() {
-            // A regex never matches a control token. A plain-text delimiter needs `<` excluded instead.
-            Some("string") if self.quote.starts_with('<') => format!("{0} /(?s:.*)/ {0}", self.quote),
-            Some("string") => format!("{} /(?s:[^<]*)/ {}", self.quote, self.quote),
-            Some("array") => {
-                let item = self.value(&schema["items"]);
-                format!("\"[\" ({item} (\",\" {item})*)? \"]\"")
+        let kinds = match &schema["type"] {
+            Value::Array(kinds) if !kinds.is_empty() => kinds.as_slice(),
+            kind @ Value::String(_) => std::slice::from_ref(kind),
+            _ => return self.json(schema),
+        };
+        let mut seen = HashSet::new();
+        let distinct = kinds.iter().filter(|kind| seen.insert(*kind)).take(TYPES);
+        distinct.map(|kind| self.of_type(schema, kind)).collect::<Vec<_>>().join(" | ")
+    }
+
+    /// A fragment for the values of `schema` that have the type `kind`.
+    fn of_type(&mut self, schema: &'a Value, kind: &Value) -> String {
+        const OF_ARRAY: [&str; 4] = ["type", "items", "minItems", "maxItems"];
+        const OF_OBJECT: [&str; 4] = ["type", "properties", "required", "additionalProperties"];
+        match kind.as_str() {
+            Some("string") if strings::unenforced(schema).is_none() => self.string(schema),
+            Some("array") if has_only(schema, &OF_ARRAY) && !schema["items"].is_array() => self.array(schema),
+            Some("object") if has_only(schema, &OF_OBJECT) && schema.get("properties").is_some() => self.object(schema),
+            _ => {
+                let mut typed = schema.clone();
+                typed["type"] = kind.clone();
+                self.json(&typed)
             }
-            Some("object") => {
-                let property = |(name, value, required)| {
-                    (format!("{} {}", literal(&format!("{name}:")), self.value(value)), required)
-                };
-                let items: Vec<_> = rules::properties(schema).into_iter().map(property).collect();
-                let (list, more) = rules::list(&self.rule_names[&std::ptr::from_ref(schema)], &items, "\",\"");
-                self.rules += &more;
-                format!("\"{{\" {list} \"}}\"")
-            }
-            _ if schema.is_object() => json_rule(&detached(self.root, schema)),
-            _ => json_rule(&Value::Object(Map::new())),
         }
     }
+
+    fn string(&mut self, schema: &Value) -> String {
+        // A regex never matches a control token. A plain-text delimiter needs `<` excluded instead.
+        let any = if self.quote.starts_with('<') { strings::ANY } else { "/(?s:[^<]*)/" };
+        let Some(terminal) = strings::terminal(schema) else { return format!("{0} {any} {0}", self.quote) };
+        let name = self.rule_names[&std::ptr::from_ref(schema)].to_uppercase();
+        self.rules += &format!("{name}: {any} & {terminal}\n");
+        format!("{0} {name} {0}", self.quote)
+    }
+
+    fn array(&mut self, schema: &'a Value) -> String {
+        let count = |keyword: &str| schema[keyword].as_f64().map(|count| count as u32);
+        let least = count("minItems").unwrap_or(0);
+        let further = match count("maxItems") {
+            Some(0) => return "\"[\" \"]\"".into(),
+            Some(most) => format!("{{{},{}}}", least.saturating_sub(1), most - 1),
+            None => format!("{{{},}}", least.saturating_sub(1)),
+        };
+        let item = self.value(&schema["items"]);
+        let optional = if least == 0 { "?" } else { "" };
+        format!("\"[\" ({item} (\",\" {item}){further}){optional} \"]\"")
+    }
+
+    fn object(&mut self, schema: &'a Value) -> String {
+        let property =
+            |(name, value, required)| (format!("{} {}", literal(&format!("{name}:")), self.value(value)), required);
+        let items: Vec<_> = rules::properties(schema).into_iter().map(property).collect();
+        let (list, more) = rules::list(&self.rule_names[&std::ptr::from_ref(schema)], &items, "\",\"");
+        self.rules += &more;
+        format!("\"{{\" {list} \"}}\"")
+    }
+}
+
+fn has_only(schema: &Value, keywords: &[&str]) -> bool {
+    schema::assertions(schema).all(|keyword| keywords.contains(&keyword))
 }
 
 #[cfg(test)]

@@ -62,13 +62,18 @@ enum State {
     Colon,
     Value,
     AfterValue,
-    Text {
-        quote: &'static str,
-        is_raw: bool,
-        is_key: bool,
-    },
+    Text(OpenString),
     /// One of Gemma's values that has no opening delimiter.
     Bare(String),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct OpenString {
+    quote: &'static str,
+    is_raw: bool,
+    is_key: bool,
+    /// Gemma's delimiter has been part of it.
+    has_delimiter: bool,
 }
 
 struct Container {
@@ -94,7 +99,7 @@ impl LiteralReader {
     /// Consumes the start of `text`, and appends JSON to `out`.
     pub fn feed(&mut self, text: &mut &str, end: End, tool: Option<&Tool>, out: &mut String) -> Progress {
         loop {
-            if !matches!(self.state, State::Text { .. } | State::Bare(_)) {
+            if !matches!(self.state, State::Text(_) | State::Bare(_)) {
                 *text = text.trim_start();
             }
             let (ahead, ahead_end) = window(text, end);
@@ -154,7 +159,7 @@ impl LiteralReader {
                 Ok(text)
             }
             State::Colon | State::AfterValue => Err(Head::Invalid),
-            State::Text { quote, is_raw, is_key } => self.read_text(text, end, (quote, is_raw, is_key), out),
+            State::Text(string) => self.read_text(text, end, string, tool, out),
             State::Bare(_) => self.read_bare(text, end, tool, out),
         }
     }
@@ -181,7 +186,8 @@ impl LiteralReader {
             match raw.unwrap_or(text).strip_prefix(quote) {
                 Some(rest) => {
                     out.push('"');
-                    self.state = State::Text { quote, is_raw: raw.is_some() || quote == QUOTE, is_key };
+                    let is_raw = raw.is_some() || quote == QUOTE;
+                    self.state = State::Text(OpenString { quote, is_raw, is_key, has_delimiter: false });
                     return Ok(Some(rest));
                 }
                 None if quote.starts_with(raw.unwrap_or(text)) => return Err(Head::Incomplete),
@@ -226,9 +232,11 @@ impl LiteralReader {
         &mut self,
         text: &'a str,
         end: End,
-        (quote, is_raw, is_key): (&'static str, bool, bool),
+        string: OpenString,
+        tool: Option<&Tool>,
         out: &mut String,
     ) -> Result<&'a str, Head> {
+        let OpenString { quote, is_raw, is_key, has_delimiter } = string;
         let is_special = |c| quote.starts_with(c) || c == '\\' && quote != QUOTE || c == '<' && self.is_gemma;
         let mut plain = text.find(is_special).unwrap_or(text.len());
         if plain == 0 {
@@ -238,8 +246,17 @@ impl LiteralReader {
                 return Ok(rest);
             }
             let closing = if text.starts_with('<') { QUOTE } else { quote };
-            // One of Gemma's strings may have an apostrophe between single quotes.
-            let is_end = |rest| if self.is_gemma && closing != QUOTE { continues(rest, end) } else { Ok(()) };
+            let is_end = |rest| match closing {
+                QUOTE if is_key => Ok(()),
+                // Once a string has had the delimiter, what looks like an unknown argument is more likely its text.
+                QUOTE => match follows_value(rest, &self.open, end, tool.filter(|_| has_delimiter)) {
+                    Err(Head::Incomplete) if end != End::Open => Ok(()),
+                    verdict => verdict,
+                },
+                // One of Gemma's strings may have an apostrophe between single quotes.
+                _ if self.is_gemma => continues(rest, end),
+                _ => Ok(()),
+            };
             match after(text, closing).and_then(|rest| is_end(rest).map(|()| rest)) {
                 Ok(rest) => {
                     out.push('"');
@@ -248,6 +265,9 @@ impl LiteralReader {
                 }
                 Err(Head::Incomplete) if end == End::Open => return Err(Head::Incomplete),
                 Err(_) => plain = 1,
+            }
+            if text.starts_with(QUOTE) {
+                self.state = State::Text(OpenString { has_delimiter: true, ..string });
             }
         }
         push_escaped(out, &text[..plain]);
@@ -305,6 +325,28 @@ impl LiteralReader {
         }
         word.push_str(&text[..plain]);
         Ok(&text[plain..])
+    }
+}
+
+/// Succeeds if `text` continues Gemma's arguments after a value within the containers that are `open`. With a `tool`, a
+/// further argument must be one that it takes.
+fn follows_value(text: &str, open: &[Container], end: End, tool: Option<&Tool>) -> Result<(), Head> {
+    let Some((inner, outer)) = open.split_last() else { return ends_call(text, end) };
+    let text = text.trim_start();
+    let item = text.strip_prefix(',').map(str::trim_start);
+    if let Some(rest) = item.unwrap_or(text).strip_prefix(inner.closing) {
+        return follows_value(rest, outer, end, tool);
+    }
+    match item {
+        None => after(text, ToolCallFormat::Gemma.closing()).map(drop),
+        Some("") => Err(Head::Incomplete),
+        Some(_) if !inner.is_object => Ok(()),
+        Some(item) => {
+            let (key, rest) = item.split_at(item.find([':', '=', ',', '{', '}', '\n']).ok_or(Head::Incomplete)?);
+            let key = key.trim().trim_start_matches(QUOTE).trim_end_matches(QUOTE).trim_matches(['"', '\'']);
+            let is_known = !outer.is_empty() || tool.is_none_or(|tool| tool.may_take(key));
+            if rest.starts_with([':', '=']) && is_known && !key.contains(QUOTE) { Ok(()) } else { Err(Head::Invalid) }
+        }
     }
 }
 

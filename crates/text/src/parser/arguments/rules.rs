@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use crate::structured_output::MAX_GRAMMAR;
 use serde_json::{Value, json};
 
-use crate::lark::{json_rule, literal, schema};
+use crate::lark::{json_rule, literal, schema, strings};
 use crate::parser::Tool;
 
 /// The properties of an object schema in order, each with its schema and whether it is required.
@@ -53,6 +53,8 @@ pub(in super::super) struct Tags<'a> {
     pub start: &'a dyn Fn(&str) -> String,
     /// The fragment after a value.
     pub end: String,
+    /// The tag in [`end`](Self::end).
+    pub closing: &'a str,
     /// A rule with the given name that matches any text and then [`end`](Self::end).
     pub any_value: &'a dyn Fn(&str) -> String,
 }
@@ -66,10 +68,9 @@ pub(in super::super) fn tagged(name: &str, tool: &Tool, tags: &Tags<'_>) -> Stri
             break;
         }
         let rule = format!("{name}-{index}");
-        rules += &match (&tool.input, tagged_values(root, value)) {
-            (Some(input), _) => format!("{rule}: {}\n", input.followed_by(&tags.end)),
-            (None, Some(values)) => format!("{rule}: ({}) {}\n", values.join(" | "), tags.end),
-            (None, None) => (tags.any_value)(&rule),
+        rules += &match &tool.input {
+            Some(input) => format!("{rule}: {}\n", input.followed_by(&tags.end)),
+            None => tagged_value(&rule, root, value, tags),
         };
         items.push((format!("{} {rule}", (tags.start)(key)), required));
     }
@@ -77,25 +78,127 @@ pub(in super::super) fn tagged(name: &str, tool: &Tool, tags: &Tags<'_>) -> Stri
     format!("{name}: {all}\n{more}{rules}")
 }
 
-/// A grammar fragment for each kind of value between tags; `None` if any text is a value.
-fn tagged_values(root: &Value, value: &Value) -> Option<Vec<String>> {
-    let (mut values, mut as_json) = (Vec::new(), Vec::new());
-    let mut seen = HashSet::new();
-    for alternative in schema::alternatives(root, value).into_iter().filter(|it| seen.insert(std::ptr::from_ref(*it))) {
-        match schema::choices(alternative) {
-            Some(choices) => {
-                let (strings, others): (Vec<_>, Vec<_>) = choices.iter().partition(|choice| choice.is_string());
-                values.extend(strings.into_iter().filter_map(Value::as_str).map(literal));
-                as_json.extend(others.into_iter().map(|choice| json!({"const": choice})));
-            }
-            None if schema::allows_type(alternative, "string") => return None,
-            None => as_json.push(alternative.clone()),
+/// The values of an argument, sorted by how a model writes them between tags.
+#[derive(Default)]
+struct TaggedValues<'a> {
+    /// The schemas of strings that are not listed.
+    texts: Vec<&'a Value>,
+    /// The strings that are listed.
+    words: Vec<&'a str>,
+    /// The schemas of the values that are JSON.
+    others: Vec<Value>,
+}
+
+impl<'a> TaggedValues<'a> {
+    fn of(alternatives: Vec<&'a Value>) -> Self {
+        let mut values = Self::default();
+        let mut seen = HashSet::new();
+        for alternative in alternatives.into_iter().filter(|it| seen.insert(std::ptr::from_ref(*it))) {
+            values.add(alternative);
+        }
+        values
+    }
+
+    fn add(&mut self, schema: &'a Value) {
+        if let Some(choices) = schema::choices(schema) {
+            self.words.extend(choices.iter().filter_map(Value::as_str));
+            self.others.extend(choices.iter().filter(|it| !it.is_string()).map(|choice| json!({"const": choice})));
+            return;
+        }
+        let is_text = match &schema["type"] {
+            // The parser reads JSON of any type here, and unquotes strings.
+            Value::Null => schema::assertions(schema).all(|keyword| strings::KEYWORDS.contains(&keyword)),
+            _ => schema::allows_type(schema, "string"),
+        };
+        if !is_text {
+            return self.others.push(schema.clone());
+        }
+        self.texts.push(schema);
+        let kinds = Vec::from_iter(schema["type"].as_array().into_iter().flatten().filter(|kind| *kind != "string"));
+        if !kinds.is_empty() {
+            let mut other = schema.clone();
+            other["type"] = json!(kinds);
+            self.others.push(other);
         }
     }
-    if !as_json.is_empty() || values.is_empty() {
-        values.push(json_rule(&schema::detached(root, &json!({"anyOf": as_json}))));
+
+    fn has_strings(&self) -> bool {
+        !self.texts.is_empty() || !self.words.is_empty()
     }
-    Some(values)
+
+    fn has_other(&self, kind: &str) -> bool {
+        self.others.iter().any(|other| schema::choices(other).is_none() && schema::allows_type(other, kind))
+    }
+
+    /// The right-hand side of a terminal for the strings; `None` if any text is a value.
+    fn terminal(&self, closing: &str) -> Option<String> {
+        let has_brackets = self.has_other("array") || self.has_other("object");
+        let conditions = Vec::from_iter(self.texts.iter().map(|text| strings::terminal(text)));
+        if conditions.contains(&None) && !has_brackets {
+            return None;
+        }
+        let mut all =
+            Vec::from_iter(conditions.iter().map(|it| format!("({})", it.as_deref().unwrap_or(strings::ANY))));
+        all.extend(self.words.iter().copied().map(literal));
+        // The lexer would take it for the start of a longer string.
+        all.extend(self.has_other("null").then(|| literal("null")));
+        // The parser would read such a text as JSON.
+        let no_brackets = if has_brackets { r" & /\s*([^\s\[{](?s:.*))?/" } else { "" };
+        Some(format!("({}) & {}{no_brackets}", all.join(" | "), strings::without_tag(closing)))
+    }
+}
+
+/// Rules in which `rule` matches a value of the schema `value`, and its closing tag.
+fn tagged_value(rule: &str, root: &Value, value: &Value, tags: &Tags<'_>) -> String {
+    let values = TaggedValues::of(schema::alternatives(root, value));
+    let end = &tags.end;
+    if !values.has_strings() {
+        return format!("{rule}: {} {end}\n", json_rule(&schema::detached(root, value)));
+    }
+    let union = if value.get("oneOf").is_some() { "oneOf" } else { "anyOf" };
+    let json = (!values.others.is_empty()).then(|| json_rule(&schema::detached(root, &json!({union: values.others}))));
+    if values.texts.is_empty() {
+        let all = Vec::from_iter(values.words.iter().copied().map(literal).chain(json));
+        return format!("{rule}: ({}) {end}\n", all.join(" | "));
+    }
+    let Some(terminal) = values.terminal(tags.closing) else { return (tags.any_value)(rule) };
+    // The tag's text is part of the terminal, because the lexer could not tell it from more of the string.
+    let (end_text, end_tokens) = end.split_at(end.find("<[").unwrap_or(end.len()));
+    let name = rule.to_uppercase();
+    let text = match end_tokens {
+        "" => format!("{rule}-text[lazy]: {name}"),
+        _ => format!("{rule}-text: {name} {end_tokens}"),
+    };
+    let json = json.map_or_else(String::new, |json| format!(" | {json} {end}"));
+    format!("{rule}: {rule}-text{json}\n{text}\n{name}: ({terminal}) {end_text}\n")
+}
+
+/// The path of a keyword that relates a tool's arguments to each other. A list of arguments cannot enforce that.
+pub(in super::super) fn unenforced_in_list(root: &Value) -> Option<String> {
+    const RELATIONS: [&str; 7] =
+        ["const", "enum", "minProperties", "maxProperties", "dependencies", "dependentRequired", "dependentSchemas"];
+    let arguments = arguments_of(root);
+    let is_unenforced = |keyword: &&str| schema::APPLICATORS.contains(keyword) || RELATIONS.contains(keyword);
+    let passed_over = |keyword: &&str| !std::ptr::eq(root, arguments) && ["properties", "required"].contains(keyword);
+    let keyword = schema::assertions(arguments).find(is_unenforced).or(schema::assertions(root).find(passed_over));
+    keyword.map(|keyword| format!(".{keyword}"))
+}
+
+/// The path of an argument whose strings [`tagged`] cannot hold to their schema.
+pub(in super::super) fn unenforced_between_tags(root: &Value) -> Option<String> {
+    let is_unenforced = |value: &Value| {
+        let mut has_siblings = false;
+        let mut is_exclusive = false;
+        let values = TaggedValues::of(schema::alternatives_via(root, value, |on_way| {
+            has_siblings |= schema::assertions(on_way).filter(|keyword| *keyword != "type").count() > 1;
+            is_exclusive |= on_way.get("oneOf").is_some();
+        }));
+        let may_overlap = !values.texts.is_empty() && values.texts.len() + values.words.len() > 1;
+        let is_complex = values.texts.iter().any(|text| strings::unenforced(text).is_some());
+        values.has_strings() && (has_siblings || is_complex || is_exclusive && may_overlap)
+    };
+    let (name, ..) = properties(arguments_of(root)).into_iter().find(|(_, value, _)| is_unenforced(value))?;
+    Some(format!(".properties.{name}"))
 }
 
 /// Rules in which `name` matches `a=1, b=2`.

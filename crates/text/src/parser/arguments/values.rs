@@ -56,6 +56,7 @@ impl Parameter {
                     Some('{') => !takes("object"),
                     Some('[') => !takes("array"),
                     Some('"') => self.is_typed(),
+                    Some('-' | '0'..='9') if !takes("number") && !takes("integer") => true,
                     Some('-' | '0'..='9') => start.contains(|c: char| !c.is_ascii_digit() && !"+-.eE".contains(c)),
                     Some(_) => !WORDS.iter().any(|word| word.starts_with(start)),
                 }
