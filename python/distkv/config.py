@@ -11,6 +11,7 @@ class ModelConfig:
     served_model_name: str
     max_model_len: int
     vocab_size: int
+    embedding_size: int
 
     def get_vocab_size(self) -> int:
         return self.vocab_size

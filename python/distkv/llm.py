@@ -79,7 +79,7 @@ class LLM:
         name, server = self._cluster.model, self._cluster.server
         root = next((it["root"] for it in server.call("/v1/models")["data"] if it["id"] == name), None)
         info = server.look_up(f"/tokenizer_info?model={quote(name)}")
-        return ModelConfig(root or name, name, info["model_max_length"], info["vocab_size"])
+        return ModelConfig(root or name, name, info["model_max_length"], info["vocab_size"], info["embedding_size"])
 
     @property
     def llm_engine(self) -> Engine:

@@ -24,10 +24,11 @@ class StructuredOutputsParams:
     structural_tag: str | None = None
 
     def __post_init__(self) -> None:
-        for name in ("disable_any_whitespace", "disable_additional_properties", "whitespace_pattern", "structural_tag"):
+        for name in ("whitespace_pattern", "structural_tag"):
             if getattr(self, name):
                 raise unsupported(name, "DistKV's grammars do not have this option")
         given = [name for name, value in vars(self).items() if value is not None and value is not False]
+        given = [name for name in given if not name.startswith("disable_")]
         if len(given) != 1:
             raise ValueError(f"StructuredOutputsParams needs exactly one constraint, but has {given}")
 

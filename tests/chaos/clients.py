@@ -25,6 +25,17 @@ LONGEST_AVOIDANCE_S = 320
 WAKE_S = 3
 # Its output is larger than the buffers of its node and of its connection.
 SLOW_REQUEST = {"n": 32, "max_tokens": 500, "logprobs": 20, "stream": True, "echo": False}
+# The model writes freely for up to 64 tokens. Its choice is then submitted again, to the same weights, under a grammar.
+TYPED_REQUEST: Json = {
+    "messages": [{"role": "user", "content": "Hi"}],
+    "chat_template": "{# <tool_call> #}{{ 'tools' if tools }}{{ messages[0].content }}",
+    "tools": [{"type": "function", "function": {"name": "f"}}],
+    "guided_choice": ["yes", "no"],
+    "max_tokens": 70,
+    "stream": False,
+    "echo": False,
+}
+TYPED_PROMPT = list(b"toolsHi")
 
 Scored = list[tuple[int, float]]
 
@@ -140,6 +151,11 @@ class Load:
                 node = rng.choice(self.fronts)
                 self.journal.count("through nodes without a model")
             self.open[number] = sent
+            # The software GPU would take too long for its tokens.
+            if body["seed"] % 13 == 0 and self.divisors.completions == 1:
+                self.ask_typed(node, body, sent)
+                del self.open[number]
+                continue
             versions: dict[int, list[Json]] = {}
             choices, error = complete(node, body, cancel_at, versions, accounting=self.accounting)
             del self.open[number]
@@ -148,6 +164,25 @@ class Load:
                 self.histories.append(body["prompt"] * (not body["echo"]) + [token for token, _ in rng.choice(choices)])
             elif error not in (None, "canceled"):
                 time.sleep(0.3)
+
+    def ask_typed(self, node: Node, drawn: Json, sent: float) -> None:
+        """Sends a request with a tool and a structured output, and with some settings of the one that was `drawn`."""
+        body = TYPED_REQUEST | {name: drawn[name] for name in ("model", "n", "temperature", "seed", "priority")}
+        try:
+            with node.request(ROUTE, body) as response:
+                text = response.read().decode()
+                error = None if response.status == 200 else f"{response.status} {text}"
+        except TimeoutError:
+            error = "hang"
+        except (OSError, http.client.HTTPException) as cause:
+            error = f"closed: {cause!r}"
+        if error:
+            self.record(node, body | {"prompt": TYPED_PROMPT}, sent, [[]], {}, error)
+            time.sleep(0.3)
+            return
+        self.journal.count("typed replies")
+        if any(choice["message"]["content"] not in body["guided_choice"] for choice in json.loads(text)["choices"]):
+            self.journal.fail(f"{node.name} has not kept to the structured output: {text}")
 
     def run_slow_client(self, rng: random.Random, end: float) -> None:
         while time.monotonic() < end:

@@ -267,7 +267,7 @@ class Plan:
     def node_options(self, work: Path) -> list[str]:
         """The options of all nodes."""
         disk = ["--kv-disk", str(work / "disk"), "--kv-disk-size", str(DISK_BYTES)]
-        return ["--fabric", self.fabric, *disk * self.disk]
+        return ["--fabric", self.fabric, "--trust-request-chat-template", *disk * self.disk]
 
     def engine_options(self, index: int, draft: Path, token_bytes: int, state_bytes: int) -> list[str]:
         """The further options of an instance with a model."""

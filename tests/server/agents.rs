@@ -11,19 +11,19 @@ use serde_json::{Value, json};
 use super::http::{Server, read_chunk, read_head};
 use super::toy::{self, Model, ToyText};
 
-const MESSAGES: &str = "/v1/messages";
-const RESPONSES: &str = "/v1/responses";
+pub const MESSAGES: &str = "/v1/messages";
+pub const RESPONSES: &str = "/v1/responses";
 const CONTEXT: usize = 4096;
 const CACHED: usize = 3;
 
 /// A server whose model always writes the same output, as far as `max_tokens` allows, and remembers its last request.
-struct Scripted {
-    server: Server,
+pub struct Scripted {
+    pub server: Server,
     last: Arc<Mutex<Option<EngineRequest>>>,
 }
 
 impl Scripted {
-    fn new(output: &'static str) -> Self {
+    pub fn new(output: &'static str) -> Self {
         Self::with(output, |state| state)
     }
 
@@ -42,23 +42,23 @@ impl Scripted {
         Self { server: Server::with(configure(toy::state(Some(Model { text, max_len: CONTEXT, ..model })))), last }
     }
 
-    fn post(&self, path: &str, body: Value) -> Value {
+    pub fn post(&self, path: &str, body: Value) -> Value {
         let reply = self.server.post(path, &body);
         assert_eq!(reply.status, 200, "{}", reply.body);
         reply.json()
     }
 
-    fn prompt(&self) -> String {
+    pub fn prompt(&self) -> String {
         let bytes = self.last.lock().unwrap().as_ref().unwrap().prompt.iter().map(|id| *id as u8).collect();
         String::from_utf8(bytes).unwrap()
     }
 
-    fn grammar(&self) -> Option<String> {
+    pub fn grammar(&self) -> Option<String> {
         Some(self.last.lock().unwrap().as_ref()?.sampling.constraint.as_ref()?.grammar().to_owned())
     }
 }
 
-fn user(content: impl Into<Value>) -> Value {
+pub fn user(content: impl Into<Value>) -> Value {
     json!({"role": "user", "content": content.into()})
 }
 

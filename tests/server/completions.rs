@@ -33,8 +33,13 @@ fn response_matches_openais_completion_object() {
     assert_eq!(
         response,
         json!({
-            "id": null, "object": "text_completion", "created": null, "model": "toy",
-            "choices": [{"index": 0, "text": "hello", "logprobs": null, "finish_reason": "length", "stop_reason": null}],
+            "id": null, "object": "text_completion", "created": null, "model": "toy", "service_tier": "default",
+            "choices": [{
+                "index": 0, "text": "hello", "logprobs": null, "finish_reason": "length", "stop_reason": null,
+                "token_ids": null, "prompt_token_ids": null, "prompt_logprobs": null, "weight_versions": null,
+                "routed_experts": null,
+            }],
+            "system_fingerprint": null, "kv_transfer_params": null, "ec_transfer_params": null, "metrics": null,
             "usage": {"prompt_tokens": 3, "completion_tokens": 5, "total_tokens": 8,
                       "prompt_tokens_details": {"cached_tokens": 0}},
         })

@@ -256,8 +256,8 @@ fn unknown_model_error_names_the_served_model() {
 #[test]
 fn unknown_paths_and_methods_have_error_bodies() {
     let server = Server::start(fixed_model("x"));
-    let reply = server.get("/v1/images");
-    assert_eq!((reply.status, reply.json()["error"]["message"].as_str()), (404, Some("unknown path /v1/images")));
+    let reply = server.get("/v1/other");
+    assert_eq!((reply.status, reply.json()["error"]["message"].as_str()), (404, Some("unknown path /v1/other")));
     let reply = server.get("/v1/completions");
     assert_eq!(reply.status, 405);
     assert_eq!(reply.json()["error"]["message"], "/v1/completions does not support method GET");

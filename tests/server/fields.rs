@@ -143,11 +143,12 @@ fn a_field_that_another_server_would_act_on_is_refused_on_every_route_unless_it_
         ("samplers", json!(["temperature"]), json!([])),
         ("reasoning_format", json!("none"), json!("auto")),
         ("kv_transfer_params", json!({"do_remote_decode": true}), json!({})),
-        ("structured_outputs", json!({"disable_any_whitespace": true}), json!({"disable_any_whitespace": false})),
+        ("structured_outputs", json!({"whitespace_pattern": " "}), json!({"whitespace_pattern": null})),
+        ("stop_regex", json!("a"), json!([])),
     ] {
         routes.iter().for_each(|route| check(route, field, &on, &off));
     }
-    check(&routes[3], "include", &json!(["message.output_text.logprobs"]), &json!(["reasoning.encrypted_content"]));
+    check(&routes[3], "logprobs", &json!(true), &json!(false));
     check(&routes[3], "include_reasoning", &json!(false), &json!(true));
     check(&("/tokenize", json!({"prompt": "a"})), "parse_special", &json!(false), &json!(true));
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod accounts;
+mod agent_tools;
 mod agents;
 mod bench;
 mod cache;
@@ -16,6 +17,7 @@ mod limits;
 mod long_text;
 mod python;
 mod real_engine;
+mod reply_fields;
 mod token_details;
 mod token_rules;
 mod tools;

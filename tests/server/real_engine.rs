@@ -74,6 +74,7 @@ impl RealServer {
             eos,
             defaults: SamplingParams::default(),
             embedding: files.embedding,
+            policy: Default::default(),
         };
         Self { server: Some(Server::start(served)), cluster: Some(cluster), _dir: dir }
     }
@@ -285,7 +286,9 @@ fn unsupported_constraints_are_rejected_with_the_cause() {
         let reply = server.post("/v1/completions", &json!({"prompt": "a", field: value}));
         assert_eq!(reply.status, 400, "{value}: {}", reply.body);
         let error = reply.json()["error"].take();
-        assert_eq!((&error["param"], &error["code"]), (&json!(field), &json!("unsupported")), "{error}");
+        let keyword = ["unevaluatedProperties", "pattern"].into_iter().find(|keyword| value.get(keyword).is_some());
+        let param = keyword.map_or_else(|| field.to_owned(), |keyword| format!("{field}.{keyword}"));
+        assert_eq!((&error["param"], &error["code"]), (&json!(param), &json!("unsupported")), "{error}");
         assert!(error["message"].as_str().unwrap().contains(expected), "{error}");
     }
 }

@@ -53,7 +53,8 @@ fn raw_output_is_not_parsed() {
     let (server, mut body) = (server_with_template(HERMES, OUTPUT), body());
     body["raw_output"] = true.into();
     let message = server.post("/v1/chat/completions", &body).json()["choices"][0]["message"].take();
-    assert_eq!(message, json!({"role": "assistant", "content": OUTPUT, "refusal": null}));
+    assert_eq!(message["content"], OUTPUT);
+    assert!(message["reasoning"].is_null() && message["tool_calls"].is_null());
     body["tool_choice"] = "required".into();
     assert_eq!(server.post("/v1/chat/completions", &body).json()["error"]["param"], "raw_output");
 }
@@ -95,7 +96,7 @@ fn invalid_tools_name_their_field() {
     for (body, param) in [
         (with("tool_choice", json!({"type": "function", "function": {"name": "missing"}})), "tool_choice"),
         (with("tool_choice", json!("sometimes")), "tool_choice"),
-        (with("tool_choice", json!({"type": "allowed_tools"})), "tool_choice"),
+        (with("tool_choice", json!({"type": "allowed_tools"})), "tool_choice.tools"),
         (with("tools", json!([{"type": "web_search"}])), "tools[0]"),
         (with("tools", json!([{"type": "function", "function": {}}])), "tools[0].function.name"),
         (json!({"messages": [{"role": "user", "content": "a"}], "tool_choice": "required"}), "tool_choice"),

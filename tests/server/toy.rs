@@ -16,8 +16,8 @@ use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_node::peer::Membership;
 use distkv_node::{
-    LoadedModel, ModelDescription, ModelSettings, Monitor, Node, Outline, OwnModel, PackedDescription, Residence,
-    StatsSource, TextModel, TextStream,
+    LoadedModel, ModelDescription, ModelSettings, Monitor, Node, Outline, OwnModel, PackedDescription, RequestPolicy,
+    Residence, StatsSource, TextModel, TextStream,
 };
 use distkv_text::chat::{Chat, Ending, Prompt};
 use distkv_text::structured_output::{Constraint, GrammarSource};
@@ -214,6 +214,7 @@ pub struct Model {
     pub eos: Vec<u32>,
     pub defaults: SamplingParams,
     pub embedding: Option<EmbeddingConfig>,
+    pub policy: RequestPolicy,
 }
 
 /// The hash of every toy model's weights.
@@ -233,6 +234,7 @@ pub fn model(script: impl Fn(Submitted) -> Result<(), Rejected> + Send + Sync + 
         eos: vec![EOS],
         defaults: SamplingParams::default(),
         embedding: None,
+        policy: RequestPolicy::default(),
     }
 }
 
@@ -257,12 +259,14 @@ pub fn state_in(member: Membership, model: Option<Model>, stats: Option<StatsSou
     let stats = stats.unwrap_or(Arc::new(move || engine.as_ref().map(EngineHandle::stats).unwrap_or_default()));
     let cluster = || json!({"self": "0", "instances": [], "loans": [], "links": []});
     let monitor = Monitor::new(stats, cluster, model.as_ref().map_or("", |model| &model.name));
-    let Some(Model { engine, text, name, root, aliases, max_len, vocab, hidden, eos, defaults, embedding }) = model
+    let Some(Model { engine, text, name, root, aliases, max_len, vocab, hidden, eos, defaults, embedding, policy }) =
+        model
     else {
         let residence = Residence::of_loaded(&member, None);
         return Node::new(member, residence, Vec::new(), monitor, ready);
     };
-    let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
+    let names = [vec![name], aliases].concat();
+    let (adapters, routes, activity) = Default::default();
     let own = OwnModel {
         names,
         default_name: None,

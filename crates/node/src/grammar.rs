@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
-use distkv_text::constraint::{Form, derive};
+use distkv_text::constraint::{Culprit, Form, derive};
 use distkv_text::parser::ParserConfig;
 use distkv_text::structured_output::{Bound, Constraint, GrammarSource, compilations};
 use tokio::sync::Semaphore;
@@ -28,7 +28,7 @@ pub enum Recipe {
 impl Recipe {
     /// Finds the grammar in the cache of `salt`, or compiles it when its turn has come. The inner error is the grammar's.
     pub async fn constraint(
-        self,
+        self: Arc<Self>,
         text: Arc<dyn TextModel>,
         salt: Salt,
     ) -> Result<Result<Constraint, Problem>, NodeError> {
@@ -54,6 +54,12 @@ impl Recipe {
 
     pub fn compile(&self, text: &dyn TextModel, salt: Salt) -> Result<Constraint, Problem> {
         self.with_source(text, |source| text.compile(source, salt))
+    }
+
+    /// The keyword of a schema that has caused the `problem`, if there is one.
+    pub fn culprit(&self, problem: &Problem) -> Option<Culprit> {
+        let Self::Parts(output, config) = self else { return None };
+        Culprit::find(output.as_ref(), config, problem)
     }
 
     fn with_source<T>(
@@ -83,7 +89,7 @@ mod tests {
         let tokenizer = Tokenizer::open(dir.path()).unwrap().unwrap();
         let compiler = Arc::new(GrammarCompiler::new(tokenizer.clone(), 320, vec![257]));
         let text: Arc<dyn TextModel> = Arc::new(ModelText::new(tokenizer, None, compiler));
-        let get = |grammar| Recipe::Text(Constraint::from_text(grammar)).constraint(text.clone(), Salt::NONE);
+        let get = |grammar| Arc::new(Recipe::Text(Constraint::from_text(grammar))).constraint(text.clone(), Salt::NONE);
         get("start: /a/").await.unwrap().unwrap();
         let turns = TURNS.acquire_many(TURNS.available_permits() as u32).await;
         let mut new = Box::pin(get("start: /b/"));

@@ -17,6 +17,12 @@ pub struct RequestPolicy {
     pub max_output_tokens: Option<usize>,
     /// The clients are trainers, which expect vLLM's behavior where it differs from OpenAI's.
     pub is_for_training: bool,
+    /// The default of `return_tokens_as_token_ids`.
+    pub names_tokens_by_id: bool,
+    /// Every chunk of a stream has its `usage`, and a last one has the total.
+    pub forces_usage: bool,
+    /// Structured JSON is written as with `disable_any_whitespace`.
+    pub fixes_json_whitespace: bool,
     /// Set if replies have `routed_experts`.
     pub routing: Option<RoutingShape>,
 }
@@ -28,6 +34,9 @@ impl Default for RequestPolicy {
             max_choices: MIN_CHOICES,
             max_output_tokens: None,
             is_for_training: false,
+            names_tokens_by_id: false,
+            forces_usage: false,
+            fixes_json_whitespace: false,
             routing: None,
         }
     }

@@ -54,7 +54,7 @@ impl<'a> Choices<'a> {
         let (index, mut generation, event) = self.pending.next().await?;
         if let Some(details) = details {
             details.add_generated(index, &generation.new_tokens);
-            if matches!(event, ChoiceEvent::Finished(_)) {
+            if matches!(event, ChoiceEvent::Finished(..)) {
                 details.add_versions(index, &generation.versions, generation.generated);
                 details.add_routing(index, &generation.routing, generation.prompt_tokens + generation.generated);
             }
@@ -74,7 +74,7 @@ impl<'a> Choices<'a> {
         if matches!(event, ChoiceEvent::Started { .. }) && index.is_multiple_of(self.n) {
             self.usage.cached_tokens += generation.cached_tokens;
         }
-        if matches!(event, ChoiceEvent::Finished(_) | ChoiceEvent::Failed(_)) {
+        if matches!(event, ChoiceEvent::Finished(..) | ChoiceEvent::Failed(_)) {
             self.usage.completion_tokens += generation.generated;
             self.usage.reasoning_tokens += generation.reasoning_tokens;
         } else {

@@ -22,7 +22,7 @@ use super::job::PreparedRequest;
 use super::length::MaxTokens;
 use super::request::{GenerationOptions, logprob_count};
 use super::state::ServerState;
-use super::token_names::TokenNames;
+use super::tools::Tools;
 use super::upload::BodyUpload;
 use crate::error::tokenize_error;
 use crate::offload::for_client;
@@ -72,10 +72,9 @@ pub(super) async fn completions(
     let fields = Fields::with_tokens(body, TokenField::Prompt).await?;
     let model = &crate::model::generating(&state, &fields).await?;
     let admitted = state.admit()?;
-    let (options, names) =
-        (fields.aside(|| GenerationOptions::read(&fields, caller, model))?, TokenNames::read(&fields)?);
+    let options = fields.aside(|| GenerationOptions::read(&fields, caller, model))?;
     let (job, echoed) = prepare(fields, options, model).await?;
-    let formatter = Box::new(CompletionFormatter::new(origin, model, &job.options, echoed, names));
+    let formatter = Box::new(CompletionFormatter::new(origin, model, &job.options, echoed));
     job.run(&state, model, (arrival, admitted), formatter).await
 }
 
@@ -121,7 +120,7 @@ pub(super) async fn prepare(
         Ok((options, prompts, echoed))
     })
     .await?;
-    options.compile(&ParserConfig::default(), false, model).await?;
+    options.compile(&ParserConfig::default(), &Tools::default(), model).await?;
     let scores_echo = echo && options.sampling.logprobs.is_some();
     Ok((PreparedRequest { options, prompts, images: Vec::new(), scores_echo, reservation }, echoed))
 }

@@ -1,10 +1,14 @@
 //! Reads the structured output fields of OpenAI, vLLM and llama-server, and has their grammar compiled.
 
+use std::sync::Arc;
+
 use distkv_error::Problem;
 use distkv_kv::name::Salt;
 use distkv_node::TextModel;
 use distkv_node::grammar::Recipe;
-use distkv_text::constraint::Form;
+use distkv_node::model::Model;
+use distkv_text::constraint::{Culprit, Form};
+use distkv_text::lark::fix_whitespace;
 use distkv_text::parser::ParserConfig;
 use distkv_text::structured_output::{Constraint, excerpt};
 use serde_json::{Map, Value, json};
@@ -12,6 +16,7 @@ use serde_json::{Map, Value, json};
 use super::body::count_values;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
+use crate::offload::for_client;
 
 /// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
@@ -19,16 +24,28 @@ pub(super) struct StructuredOutput {
     /// The request field it came from, for error messages.
     pub field: String,
     pub form: Form,
+    /// Where a JSON schema is within `field`.
+    schema_path: &'static str,
 }
 
 impl StructuredOutput {
     fn new(field: &str, form: Form) -> Self {
-        Self { field: field.to_owned(), form }
+        Self { field: field.to_owned(), form, schema_path: "" }
     }
 
     /// Constrains the output to JSON that matches `schema`.
     pub(super) fn json(field: &str, schema: Value) -> Self {
         Self::new(field, Form::Json(schema))
+    }
+
+    pub(super) fn with_schema_in(self, schema_path: &'static str) -> Self {
+        Self { schema_path, ..self }
+    }
+
+    pub(super) fn fix_whitespace(&mut self) {
+        if let Form::Json(schema) = &mut self.form {
+            fix_whitespace(schema);
+        }
     }
 
     fn regex(field: &str, regex: &str) -> Self {
@@ -52,8 +69,40 @@ impl StructuredOutput {
     }
 }
 
+/// Compiles the grammars of one request.
+pub(super) struct RequestGrammars<'a> {
+    pub model: &'a Model,
+    pub salt: Salt,
+    /// The request field that holds the schema of each tool.
+    pub schema_fields: &'a [String],
+}
+
+impl RequestGrammars<'_> {
+    /// An error names the keyword that cannot be enforced, or else `field`.
+    pub async fn compile(
+        &self,
+        field: &str,
+        output: Option<StructuredOutput>,
+        config: ParserConfig,
+    ) -> Result<Constraint, ApiError> {
+        let of_output = output.as_ref().map(|it| format!("{}{}", it.field, it.schema_path)).unwrap_or_default();
+        let recipe = Arc::new(Recipe::Parts(output.map(|it| it.form), config));
+        let problem = match recipe.clone().constraint(self.model.text.clone(), self.salt).await? {
+            Ok(constraint) => return Ok(constraint),
+            Err(problem) => problem,
+        };
+        let about = problem.clone();
+        let field = match for_client(move |_| Ok::<_, ApiError>(recipe.culprit(&about))).await? {
+            Some(Culprit { tool: Some(index), path }) => format!("{}{path}", self.schema_fields[index]),
+            Some(Culprit { tool: None, path }) => of_output + &path,
+            None => field.to_owned(),
+        };
+        Err(refusal(&field, &problem))
+    }
+}
+
 /// The error for a grammar that `field` asks for.
-pub(super) fn refusal(field: &str, problem: &Problem) -> ApiError {
+fn refusal(field: &str, problem: &Problem) -> ApiError {
     let message = format!("cannot compile a grammar for `{field}`: {problem}");
     ApiError { code: "unsupported", ..ApiError::field(field, message) }
 }
@@ -76,7 +125,7 @@ pub fn compile_structured_output(
 pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError> {
     let mut outputs = Vec::new();
     if let Some(format) = fields.object("response_format")? {
-        outputs.extend(response_format(format)?);
+        outputs.extend(response_format("response_format", format)?);
     }
     if let Some(options) = fields.object("structured_outputs")? {
         outputs.extend(structured_outputs(fields, options)?);
@@ -92,12 +141,19 @@ pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError
     if let Some(choices) = fields.array("guided_choice")? {
         outputs.push(StructuredOutput::choice("guided_choice", choices)?);
     }
-    for field in ["guided_grammar", "grammar"] {
+    for field in ["guided_grammar", "grammar", "ebnf"] {
         // llama-server clients send an empty grammar.
         if let Some(grammar) = fields.string(field)?.filter(|grammar| !grammar.trim().is_empty()) {
             outputs.push(StructuredOutput::grammar(field, grammar));
         }
     }
+    if fields.nested("structured_outputs", "disable_any_whitespace")?.is_some_and(|it| it == true) {
+        outputs.iter_mut().for_each(StructuredOutput::fix_whitespace);
+    }
+    at_most_one(outputs)
+}
+
+pub(super) fn at_most_one(mut outputs: Vec<StructuredOutput>) -> Result<Option<StructuredOutput>, ApiError> {
     if let [first, second, ..] = outputs.as_slice() {
         let message = format!("`{}` and `{}` both constrain the output; set only one", first.field, second.field);
         return Err(ApiError::field(&second.field, message));
@@ -105,8 +161,7 @@ pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError
     Ok(outputs.pop())
 }
 
-fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutput>, ApiError> {
-    const FIELD: &str = "response_format";
+pub(super) fn response_format(field: &str, format: &Map<String, Value>) -> Result<Option<StructuredOutput>, ApiError> {
     let object = || json!({"type": "object"});
     match format.get("type") {
         Some(Value::String(kind)) => match kind.as_str() {
@@ -114,7 +169,7 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutpu
             // llama-server accepts a `schema` with type `json_object` too.
             "json_object" => {
                 let schema = format.get("schema").filter(|schema| !schema.is_null()).cloned();
-                Ok(Some(StructuredOutput::json(FIELD, schema.unwrap_or_else(object))))
+                Ok(Some(StructuredOutput::json(field, schema.unwrap_or_else(object)).with_schema_in(".schema")))
             }
             "json_schema" => {
                 let inner = format.get("json_schema").or(format.get("schema")).unwrap_or(&Value::Null);
@@ -130,14 +185,14 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutpu
                         "`response_format.json_schema.schema` is required",
                     )
                 })?;
-                Ok(Some(StructuredOutput::json(FIELD, schema)))
+                Ok(Some(StructuredOutput::json(field, schema).with_schema_in(".json_schema.schema")))
             }
             other => Err(ApiError::unsupported(
-                "response_format",
+                field,
                 &format!("its type is {:?}; use text, json_object or json_schema", excerpt(other)),
             )),
         },
-        other => Err(type_error("response_format.type", "a string", other.unwrap_or(&Value::Null))),
+        other => Err(type_error(&format!("{field}.type"), "a string", other.unwrap_or(&Value::Null))),
     }
 }
 
@@ -158,6 +213,8 @@ fn structured_outputs(fields: &Fields, options: &Map<String, Value>) -> Result<O
             }
             // There is only one backend.
             "disable_fallback" => {}
+            // An object that lists its properties gets no others in any case.
+            "disable_additional_properties" | "disable_any_whitespace" => {}
             _ => return Err(ApiError::unsupported(&field, "it is not json, json_object, regex, choice or grammar")),
         }
     }

@@ -8,6 +8,7 @@ mod message;
 mod probe;
 pub(super) mod verified;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use distkv_kv::name::Salt;
@@ -21,6 +22,7 @@ use distkv_text::chat::{Chat, Ending, Prompt};
 use distkv_text::parser::{ParserConfig, ToolCallFormat, has_channels};
 use distkv_text::tokenizer::Purpose;
 use images::Attachments;
+pub(super) use message::GivenMessage;
 use probe::Probe;
 use serde_json::{Map, Value};
 
@@ -28,11 +30,62 @@ use super::error::ApiError;
 use super::fields::Fields;
 use super::request::GenerationOptions;
 use super::state::ServerState;
-use super::tools::{ToolExtensions, Tools};
+use super::tools::Tools;
 use crate::error::prompt_error;
+
+/// What each API has its own fields for.
+pub(super) struct ChatInput<'a> {
+    /// The request field that holds the messages.
+    pub field: &'static str,
+    pub messages: Vec<GivenMessage<'a>>,
+    /// The images that the messages already have marks for.
+    pub images: Attachments,
+    pub tools: Tools,
+    /// The model continues the last message, unless `continue_final_message` says otherwise.
+    pub is_continued: bool,
+    pub reasoning: ReasoningRequest<'a>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct ReasoningRequest<'a> {
+    pub effort: Option<&'a str>,
+    pub is_enabled: Option<bool>,
+}
+
+impl<'a> ChatInput<'a> {
+    pub fn new(field: &'static str, messages: Vec<GivenMessage<'a>>, text: &dyn TextModel) -> Self {
+        Self {
+            field,
+            messages,
+            images: Attachments::new(text.images().is_some()),
+            tools: Tools::default(),
+            is_continued: false,
+            reasoning: ReasoningRequest::default(),
+        }
+    }
+
+    /// Reads the fields of chat completions.
+    pub fn read(fields: &'a Fields, text: &dyn TextModel, policy: RequestPolicy) -> Result<Self, ApiError> {
+        let missing = || ApiError::field("messages", "`messages` is required");
+        let messages = fields.array("messages")?.ok_or_else(missing)?.iter().enumerate();
+        let given = |(index, value)| GivenMessage { field: format!("messages[{index}]"), value: Cow::Borrowed(value) };
+        let tools = Tools::read(fields, policy.is_for_training)?;
+        Ok(Self { tools, ..Self::new("messages", messages.map(given).collect(), text) })
+    }
+}
+
+/// A conversation that has been rendered and tokenized.
+pub(super) struct RenderedChat {
+    pub prompt: Vec<u32>,
+    pub images: Vec<ImageFile>,
+    pub parser_config: ParserConfig,
+    pub tools: Tools,
+}
 
 /// Messages and tools, normalized for the chat template.
 pub(super) struct Conversation {
+    /// The request field that holds the messages.
+    pub field: &'static str,
     chat: Chat,
     images: Attachments,
     /// The images, once they have been [loaded](Self::load_images).
@@ -42,31 +95,24 @@ pub(super) struct Conversation {
     template: Option<String>,
     /// Add the tokenizer's BOS and EOS tokens to the prompt.
     add_special: bool,
-    reservation: Arc<Reservation>,
+    pub reservation: Arc<Reservation>,
 }
 
 impl Conversation {
     pub(super) fn read(fields: &Fields, text: &dyn TextModel, policy: RequestPolicy) -> Result<Self, ApiError> {
-        Self::translated(fields, text, policy, &ToolExtensions::default(), Attachments::new(text.images().is_some()))
+        Self::new(ChatInput::read(fields, text, policy)?, fields, text)
     }
 
-    /// For a request that was translated from another API, and may already have marks for `images`.
-    pub(super) fn translated(
-        fields: &Fields,
-        text: &dyn TextModel,
-        policy: RequestPolicy,
-        extensions: &ToolExtensions,
-        mut images: Attachments,
-    ) -> Result<Self, ApiError> {
-        let messages =
-            fields.array("messages")?.ok_or_else(|| ApiError::field("messages", "`messages` is required"))?;
+    /// `fields` has the options for chat templates, which all APIs share.
+    pub(super) fn new(input: ChatInput<'_>, fields: &Fields, text: &dyn TextModel) -> Result<Self, ApiError> {
+        let ChatInput { field, messages, mut images, mut tools, is_continued, reasoning } = input;
         if messages.is_empty() {
-            return Err(ApiError::field("messages", "`messages` is empty; it needs at least one message"));
+            return Err(ApiError::field(field, format!("`{field}` is empty; it needs at least one message")));
         }
-        fields.include_nested(message::nested_values(messages))?;
-        let mut tools = Tools::read(fields, extensions, policy.is_for_training)?;
+        fields.include_nested(message::nested_values(&messages))?;
         images.options = text.images().map_or(Ok(images.options), |layout| images::options(layout, fields))?;
-        let ending = match (fields.bool("continue_final_message")?, fields.bool("add_generation_prompt")?) {
+        let is_continued = fields.bool("continue_final_message")?.or(is_continued.then_some(true));
+        let ending = match (is_continued, fields.bool("add_generation_prompt")?) {
             (Some(true), Some(true)) => {
                 return Err(ApiError::field(
                     "continue_final_message",
@@ -78,13 +124,14 @@ impl Conversation {
             _ => Ending::GenerationPrompt,
         };
         let chat = Chat {
-            messages: message::normalize(messages, ending == Ending::ContinueMessage, &mut images)?,
+            messages: message::normalize(&messages, ending == Ending::ContinueMessage, &mut images)?,
             tools: Some(std::mem::take(&mut tools.definitions)).filter(|tools| !tools.is_empty()),
             documents: fields.array("documents")?.filter(|documents| !documents.is_empty()).cloned(),
-            variables: variables(fields)?,
+            variables: variables(fields, reasoning)?,
             ending,
         };
         Ok(Self {
+            field,
             chat,
             images,
             files: Vec::new(),
@@ -111,10 +158,10 @@ impl Conversation {
     /// Does the slow part of request setup: renders and tokenizes the prompt, and configures the output parser.
     pub(super) fn prepare(
         mut self,
-        mut options: GenerationOptions,
+        options: &mut GenerationOptions,
         text: &dyn TextModel,
         purpose: Purpose,
-    ) -> Result<(GenerationOptions, Vec<u32>, Vec<ImageFile>, ParserConfig), ApiError> {
+    ) -> Result<RenderedChat, ApiError> {
         let (mut prompt, images) = self.fit_and_render(text, purpose)?;
         if options.truncate(&mut prompt.tokens, 0) && !images.is_empty() {
             return Err(ApiError::unsupported("truncate_prompt_tokens", "a prompt with images cannot be truncated"));
@@ -129,18 +176,15 @@ impl Conversation {
             call_format: calls,
             tools: self.tools.callable.as_slice().into(),
             parallel: self.tools.parallel,
-            strict_auto: !self.tools.required && self.tools.callable.iter().any(|tool| tool.strict),
+            strict_auto: self.tools.constrains_optional_calls(),
             channels: has_channels(template),
         };
         let format = options.format.insert(format);
         let parser_config = if options.is_raw { ParserConfig::default() } else { format.clone() };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| text.control_token(mark)).collect();
         options.stop.reasoning = Some(parser_config.clone());
-        Ok((options, prompt.tokens, images.into_iter().map(|image| image.file).collect(), parser_config))
-    }
-
-    pub(super) fn must_call(&self) -> bool {
-        self.tools.required
+        let images = images.into_iter().map(|image| image.file).collect();
+        Ok(RenderedChat { prompt: prompt.tokens, images, parser_config, tools: self.tools })
     }
 
     pub(super) fn prompt(mut self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {
@@ -168,7 +212,7 @@ impl Conversation {
             true => text.prompt(&self.chat, template, self.add_special, purpose).map(|prompt| (prompt, Vec::new())),
             false => text.prompt_with_images(&self.chat, &self.files, template, self.add_special, purpose),
         };
-        let (prompt, images) = rendered.map_err(|error| prompt_error(&error))?;
+        let (prompt, images) = rendered.map_err(|error| prompt_error(self.field, &error))?;
         let ignored = |field| ApiError::unsupported(field, "this model's chat template ignores it");
         if self.chat.tools.is_some() && !probe.uses_tools() {
             return Err(ignored("tools"));
@@ -189,10 +233,13 @@ pub(super) fn check_trust(text: &dyn TextModel) -> Result<(), ApiError> {
 }
 
 /// Reads extra template variables. The reserved ones have their own request fields and cannot be overridden.
-pub(super) fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
+pub(super) fn variables(fields: &Fields, reasoning: ReasoningRequest<'_>) -> Result<Map<String, Value>, ApiError> {
     const RESERVED: [&str; 4] = ["messages", "tools", "documents", "add_generation_prompt"];
     let mut variables = fields.object("chat_template_kwargs")?.cloned().unwrap_or_default();
-    if let Some(effort) = fields.string("reasoning_effort")? {
+    if let Some(is_enabled) = reasoning.is_enabled {
+        variables.entry("enable_thinking").or_insert(is_enabled.into());
+    }
+    if let Some(effort) = reasoning.effort.or(fields.string("reasoning_effort")?) {
         // Templates use either `enable_thinking` or `reasoning_effort`.
         let thinks = variables.get("thinking").and_then(Value::as_bool).unwrap_or(effort != "none");
         variables.entry("enable_thinking").or_insert(thinks.into());

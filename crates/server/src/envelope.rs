@@ -21,6 +21,7 @@ pub(super) struct ReplyEnvelope {
     pub id: String,
     created: u64,
     model: String,
+    service_tier: &'static str,
     include_usage: StreamUsage,
     /// Of the choice that the next chunk belongs to.
     pub choice_usage: TokenUsage,
@@ -32,6 +33,7 @@ struct Body<'a, C, R> {
     object: &'static str,
     created: u64,
     model: &'a str,
+    service_tier: &'static str,
     choices: C,
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<Option<UsageFields>>,
@@ -71,6 +73,11 @@ impl From<TokenUsage> for UsageFields {
     }
 }
 
+/// The tier that serves the request, whichever it has asked for.
+pub(super) fn service_tier(model: &Model) -> &'static str {
+    if model.record.is_background() { "flex" } else { "default" }
+}
+
 impl ReplyEnvelope {
     /// The response's ID has `prefix`, e.g. `chatcmpl-…`.
     pub fn new(
@@ -80,8 +87,14 @@ impl ReplyEnvelope {
         options: &GenerationOptions,
     ) -> Self {
         let id = options.request_id.clone().unwrap_or_else(|| format!("{id:032x}"));
-        let (id, model, include_usage) = (format!("{prefix}-{id}"), model.name.clone(), options.include_usage);
-        Self { id, created, model, include_usage, choice_usage: TokenUsage::default() }
+        Self {
+            id: format!("{prefix}-{id}"),
+            created,
+            model: model.name.clone(),
+            service_tier: service_tier(model),
+            include_usage: options.include_usage,
+            choice_usage: TokenUsage::default(),
+        }
     }
 
     fn body<C, R>(
@@ -92,7 +105,16 @@ impl ReplyEnvelope {
         rest: R,
     ) -> Body<'_, C, R> {
         let usage = usage.map(|usage| usage.map(Into::into));
-        Body { id: &self.id, object, created: self.created, model: &self.model, choices, usage, rest }
+        Body {
+            id: &self.id,
+            object,
+            created: self.created,
+            model: &self.model,
+            service_tier: self.service_tier,
+            choices,
+            usage,
+            rest,
+        }
     }
 
     /// A whole response, to which `rest` adds its fields.

@@ -196,29 +196,6 @@ impl ApiError {
         Self { code: "stuck", ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
     }
 
-    /// Translates field names in `param` and `message` into those of another API. Each `(internal, external)` pair also
-    /// applies to nested paths such as `internal.x` and `internal[0]`. The first match wins.
-    pub fn rename_fields(mut self, names: &[(String, String)]) -> Self {
-        let rename = |field: &str| {
-            names.iter().find_map(|(internal, external)| {
-                let rest = field.strip_prefix(internal.as_str())?;
-                (rest.is_empty() || rest.starts_with(['.', '['])).then(|| format!("{external}{rest}"))
-            })
-        };
-        let mut parts: Vec<String> = self.message.split('`').map(str::to_owned).collect();
-        // The odd-numbered parts are the ones inside backticks.
-        for part in parts.iter_mut().skip(1).step_by(2) {
-            *part = rename(part).unwrap_or_else(|| part.clone());
-        }
-        self.message = parts.join("`");
-        if let Some(external) = self.param.as_deref().and_then(rename) {
-            let internal = self.param.replace(external.clone()).unwrap_or_default();
-            self.message =
-                self.message.replacen(&format!("unsupported: {internal} "), &format!("unsupported: {external} "), 1);
-        }
-        self
-    }
-
     /// The body: `{"error": {...}}`.
     pub fn body(&self) -> Value {
         json!({"error": {"message": self.message, "type": self.kind, "param": self.param, "code": self.code}})
@@ -360,11 +337,11 @@ pub(crate) fn tokenize_error(field: &str, error: &anyhow::Error) -> ApiError {
 }
 
 /// The response to a failure of [`TextModel::prompt`](distkv_node::TextModel::prompt).
-pub(crate) fn prompt_error(error: &anyhow::Error) -> ApiError {
+pub(crate) fn prompt_error(field: &str, error: &anyhow::Error) -> ApiError {
     match error.downcast_ref() {
-        Some(ModelError::TooManyTokens { .. } | ModelError::UnbrokenText { .. }) => tokenize_error("messages", error),
-        Some(error @ ModelError::Image(_)) => ApiError::field("messages", error.to_string()),
-        _ => ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}")),
+        Some(ModelError::TooManyTokens { .. } | ModelError::UnbrokenText { .. }) => tokenize_error(field, error),
+        Some(error @ ModelError::Image(_)) => ApiError::field(field, error.to_string()),
+        _ => ApiError::field(field, format!("the chat template rejected `{field}`: {error:#}")),
     }
 }
 
@@ -380,22 +357,5 @@ impl IntoResponse for ApiError {
         // For routes with an error format of their own.
         response.extensions_mut().insert(self);
         response
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_use_the_field_names_of_the_clients_api() {
-        let names = [("messages[1]", "input[0]"), ("stop", "stop_sequences")].map(|(a, b)| (a.into(), b.into()));
-        let error = ApiError::field("messages[1].content", "`messages[1].content` must be text, not `stop_at`");
-        let error = error.rename_fields(&names);
-        assert_eq!(error.param.as_deref(), Some("input[0].content"));
-        assert_eq!(error.message, "`input[0].content` must be text, not `stop_at`");
-        let error = ApiError::unsupported("stop", "it is").rename_fields(&names);
-        assert_eq!(error.message, "unsupported: stop_sequences because it is");
-        assert_eq!(ApiError::invalid("stop").rename_fields(&names), ApiError::invalid("stop"));
     }
 }

@@ -98,7 +98,7 @@ impl Fields {
         }
     }
 
-    /// The translation of this request to another API.
+    /// Other fields for the same request, such as those of a nested object.
     pub(super) fn translated(&self, map: Map<String, Value>) -> Self {
         Self { map, tokens: None, reservation: self.reservation(), record: self.record.clone(), ..*self }
     }
@@ -191,6 +191,16 @@ impl Fields {
 
     pub(super) fn object(&self, field: &str) -> Result<Option<&Map<String, Value>>, ApiError> {
         self.read(field, "an object", Value::as_object)
+    }
+
+    /// The member `name` of the object in `field`.
+    pub(super) fn nested(&self, field: &str, name: &str) -> Result<Option<&Value>, ApiError> {
+        Ok(self.object(field)?.and_then(|object| object.get(name)).filter(|value| !value.is_null()))
+    }
+
+    pub(super) fn nested_string(&self, field: &str, name: &str) -> Result<Option<&str>, ApiError> {
+        let Some(value) = self.nested(field, name)? else { return Ok(None) };
+        value.as_str().map(Some).ok_or_else(|| type_error(&format!("{field}.{name}"), "a string", value))
     }
 }
 

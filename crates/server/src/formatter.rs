@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::error::ApiError;
-use super::generation::{Finish, OutputToken};
+use super::generation::{Finish, LastText, OutputToken};
 use super::reply::ReplySink;
 use super::token_details::TokenDetails;
 
@@ -30,7 +30,7 @@ pub(super) trait ResponseFormatter: Send {
     /// Called before a choice's first text.
     fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>, events: &mut Events);
     fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken], events: &mut Events);
-    fn on_finish(&mut self, choice: usize, end: &Finish, events: &mut Events);
+    fn on_finish(&mut self, choice: usize, last: &LastText, end: &Finish, events: &mut Events);
     /// Called after all choices have finished.
     fn on_done(&mut self, usage: &TokenUsage, events: &mut Events);
     /// Called instead of `on_done` if the request fails mid-stream.
@@ -64,7 +64,7 @@ impl CollectedOutput {
     pub fn replay(&self, formatter: &mut impl ResponseFormatter) {
         for (index, choice) in self.choices.iter().enumerate() {
             formatter.on_text(index, &choice.text, &choice.tokens, &mut Events::default());
-            formatter.on_finish(index, &choice.end, &mut Events::default());
+            formatter.on_finish(index, &LastText::default(), &choice.end, &mut Events::default());
         }
     }
 }

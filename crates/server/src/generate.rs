@@ -18,7 +18,7 @@ use super::envelope::ReplyEnvelope;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage};
-use super::generation::{Finish, OutputToken};
+use super::generation::{Finish, LastText, OutputToken};
 use super::job::PreparedRequest;
 use super::length::MaxTokens;
 use super::reply::{LazyArray, ReplySink};
@@ -26,6 +26,7 @@ use super::request::{GenerationOptions, logprob_count, logprob_json, top_logprob
 use super::state::ServerState;
 use super::token_details::{Both, Generated, Nulls, TokenDetails};
 use super::token_names::TokenNames;
+use super::tools::Tools;
 use super::unsupported;
 use super::upload::BodyUpload;
 
@@ -72,13 +73,13 @@ pub(super) async fn generate(
     options.set_logprobs(logprob_count(&flat)?)?;
     let reservation = fields.reservation();
     drop((fields, flat));
-    (options.sampling.keeps_stop_token, options.details.is_complete) = (true, true);
+    options.sampling.keeps_stop_token = true;
     if options.max_tokens == MaxTokens::Tokens(0) {
         return Err(ApiError::field("max_tokens", "`max_tokens` must be at least 1"));
     }
     options.truncate(&mut prompt, 0);
     let max_tokens = options.resolve_max_tokens(prompt.len(), "token_ids", None, model)?;
-    options.compile(&ParserConfig::default(), false, model).await?;
+    options.compile(&ParserConfig::default(), &Tools::default(), model).await?;
     let formatter = Box::new(Formatter {
         envelope: ReplyEnvelope::new("generate", origin, model, &options),
         request_id: options.request_id.clone(),
@@ -154,7 +155,7 @@ impl Formatter {
             };
             Logprobs { content: LazyArray(move || tokens.iter().map(token)) }
         });
-        let rest = Both { first: generated, second: Nulls(true).of(&CHOICE_FIELDS) };
+        let rest = Both { first: generated, second: Nulls::PRESENT.of(&CHOICE_FIELDS) };
         Choice {
             index,
             logprobs,
@@ -169,7 +170,7 @@ impl Formatter {
     }
 
     fn chunk(&mut self, index: usize, tokens: &[OutputToken], end: Option<&Finish>, events: &mut Events) {
-        let generated = self.details.take_generated(index, Nulls(true));
+        let generated = self.details.take_generated(index, Nulls::PRESENT);
         events.data(&self.envelope.chunk(OBJECT, self.choice(index, tokens, end, &generated), self.request_fields()));
     }
 }
@@ -189,8 +190,8 @@ impl ResponseFormatter for Formatter {
         self.chunk(index, tokens, None, events);
     }
 
-    fn on_finish(&mut self, index: usize, end: &Finish, events: &mut Events) {
-        self.chunk(index, &[], Some(end), events);
+    fn on_finish(&mut self, index: usize, last: &LastText, end: &Finish, events: &mut Events) {
+        self.chunk(index, &last.tokens, Some(end), events);
     }
 
     fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
@@ -202,7 +203,7 @@ impl ResponseFormatter for Formatter {
         CollectedOutput { choices, usage, version }: &CollectedOutput,
         sink: &mut ReplySink,
     ) -> io::Result<()> {
-        let nulls = Nulls(true);
+        let nulls = Nulls::PRESENT;
         let generated = Vec::from_iter((0..choices.len()).map(|index| self.details.take_generated(index, nulls)));
         let whole = |at: usize| self.choice(at, &choices[at].tokens, Some(&choices[at].end), &generated[at]);
         let prompt_logprobs = choices.first().and_then(|choice| choice.prompt_logprobs.as_deref());

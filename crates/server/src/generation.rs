@@ -15,6 +15,7 @@ use distkv_text::parser::{End, ParserConfig, ReasoningSplitter};
 use serde_json::Value;
 
 use super::error::ApiError;
+use super::intent::{IntentReader, IntentSetup, IntentVerdict};
 use super::stop::{StopMatcher, StopResult};
 
 /// Stop strings and the options that control which output text is returned.
@@ -89,13 +90,24 @@ pub(super) enum ChoiceEvent {
         /// Empty unless logprobs were requested.
         tokens: Vec<OutputToken>,
     },
-    Finished(Finish),
+    /// If the choice has reached its `max_tokens`, this has the text of the last token.
+    Finished(Finish, LastText),
     Failed(ApiError),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LastText {
+    pub text: String,
+    pub tokens: Vec<OutputToken>,
 }
 
 /// A running choice. Dropping it cancels it.
 pub(super) struct Generation<'a> {
     source: Choice,
+    /// Gets the output first, until it knows whether the model calls a tool.
+    intent: Option<Box<IntentReader<'a>>>,
+    /// Later sources only continue the first one.
+    has_started: bool,
     model: &'a dyn TextModel,
     text: Box<dyn TextStream + 'a>,
     stop: StopMatcher,
@@ -103,6 +115,8 @@ pub(super) struct Generation<'a> {
     stops_in_reasoning: bool,
     /// Stop strings are ignored within the first `min_tokens` tokens.
     min_tokens: usize,
+    max_tokens: usize,
+    last: LastText,
     keep_control_tokens: bool,
     marker_tokens: Vec<u32>,
     own_stop_tokens: Arc<[u32]>,
@@ -146,12 +160,16 @@ impl<'a> Generation<'a> {
     pub(super) fn new(source: Choice, text: &'a dyn TextModel, params: OutputParams, timings: Timings) -> Self {
         Self {
             source,
+            intent: params.intent.map(|setup| IntentReader::new(*setup, text).into()),
+            has_started: false,
             model: text,
             text: text.stream(!params.stop.keep_control_tokens),
             splitter: ReasoningSplitter::new(params.stop.reasoning.as_ref()),
             stops_in_reasoning: params.stop.apply_to_reasoning(),
             stop: StopMatcher::new(params.stop.strings, params.stop.include_in_output),
             min_tokens: params.min_tokens,
+            max_tokens: params.max_tokens,
+            last: LastText::default(),
             keep_control_tokens: params.stop.keep_control_tokens,
             marker_tokens: params.stop.marker_tokens,
             own_stop_tokens: params.stop.own_tokens,
@@ -186,10 +204,34 @@ impl<'a> Generation<'a> {
                 return event;
             }
             match self.source.next().await {
-                Ok(output) => self.handle_output(output),
+                Ok(output) if self.intent.is_none() => self.handle_output(output),
+                Ok(output) => self.read_intent(output).await.unwrap_or_else(|error| self.fail(error)),
                 Err(error) => self.fail(error.into()),
             }
         }
+    }
+
+    async fn read_intent(&mut self, output: RunnerOutput<Detail>) -> Result<(), ApiError> {
+        let mut reader = self.intent.take().expect("the intent is not known yet");
+        let outputs = match reader.read(output).map_err(|error| ApiError::internal(format!("{error:#}")))? {
+            IntentVerdict::Undecided(outputs) => {
+                self.intent = Some(reader);
+                outputs
+            }
+            IntentVerdict::Settled(outputs) => outputs,
+            IntentVerdict::Restart(intent, outputs) => {
+                let (work, max_tokens) = reader.continuation(intent);
+                self.source.replace(work, max_tokens).await?;
+                outputs
+            }
+        };
+        for output in outputs {
+            // A stop string may end the choice before its last output.
+            if !matches!(self.queued.back(), Some(ChoiceEvent::Finished(..) | ChoiceEvent::Failed(_))) {
+                self.handle_output(output);
+            }
+        }
+        Ok(())
     }
 
     fn handle_output(&mut self, output: RunnerOutput<Detail>) {
@@ -197,7 +239,9 @@ impl<'a> Generation<'a> {
             matches!(output, RunnerOutput::Token { .. } | RunnerOutput::Detail(Detail::PromptLogprobs { .. }));
         self.versions.extend(self.next_version.take_if(|_| is_computed).map(|version| (version, self.generated)));
         match output {
+            RunnerOutput::Started { .. } if self.has_started => {}
             RunnerOutput::Started { cached_tokens } => {
+                self.has_started = true;
                 self.cached_tokens = cached_tokens;
                 self.timings.started();
                 if let Some(record) = self.prompt_record.take() {
@@ -308,7 +352,10 @@ impl<'a> Generation<'a> {
         } else {
             self.pending.iter().take_while(|token| token.offset < self.emitted).count()
         };
-        if !text.is_empty() || count > 0 {
+        if self.generated >= self.max_tokens {
+            self.last.text += &text;
+            self.last.tokens.extend(self.pending.drain(..count));
+        } else if !text.is_empty() || count > 0 {
             let tokens = self.pending.drain(..count).collect();
             self.queued.push_back(ChoiceEvent::Text { text, tokens });
         }
@@ -317,11 +364,9 @@ impl<'a> Generation<'a> {
     fn finish(&mut self, reason: FinishReason) {
         self.timings.finished(reason);
         self.source.set_ending(reason);
-        self.queued.push_back(ChoiceEvent::Finished(Finish {
-            reason: reason_name(reason),
-            stop: self.stop.found().map(str::to_owned),
-            stop_token: self.stop_token,
-        }));
+        let stop = self.stop.found().map(str::to_owned);
+        let end = Finish { reason: reason_name(reason), stop, stop_token: self.stop_token };
+        self.queued.push_back(ChoiceEvent::Finished(end, std::mem::take(&mut self.last)));
     }
 
     fn fail(&mut self, error: ApiError) {
@@ -335,6 +380,7 @@ impl<'a> Generation<'a> {
 pub(super) struct OutputParams {
     pub stop: StopOptions,
     pub min_tokens: usize,
+    pub max_tokens: usize,
     pub prompt_tokens: usize,
     pub prompt_logprobs: bool,
     /// Only prompt logprobs were requested. The engine always generates one token, which is discarded.
@@ -343,4 +389,5 @@ pub(super) struct OutputParams {
     pub kept_stop_tokens: Option<Vec<u32>>,
     /// The elements of a token's row of experts; 0 if there are none.
     pub routing_width: usize,
+    pub intent: Option<Box<IntentSetup>>,
 }

@@ -248,7 +248,6 @@ struct Tokenized<'a, S> {
     count: usize,
     max_model_len: usize,
     tokens: &'a [u32],
-    #[serde(skip_serializing_if = "Option::is_none")]
     token_strs: Option<S>,
 }
 
@@ -265,7 +264,7 @@ pub(super) async fn tokenizer_info(
     let [bos, eos] = model.text.bos_eos();
     let mut info = json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.input_vocab, "model_max_length": model.max_len,
-        "bos_token": bos, "eos_token": eos, "chat_template": model.text.template(),
+        "embedding_size": model.hidden, "bos_token": bos, "eos_token": eos, "chat_template": model.text.template(),
         "pad_token": model.text.special_token("pad_token"), "unk_token": model.text.special_token("unk_token"),
     });
     let Some(tokenizer) = model.text.tokenizer().filter(|_| query.get("vocab").is_some_and(|it| it == "true")) else {

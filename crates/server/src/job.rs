@@ -103,7 +103,9 @@ impl PreparedRequest {
         }
         // A stream's events are written whole, and the others' JSON only as it is read.
         let kept = if *stream { COPIES * sizes.repeated / n } else { COPIES * formatted / n };
-        sizes.choices += kept + sampling.constraint.as_ref().map_or(0, |it| it.bytes(n * prompts.len()));
+        let later = self.options.intent_grammars.iter().flat_map(|it| [&it.call, &it.reply]);
+        let grammars = sampling.constraint.iter().chain(later).map(|it| it.bytes(n * prompts.len()));
+        sizes.choices += kept + grammars.sum::<usize>();
         sizes
     }
 
@@ -259,7 +261,11 @@ async fn collect(
                 choice.text.push_str(&text);
                 choice.tokens.extend(tokens);
             }
-            ChoiceEvent::Finished(end) => choice.end = end,
+            ChoiceEvent::Finished(end, last) => {
+                choice.text.push_str(&last.text);
+                choice.tokens.extend(last.tokens);
+                choice.end = end;
+            }
             ChoiceEvent::Failed(error) => return Err(error),
         }
         if bytes > budget.per_request() {

@@ -23,9 +23,9 @@ impl MaxTokens {
         if let Self::Tokens(tokens) = self { Self::AtMost(tokens) } else { self }
     }
 
-    /// Reads the limit and the field that set it. The precedence is llama-server's and vLLM's.
-    pub(super) fn read(fields: &Fields) -> Result<(&'static str, Self), ApiError> {
-        for field in ["n_predict", "max_completion_tokens", "max_tokens"] {
+    /// Reads the limit and the field that set it. The precedence is llama-server's and vLLM's. `own` is the field of the request's API.
+    pub(super) fn read(fields: &Fields, own: &'static str) -> Result<(&'static str, Self), ApiError> {
+        for field in ["n_predict", "max_completion_tokens", own, "max_tokens"] {
             // llama-server clients send -1 for "no limit".
             if fields.i64(field) == Ok(Some(-1)) {
                 return Ok((field, Self::AtMost(usize::MAX)));
@@ -34,7 +34,7 @@ impl MaxTokens {
                 return Ok((field, Self::Tokens(tokens)));
             }
         }
-        Ok(("max_tokens", Self::Unset))
+        Ok((own, Self::Unset))
     }
 }
 

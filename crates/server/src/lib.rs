@@ -7,6 +7,7 @@
 //! peer. Output tokens are detokenized and checked for stop strings (`generation`, `stop`), and the endpoint's
 //! `formatter` writes the JSON (`reply`, `streaming`). A client disconnect drops the choices, which cancels them.
 
+mod absent;
 mod accept;
 mod access;
 mod access_log;
@@ -31,11 +32,13 @@ mod formatter;
 mod generate;
 mod generation;
 mod health;
+mod intent;
 mod job;
 mod length;
 mod listen;
 mod loading;
 mod local;
+mod logprobs;
 mod media;
 mod messages;
 mod model;
@@ -67,10 +70,11 @@ mod upload;
 
 use std::sync::Arc;
 
+pub use absent::ABSENT_ROUTES;
 pub use accept::HttpListener;
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{any, get, post};
@@ -178,8 +182,8 @@ async fn unless_cut_off(State(state): State<Arc<ServerState>>, request: Request,
     Ok(state.unless_cut_off(next.run(request)).await?)
 }
 
-async fn unknown_path(uri: Uri) -> ApiError {
-    missing_route(uri.path())
+async fn unknown_path(request: Request) -> ApiError {
+    absent::error(&request).unwrap_or_else(|| missing_route(request.uri().path()))
 }
 
 fn missing_route(path: &str) -> ApiError {
@@ -191,6 +195,9 @@ fn missing_route(path: &str) -> ApiError {
 }
 
 async fn wrong_method(request: Request) -> ApiError {
+    if let Some(error) = absent::error(&request) {
+        return error;
+    }
     let message = format!("{} does not support method {}", request.uri().path(), request.method());
     ApiError { status: StatusCode::METHOD_NOT_ALLOWED, code: "method_not_allowed", ..ApiError::not_found(message) }
 }

@@ -10,7 +10,6 @@ use distkv_node::keys::Caller;
 use serde_json::Value;
 
 use crate::chat::{self, ChatRequest};
-use crate::conversation::images::Attachments;
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::ChoiceEvent;
@@ -50,8 +49,8 @@ impl LocalApi {
         let model = model::generating(state, &fields).await.map_err(failed)?;
         let prepare = async {
             if fields.has("messages") {
-                let (images, (names, tools)) = (Attachments::new(model.text.images().is_some()), Default::default());
-                let request = ChatRequest { fields, names, tools, images, clamps_max_tokens: true };
+                let mut request = ChatRequest::read(&fields, Caller::EXEMPT, &model)?;
+                request.options.max_tokens = request.options.max_tokens.clamped();
                 return Ok(chat::prepare(state, Caller::EXEMPT, &model, request).await?.0);
             }
             let mut options = GenerationOptions::read(&fields, Caller::EXEMPT, &model)?;
@@ -68,7 +67,8 @@ impl LocalApi {
                 ChoiceEvent::Started { .. } => {}
                 ChoiceEvent::Text { text, .. } => print(text)?,
                 ChoiceEvent::Failed(error) => return Err(failed(error).context("generation failed")),
-                ChoiceEvent::Finished(finish) => {
+                ChoiceEvent::Finished(finish, last) => {
+                    print(last.text)?;
                     let (total, tokens) = (started.elapsed(), generation.new_tokens);
                     let ttft = generation.timings.first().map_or(total, |first| first - started);
                     let prompt_tokens = generation.prompt_tokens;

@@ -1,8 +1,8 @@
-//! `/v1/messages`, Anthropic's Messages API. The request is translated to a chat request, and the parsed output to
-//! content blocks.
+//! `/v1/messages`, Anthropic's Messages API.
 
 mod request;
 mod response;
+mod tools;
 
 use std::sync::Arc;
 
@@ -16,13 +16,11 @@ use serde_json::{Value, json};
 
 use super::access_log::REQUEST_ID;
 use super::arrival::RequestArrival;
-use super::conversation::Conversation;
-use super::conversation::images::Attachments;
+use super::chat;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::state::ServerState;
 use super::upload::BodyUpload;
-use super::{chat, unsupported};
 use crate::offload::for_client;
 
 /// Anthropic's name for [`REQUEST_ID`].
@@ -38,10 +36,9 @@ pub(super) async fn messages(
     if fields.get("max_tokens").is_none() {
         return Err(ApiError::field("max_tokens", "`max_tokens` is required"));
     }
-    unsupported::reject(&fields, unsupported::TRANSLATED)?;
     let model = crate::model::generating(&state, &fields).await?;
     let max_tokens = fields.count("max_tokens").ok().flatten().map(|tokens| tokens.min(model.output_cap));
-    let request = fields.aside(|| request::translate(&fields, Attachments::new(model.text.images().is_some())))?;
+    let request = fields.aside(|| request::read(&fields, caller, &model))?;
     drop(fields);
     chat::run(state, caller, model, request, arrival, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))
@@ -59,13 +56,8 @@ pub(super) async fn count_tokens(
     let model = &crate::model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let salt = super::cache::salts(&fields, caller)?.of(model.separation);
-    let request = fields.aside(|| request::translate(&fields, Attachments::new(model.text.images().is_some())))?;
+    let mut conversation = fields.aside(|| request::conversation(&fields, model))?;
     drop(fields);
-    let conversation = request.fields.aside(|| {
-        Conversation::translated(&request.fields, &*model.text, model.policy, &request.tools, request.images)
-    });
-    drop(request.fields);
-    let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
     conversation.load_images(&state, caller, model, salt).await?;
     let model = model.clone();
     let prompt =

@@ -5,22 +5,24 @@ use distkv_model::sampler::{SamplingParams, TokenLogprobs, TokenRules};
 use distkv_model::vision::ImageFile;
 use distkv_node::TextModel;
 use distkv_node::dispatch::work::TokenizedRequest;
-use distkv_node::grammar::Recipe;
 use distkv_node::keys::Caller;
 use distkv_node::model::Model;
 use distkv_node::node::derive_seed;
 use distkv_node::policy::RequestPolicy;
-use distkv_text::parser::ParserConfig;
+use distkv_text::parser::{ParserConfig, ReasoningMode};
 use distkv_text::tokenizer::Purpose;
 use serde_json::{Map, Value};
 
-use super::constraint::{self, StructuredOutput};
+use super::constraint::{self, RequestGrammars, StructuredOutput};
 use super::envelope::StreamUsage;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{OutputParams, StopOptions};
+use super::intent::{IntentGrammars, IntentSetup};
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::token_details::DetailOptions;
+use super::token_names::TokenNames;
+use super::tools::Tools;
 use super::truncation::{Truncation, TruncationSide};
 use super::{cache, token_rules, unsupported};
 use crate::offload::ClientWatch;
@@ -32,6 +34,13 @@ const MAX_STOP_BYTES: usize = 4096;
 const MAX_STOP_TOKENS: usize = 4096;
 /// Every event of a stream repeats the response's ID.
 const MAX_ID_BYTES: usize = 1024;
+
+/// What an API calls the fields that have several names. Those of chat completions work in every API.
+#[derive(Clone, Copy)]
+pub(super) struct OwnFields {
+    pub max_tokens: &'static str,
+    pub stop: &'static str,
+}
 
 /// The common fields of a request.
 pub(super) struct GenerationOptions {
@@ -45,16 +54,19 @@ pub(super) struct GenerationOptions {
     pub stop_tokens: Vec<u32>,
     /// Not enforced until the caller runs `compile`.
     pub structured_output: Option<StructuredOutput>,
+    /// Set by `compile` if the model chooses between a tool call and the structured output.
+    pub intent_grammars: Option<IntentGrammars>,
     pub stream: bool,
     pub include_usage: StreamUsage,
     /// The output is not parsed into reasoning and tool calls.
     pub is_raw: bool,
     pub details: DetailOptions,
+    pub token_names: TokenNames,
     /// The client's choice for the end of the response's ID.
     pub request_id: Option<String>,
     pub truncation: Option<Truncation>,
     pub rules: TokenRules,
-    reasoning_budget: Option<usize>,
+    pub reasoning_budget: Option<usize>,
     /// The format of a chat's output, even if it is not parsed.
     pub format: Option<ParserConfig>,
     /// For the caches of tokens and images.
@@ -79,6 +91,10 @@ fn stream_usage(options: &Map<String, Value>) -> Result<StreamUsage, ApiError> {
 
 impl GenerationOptions {
     pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
+        Self::read_with(fields, OwnFields { max_tokens: "max_tokens", stop: "stop" }, caller, model)
+    }
+
+    pub(super) fn read_with(fields: &Fields, own: OwnFields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
         unsupported::reject(fields, unsupported::GENERATION)?;
         let policy = model.policy;
         let stream = fields.bool("stream")?.unwrap_or(false);
@@ -89,12 +105,13 @@ impl GenerationOptions {
             }
             Some(options) => stream_usage(options)?,
         };
+        let include_usage = if stream && policy.forces_usage { StreamUsage::Continuous } else { include_usage };
         let is_raw = fields.bool("raw_output")?.unwrap_or(false);
         let n = fields.count("n")?.unwrap_or(1);
         if !(1..=policy.max_choices).contains(&n) {
             return Err(ApiError::field("n", format!("`n` must be from 1 to {}, not {n}", policy.max_choices)));
         }
-        let (max_tokens_field, max_tokens) = MaxTokens::read(fields)?;
+        let (max_tokens_field, max_tokens) = MaxTokens::read(fields, own.max_tokens)?;
         // An output that does not fit in any case gets its own error.
         let room = match max_tokens {
             MaxTokens::Tokens(tokens) if tokens < model.max_len => model.max_len - tokens.max(1),
@@ -127,7 +144,7 @@ impl GenerationOptions {
             max_tokens_field,
             n,
             stop: StopOptions {
-                strings: stop(fields)?.into(),
+                strings: stop(fields, if fields.has(own.stop) { own.stop } else { "stop" })?.into(),
                 include_in_output,
                 decodes_stop_token: is_raw && include_in_output,
                 keep_control_tokens: !fields.bool("skip_special_tokens")?.unwrap_or(true),
@@ -136,9 +153,11 @@ impl GenerationOptions {
             },
             stop_tokens,
             structured_output: constraint::read(fields)?,
+            intent_grammars: None,
             stream,
             include_usage,
             details: DetailOptions::read(fields, stream, policy)?,
+            token_names: TokenNames::read(fields, policy)?,
             request_id: request_id(fields)?.map(String::from),
             truncation: match fields.i64("truncate_prompt_tokens")? {
                 Some(0) => None,
@@ -151,6 +170,13 @@ impl GenerationOptions {
             policy,
             work,
         })
+    }
+
+    /// Adds the structured output of a field that only the request's API has.
+    pub(super) fn constrain(&mut self, output: Option<StructuredOutput>) -> Result<(), ApiError> {
+        let all = self.structured_output.take().into_iter().chain(output);
+        self.structured_output = constraint::at_most_one(all.collect())?;
+        Ok(())
     }
 
     /// How the prompts are to be tokenized.
@@ -230,26 +256,41 @@ impl GenerationOptions {
         }
     }
 
-    /// Compiles the grammar that constrains the output: the structured output, a required tool call (`must_call`), or
-    /// the schemas of strict tools.
+    /// Compiles the grammars that constrain the output: the structured output, a required tool call, or the optional calls
+    /// that have rules.
     pub(super) async fn compile(
         &mut self,
-        parser_config: &ParserConfig,
-        must_call: bool,
+        config: &ParserConfig,
+        tools: &Tools,
         model: &Model,
     ) -> Result<(), ApiError> {
-        let (field, output) = match self.structured_output.take() {
-            _ if must_call => ("tool_choice".into(), None),
-            Some(output) => (output.field, Some(output.form)),
-            None if parser_config.strict_auto => ("tools".into(), None),
+        let mut output = self.structured_output.take().filter(|_| !tools.required);
+        let field = match &output {
+            Some(output) => output.field.clone(),
+            None if tools.required => "tool_choice".into(),
+            None if config.strict_auto => "tools".into(),
             None => return Ok(()),
         };
         if self.rules.allowed.is_some() {
             let message = format!("`{field}` and `allowed_token_ids` both constrain the output; set only one");
             return Err(ApiError::field("allowed_token_ids", message));
         }
-        let compiled = Recipe::Parts(output, parser_config.clone()).constraint(model.text.clone(), self.salt).await?;
-        self.sampling.constraint = Some(compiled.map_err(|problem| constraint::refusal(&field, &problem))?);
+        if self.policy.fixes_json_whitespace {
+            output.iter_mut().for_each(StructuredOutput::fix_whitespace);
+        }
+        let compiler = RequestGrammars { model, salt: self.salt, schema_fields: &tools.schema_fields };
+        // In a channel's header, a model says what it wants before the structured output begins.
+        if output.is_none() || config.call_format.is_none() || config.channels {
+            self.sampling.constraint = Some(compiler.compile(&field, output, config.clone()).await?);
+            return Ok(());
+        }
+        let free = ParserConfig { strict_auto: true, ..config.clone() };
+        let only_calls = ParserConfig { reasoning_mode: ReasoningMode::Never, strict_auto: false, ..config.clone() };
+        self.sampling.constraint = Some(compiler.compile("tools", None, free).await?);
+        self.intent_grammars = Some(IntentGrammars {
+            call: compiler.compile("tools", None, only_calls).await?,
+            reply: compiler.compile(&field, output, ParserConfig::default()).await?,
+        });
         Ok(())
     }
 
@@ -282,21 +323,29 @@ impl GenerationOptions {
                 rules: rules.clone(),
                 ..self.sampling.clone()
             };
-            let params = OutputParams {
+            let mut params = OutputParams {
                 stop: StopOptions { hides_stop_token: !self.sampling.keeps_stop_token, ..self.stop.clone() },
                 min_tokens: sampling.min_tokens,
+                max_tokens,
                 prompt_tokens: prompt.len(),
                 prompt_logprobs,
                 prompt_only: max_tokens == 0,
                 kept_stop_tokens: keeps_stop_token.then(|| self.stop_tokens.clone()),
                 routing_width: model.policy.routing.map_or(0, |shape| shape.width()),
+                intent: None,
             };
-            let (prompt, images, stop_tokens) = (prompt.clone(), images.to_vec(), self.stop_tokens.clone());
-            (
-                TokenizedRequest { prompt, images, sampling, stop_tokens, prompt_logprobs, ..self.work.clone() },
-                max_tokens.max(1),
-                params,
-            )
+            let work = TokenizedRequest {
+                prompt: prompt.clone(),
+                images: images.to_vec(),
+                sampling,
+                stop_tokens: self.stop_tokens.clone(),
+                prompt_logprobs,
+                ..self.work.clone()
+            };
+            if let Some((grammars, format)) = self.intent_grammars.clone().zip(self.format.clone()) {
+                params.intent = Some(IntentSetup { grammars, format, work: work.clone(), max_tokens }.into());
+            }
+            (work, max_tokens.max(1), params)
         };
         Ok((0..self.n).map(choice).collect())
     }
@@ -407,30 +456,30 @@ fn validate_sampling(sampling: &SamplingParams) -> Result<(), ApiError> {
     sampling.validate().map_err(|error| ApiError::field(error.field(), error.to_string()))
 }
 
-fn stop(fields: &Fields) -> Result<Vec<String>, ApiError> {
-    let stops = match fields.get("stop") {
+fn stop(fields: &Fields, field: &str) -> Result<Vec<String>, ApiError> {
+    let stops = match fields.get(field) {
         None => return Ok(Vec::new()),
         Some(Value::String(stop)) => vec![stop.clone()],
         Some(Value::Array(stops)) => stops
             .iter()
             .map(|stop| match stop {
                 Value::String(stop) => Ok(stop.clone()),
-                other => Err(type_error("stop", "a string or an array of strings", other)),
+                other => Err(type_error(field, "a string or an array of strings", other)),
             })
             .collect::<Result<_, _>>()?,
-        Some(other) => return Err(type_error("stop", "a string or an array of strings", other)),
+        Some(other) => return Err(type_error(field, "a string or an array of strings", other)),
     };
     if stops.iter().any(String::is_empty) {
-        return Err(ApiError::field("stop", "`stop` must not contain an empty string"));
+        return Err(ApiError::field(field, format!("`{field}` must not contain an empty string")));
     }
     if let Some(long) = stops.iter().map(String::len).find(|bytes| *bytes > MAX_STOP_BYTES) {
-        let message = format!("a string of `stop` may have at most {MAX_STOP_BYTES} bytes, not {long}");
-        return Err(ApiError::field("stop", message));
+        let message = format!("a string of `{field}` may have at most {MAX_STOP_BYTES} bytes, not {long}");
+        return Err(ApiError::field(field, message));
     }
     if stops.len() > MAX_STOPS {
         return Err(ApiError::field(
-            "stop",
-            format!("`stop` may contain at most {MAX_STOPS} strings, not {}", stops.len()),
+            field,
+            format!("`{field}` may contain at most {MAX_STOPS} strings, not {}", stops.len()),
         ));
     }
     Ok(stops)

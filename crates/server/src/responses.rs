@@ -1,10 +1,14 @@
-//! `/v1/responses`, OpenAI's Responses API. The request is translated to a chat request, and the parsed output to
-//! output items.
+//! `/v1/responses`, OpenAI's Responses API.
 
+mod built_in;
+mod echo;
+mod input;
+mod items;
 mod locate;
 mod request;
 mod response;
 mod store;
+mod text_tokens;
 mod tools;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,8 +19,10 @@ use axum::extract::{Extension, Path, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use distkv_node::keys::Caller;
+use echo::RequestEcho;
 use futures_util::{StreamExt, stream};
 use locate::{PendingEntry, ResponseStores, hint, too_long};
+use request::ResponsesRequest;
 use response::ResponsesFormatter;
 use serde_json::{Value, json};
 pub(super) use store::ResponseStore;
@@ -25,12 +31,11 @@ pub use store::{StoreCall, StoreReply};
 
 use super::arrival::RequestArrival;
 use super::body::count_values;
-use super::conversation::images::Attachments;
+use super::chat;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::state::ServerState;
 use super::upload::BodyUpload;
-use super::{chat, unsupported};
 use crate::offload::{aside, for_client};
 
 pub(super) async fn responses(
@@ -40,8 +45,6 @@ pub(super) async fn responses(
 ) -> Result<Response, ApiError> {
     let arrival = RequestArrival::now();
     let mut fields = Fields::from_body(body).await?;
-    unsupported::reject(&fields, unsupported::TRANSLATED)?;
-    unsupported::reject(&fields, unsupported::RESPONSES)?;
     let (model, stores) =
         (crate::model::generating(&state, &fields).await?, ResponseStores { state: state.clone(), caller });
     let previous = fields.string("previous_response_id")?.map(str::to_owned);
@@ -59,19 +62,20 @@ pub(super) async fn responses(
     fields.include(stored_bytes, aside(stored_bytes, count)).await?;
     let nodes = if fields.bool("store")?.unwrap_or(true) { stores.choose(&model, holder) } else { Vec::new() };
     let origin = nodes.first().map_or(arrival.origin, |node| arrival.origin.with_hint(hint(*node)));
-    let images = Attachments::new(model.text.images().is_some());
-    let (request, toolbox, echoed, entry) = for_client(move |_| {
+    let served = model.clone();
+    let (request, toolbox, echo, entry) = for_client(move |_| {
         let history = history.iter().map(|item| parse_stored(item)).collect::<Result<Vec<_>, _>>()?;
         let input = input(&fields, &referenced)?;
-        let (request, toolbox) = request::translate(&fields, &history, &input, images)?;
+        let (request, toolbox) = ResponsesRequest::read(&fields)?.into_chat(&history, &input, caller, &served)?;
         let is_stored = !nodes.is_empty();
         let entry =
             is_stored.then(|| PendingEntry { stores, nodes, previous, input: input.iter().map(Stored::of).collect() });
-        Ok((request, toolbox, response::echoed_fields(&fields, is_stored), entry))
+        let echo = RequestEcho::new(&fields, &request.options.sampling, is_stored);
+        Ok((request, toolbox, echo, entry))
     })
     .await?;
-    chat::run(state, caller, model, request, arrival, |model, _, parser_config| {
-        Box::new(ResponsesFormatter::new(origin, model, parser_config, toolbox, echoed, entry))
+    chat::run(state, caller, model, request, arrival, |model, options, parser_config| {
+        Box::new(ResponsesFormatter::new(origin, model, options, parser_config, toolbox, echo, entry))
     })
     .await
 }

@@ -131,7 +131,7 @@ impl StreamWriter {
                 aside(self.repeated_bytes, || formatter.on_start(index, prompt_logprobs.as_deref(), events));
             }
             ChoiceEvent::Text { text, tokens } => formatter.on_text(index, &text, &tokens, events),
-            ChoiceEvent::Finished(end) => formatter.on_finish(index, &end, events),
+            ChoiceEvent::Finished(end, last) => formatter.on_finish(index, &last, &end, events),
             ChoiceEvent::Failed(error) => return Err(error),
         }
         Ok(())

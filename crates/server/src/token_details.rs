@@ -26,8 +26,6 @@ pub(super) struct DetailOptions {
     versions: bool,
     /// Set if the reply has `routed_experts`: the position of its first token, and the shape of a row.
     pub routing: Option<(usize, RoutingShape)>,
-    /// The reply has all of vLLM's fields.
-    pub is_complete: bool,
 }
 
 impl DetailOptions {
@@ -42,7 +40,6 @@ impl DetailOptions {
                 token_ids: fields.bool("return_token_ids")?.unwrap_or(false),
                 versions: fields.bool("return_weight_versions")?.unwrap_or(false),
                 routing: policy.routing.map(|shape| (from, shape)),
-                is_complete: policy.is_for_training,
             }),
         }
     }
@@ -73,7 +70,7 @@ impl DetailOptions {
 }
 
 /// A field that is left out if it is `None`, and null if it is `Some(None)`.
-pub(super) type Optional<T> = Option<Option<T>>;
+type Optional<T> = Option<Option<T>>;
 
 /// The details of a choice's output.
 #[derive(Serialize)]
@@ -97,9 +94,14 @@ struct OfPrompt<'a, L> {
 
 /// Whether a field without a value is null instead of absent, for clients that index vLLM's replies without checking.
 #[derive(Clone, Copy)]
-pub(super) struct Nulls(pub bool);
+pub(super) struct Nulls(bool);
 
 impl Nulls {
+    /// In a whole response.
+    pub const PRESENT: Self = Self(true);
+    /// In the chunks of a stream.
+    pub const ABSENT: Self = Self(false);
+
     pub fn or<T>(self, value: Option<T>) -> Optional<T> {
         (self.0 || value.is_some()).then_some(value)
     }
@@ -174,11 +176,6 @@ impl TokenDetails {
             let len = experts.len().min((tokens - 1 - from) * shape.width());
             self.routing.push((choice, routed_experts::encode(&experts[..len], shape)));
         }
-    }
-
-    /// For a whole response.
-    pub(super) fn nulls(&self) -> Nulls {
-        Nulls(self.options.is_complete)
     }
 
     pub(super) fn has_token_ids(&self) -> bool {

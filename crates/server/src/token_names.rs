@@ -1,6 +1,7 @@
 //! How tokens are displayed in logprobs.
 
 use distkv_node::TextModel;
+use distkv_node::policy::RequestPolicy;
 
 use super::error::ApiError;
 use super::fields::Fields;
@@ -14,8 +15,9 @@ pub(super) enum TokenNames {
 }
 
 impl TokenNames {
-    pub(super) fn read(fields: &Fields) -> Result<Self, ApiError> {
-        Ok(if fields.bool("return_tokens_as_token_ids")?.unwrap_or(false) { Self::Ids } else { Self::Text })
+    pub(super) fn read(fields: &Fields, policy: RequestPolicy) -> Result<Self, ApiError> {
+        let as_ids = fields.bool("return_tokens_as_token_ids")?.unwrap_or(policy.names_tokens_by_id);
+        Ok(if as_ids { Self::Ids } else { Self::Text })
     }
 
     pub(super) fn name(self, text: &dyn TextModel, id: u32) -> String {

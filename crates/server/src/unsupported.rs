@@ -1,4 +1,4 @@
-//! The request fields that OpenAI, vLLM or llama-server would act on, and that DistKV does not implement. Each gets a 400,
+//! The request fields that OpenAI, vLLM, SGLang or llama-server would act on, and that DistKV does not implement. Each gets a 400,
 //! unless its value turns the feature off.
 
 use serde_json::Value;
@@ -38,7 +38,11 @@ pub(super) const GENERATION: &[Unsupported] = &[
     unless(is_empty, &["use_beam_search"], BEAM_SEARCH),
     unless(is_zero_or_one, &["length_penalty"], BEAM_SEARCH),
     unless(is_zero_or_one, &["n_cmpl"], "the number of choices is given by n"),
-    unless(is_empty, &["extra_args", "logits_processors", "vllm_xargs"], "this server runs no plugins"),
+    unless(
+        is_empty,
+        &["custom_logit_processor", "extra_args", "logits_processors", "vllm_xargs"],
+        "this server runs no plugins",
+    ),
     unless(is_empty, &["repetition_detection"], "it is not implemented; use a penalty or max_tokens"),
     unless(is_empty, &["trace_decode_token_ids"], "outputs cannot be forced; use prompt_logprobs"),
     unless(is_empty, &["n_indent", "response_fields", "return_token_offsets", "watermarking"], NOT_IMPLEMENTED),
@@ -61,7 +65,10 @@ pub(super) const GENERATION: &[Unsupported] = &[
     unless(is_empty, &["web_search_options"], "web search is not implemented"),
     unless(is_empty, &["audio"], TEXT_ONLY),
     unless(|it| it.as_array().is_some_and(|modes| modes.iter().all(|mode| mode == "text")), &["modalities"], TEXT_ONLY),
-    unless(is_empty, &["lora"], "an adapter is selected by its name in `model`"),
+    unless(is_empty, &["stop_regex"], "the output stops only at strings and tokens; use stop"),
+    unless(is_empty, &["no_stop_trim"], "it is called include_stop_str_in_output here"),
+    unless(|it| it == true, &["separate_reasoning"], RAW_OUTPUT),
+    unless(is_empty, &["lora", "lora_path"], "an adapter is selected by its name in `model`"),
     unless(is_empty, &["prompt_embeds"], "prompts must be text or token ids"),
     unless(
         is_empty,
@@ -77,18 +84,25 @@ pub(super) const GENERATION: &[Unsupported] = &[
         "logprobs are requested only with logprobs and prompt_logprobs",
     ),
     unless(is_empty, &["return_prompt_text", "return_tokens"], "it is not implemented; use return_token_ids"),
-    unless(is_empty, &["return_assistant_tokens_mask", "verbose"], NOT_IMPLEMENTED),
+    unless(is_empty, &["return_assistant_tokens_mask", "return_hidden_states", "verbose"], NOT_IMPLEMENTED),
 ];
 
 /// For the Responses and Messages APIs, in addition to [`GENERATION`].
-pub(super) const TRANSLATED: &[Unsupported] = &[
+pub(super) const SINGLE_CHOICE: &[Unsupported] = &[
     unless(is_zero_or_one, &["n"], "this API returns a single choice"),
     unless(|it| it == true, &["include_reasoning"], "this API always returns the reasoning"),
-    unless(is_empty, &["logprobs", "top_logprobs"], NO_LOGPROBS),
+    unless(is_empty, &["echo"], ONLY_COMPLETIONS),
 ];
-const NO_LOGPROBS: &str = "this API has no logprobs; use /v1/chat/completions";
+const ONLY_COMPLETIONS: &str = "it is only implemented for /v1/completions";
 
-/// For the Responses API, in addition to [`TRANSLATED`].
+/// For chat completions, in addition to [`GENERATION`].
+pub(super) const CHAT: &[Unsupported] = &[unless(is_empty, &["echo"], ONLY_COMPLETIONS)];
+
+/// For the Messages API, in addition to [`SINGLE_CHOICE`].
+pub(super) const MESSAGES: &[Unsupported] =
+    &[unless(is_empty, &["logprobs", "top_logprobs"], "this API has no logprobs; use /v1/chat/completions")];
+
+/// For the Responses API, in addition to [`SINGLE_CHOICE`].
 pub(super) const RESPONSES: &[Unsupported] = &[
     unless(
         is_empty,
@@ -99,11 +113,7 @@ pub(super) const RESPONSES: &[Unsupported] = &[
     unless(is_empty, &["prompt"], "prompts are not stored; send `instructions` and `input`"),
     unless(is_empty, &["enable_response_messages"], NOT_IMPLEMENTED),
     unless(is_empty, &["request_id"], "a response's id says which node stores it"),
-    unless(
-        |it| it.as_array().is_some_and(|all| all.iter().all(|it| it != "message.output_text.logprobs")),
-        &["include"],
-        NO_LOGPROBS,
-    ),
+    unless(is_empty, &["logprobs"], "this API takes `top_logprobs`, or `message.output_text.logprobs` in `include`"),
 ];
 
 /// For embeddings, scores and classes.

@@ -149,10 +149,7 @@ pub(super) const GROUPS: &[(Rule, &str)] = &[
     (Rule::Refused(ONLY_EXPERTS), "--cpu-offload-params --offload-params"),
     (Rule::OnlyDefault(&["0"], ONLY_EXPERTS), "--offload-group-size"),
     (Rule::Refused(PER_REQUEST), "--default-mm-loras --masked-token-ids --reasoning-effort-map"),
-    (
-        Rule::OnlyOff(PER_REQUEST),
-        "--enable-force-include-usage --exclude-tools-when-tool-choice-none --return-tokens-as-token-ids",
-    ),
+    (Rule::OnlyOff(PER_REQUEST), "--exclude-tools-when-tool-choice-none"),
     (Rule::OnlyDefault(&["auto"], PER_REQUEST), "--anthropic-disabled-thinking-effort --tool-strict-level"),
     (Rule::Refused(USE_A_PROXY), "--allowed-headers --allowed-methods --max-tokenize-tokens --root-path --ssl-ciphers"),
     (Rule::OnlyOff(USE_A_PROXY), "--allow-credentials --enable-ssl-refresh"),

@@ -32,6 +32,9 @@ use words::{Given, Words};
 /// Set if the program was called as `vllm`, so that the ranks that it starts have the same defaults.
 const DEFAULTS_VARIABLE: &str = "DISTKV_VLLM_DEFAULTS";
 
+/// The values of `--dtype` for single precision.
+const FLOAT32: [&str; 4] = ["float32", "float", "f32", "fp32"];
+
 type Env<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// A translated command line.
@@ -45,6 +48,8 @@ pub struct CommandLine {
     /// vLLM's options that have no effect.
     accepted: Vec<String>,
     device: DeviceChoice,
+    /// Options to add if the model turns out to run on the CPU.
+    for_cpu: Vec<Given>,
     /// See [`ModelWords`] and [`Source`].
     overridden: Vec<String>,
     origin: Option<String>,
@@ -290,13 +295,21 @@ impl CommandLine {
             }
             None => DeviceChoice::Default,
         };
+        let mut for_cpu = Vec::new();
+        let may_use_cpu = value("--device").is_none_or(|name| name == "cpu" || name == "auto");
+        if may_use_cpu && value("--dtype").is_some_and(|dtype| FLOAT32.iter().any(|name| dtype == *name)) {
+            let unset = [("--kv-dtype", "f32"), ("--math", "exact")].into_iter().filter(|(name, _)| !has(name));
+            for_cpu.extend(unset.map(|(name, value)| Given::new(name, [value])));
+        }
         self.device = device;
+        self.for_cpu = for_cpu;
         self.words.options.extend(defaults);
     }
 
     /// Returns a line for each model, or else one, and the notes to log. `check_gpu` says why no GPU is usable.
     pub(super) fn finish(mut self, check_gpu: impl Fn() -> Result<(), String>) -> (Vec<Line>, Vec<String>) {
         let mut notes = Vec::new();
+        let mut uses_gpu = false;
         match self.device {
             DeviceChoice::Default if check_gpu().is_ok() => {
                 notes.push("the model runs on the CPU and leaves a GPU idle; to use it, pass --device auto".into());
@@ -309,6 +322,8 @@ impl CommandLine {
                     for line in &mut self.further {
                         line.words.options.retain(|option| option.name != "--gpu-memory-utilization");
                     }
+                } else {
+                    uses_gpu = true;
                 }
             }
             _ => {}
@@ -320,7 +335,11 @@ impl CommandLine {
             notes.push(format!("these vLLM options have no effect here: {}", self.accepted.join(", ")));
         }
         let further = std::mem::take(&mut self.further);
-        ([self].into_iter().chain(further).map(Self::join).collect(), notes)
+        let mut lines = Vec::from_iter([self].into_iter().chain(further));
+        for line in lines.iter_mut().filter(|_| !uses_gpu) {
+            line.words.options.append(&mut line.for_cpu);
+        }
+        (lines.into_iter().map(Self::join).collect(), notes)
     }
 
     fn join(self) -> Line {

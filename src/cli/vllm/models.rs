@@ -10,7 +10,7 @@ use super::words::{self, Given};
 use super::yaml::YamlNode;
 
 /// The options that may differ between the models of a node. All others belong to the node.
-pub(super) const PER_MODEL: [&str; 51] = [
+pub(super) const PER_MODEL: [&str; 54] = [
     "--always-speculate",
     "--assistant-model",
     "--batch-invariant",
@@ -21,9 +21,11 @@ pub(super) const PER_MODEL: [&str; 51] = [
     "--convert",
     "--cpu-moe",
     "--decode-context-parallel-size",
+    "--disable-any-whitespace",
     "--draft-model",
     "--draft-tokens",
     "--dtype",
+    "--enable-force-include-usage",
     "--enable-lora",
     "--generation-config",
     "--gpu-memory-utilization",
@@ -54,6 +56,7 @@ pub(super) const PER_MODEL: [&str; 51] = [
     "--prediction-head",
     "--quantization",
     "--reasoning-parser",
+    "--return-tokens-as-token-ids",
     "--revision",
     "--runner",
     "--served-model-name",

@@ -67,13 +67,16 @@ pub(super) fn kv_offloading_size(text: &str) -> Mapped {
     Ok(vec![("--host-kv-memory", ((gib * f64::from(1 << 30)) as u64).to_string())])
 }
 
-/// Its `reasoning_parser` sets `--reasoning-parser`. Its `backend` has no effect, because all backends enforce the same
-/// constraints. Other keys are refused unless they are false or empty.
+/// Its `reasoning_parser` sets `--reasoning-parser`. Its `backend` and `disable_additional_properties` have no
+/// effect. With `disable_any_whitespace`, structured JSON output is a single line. Other keys are refused unless
+/// they are false or empty.
 pub(super) fn structured_outputs_config(text: &str) -> Mapped {
     let config: Map<String, Value> = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-    let given = config.into_iter().filter(|(key, value)| key != "backend" && *value != false && *value != "");
+    let has_effect = |key: &str| !["backend", "disable_additional_properties"].contains(&key);
+    let given = config.into_iter().filter(|(key, value)| has_effect(key) && *value != false && *value != "");
     let map = |(key, value): (String, Value)| match (key.as_str(), value) {
         ("reasoning_parser", Value::String(name)) => Ok(("--reasoning-parser", name)),
+        ("disable_any_whitespace", Value::Bool(true)) => Ok(("--disable-any-whitespace", SWITCH.into())),
         _ => Err(format!("`{key}` is not implemented")),
     };
     given.map(map).collect()

@@ -55,7 +55,8 @@ const RULES: [(Rule, &str); 13] = [
     (
         Rule::Equal(Scope::Leaders, Compared::Text),
         "allowed-local-media-path allowed-media-domains allowed-update-path always-resident batch-invariant
-         chat-template-kwargs convert enable-lora enable-return-routed-experts enable-sleep-mode enable-training-api
+         chat-template-kwargs convert disable-any-whitespace enable-force-include-usage enable-lora
+         enable-return-routed-experts enable-sleep-mode enable-training-api return-tokens-as-token-ids
          generation-config kv-dtype language-model-only logprobs-mode max-expert-lora-rank max-logprobs
          max-lora-rank max-model-len max-output-tokens media-io-kwargs mm-processor-kwargs no-enable-prefix-caching
          no-kv-scales override-generation-config pooler-config prediction-head reasoning-parser runner served-model-name

@@ -40,11 +40,11 @@ pub struct VllmOptions {
     #[arg(long, env = "DISTKV_GPU_MEMORY_UTILIZATION", value_parser = fraction, display_order = 10)]
     #[arg(conflicts_with_all = ["kv_memory", "kv_tokens"], help_heading = "Memory")]
     pub gpu_memory_utilization: Option<f64>,
-    /// Expected data type of the weights. This option converts nothing.
+    /// Data type of the computation. This option converts no weights.
     ///
     /// The model runs on a CPU in the type of its files, and on a GPU in bf16, or in f16 with `--kv-dtype f16`. Another
-    /// 16-bit type gets a note in the log, and `float32` is refused unless the model runs in it. Encoders ignore the
-    /// option.
+    /// 16-bit type gets a note in the log. On a CPU, `float32` changes the defaults to `--math exact --kv-dtype f32`. On a
+    /// GPU it is refused, except for encoders.
     #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t, help_heading = "Computing")]
     dtype: Dtype,
     /// Starts that many instances on this host, or on the hosts of `--nnodes`. They lend KV memory to each other. Each
@@ -64,6 +64,15 @@ pub struct VllmOptions {
     /// `nemotron_v3`, `olmo3`, `openai_gptoss` and `qwen3`, and others are refused.
     #[arg(long, hide = true, value_name = "NAME")]
     pub reasoning_parser: Option<ReasoningParser>,
+    /// Makes `return_tokens_as_token_ids` the default of requests.
+    #[arg(long, hide = true)]
+    pub return_tokens_as_token_ids: bool,
+    /// Streams of chats and completions have `usage` in every chunk and at their end, whatever their `stream_options`.
+    #[arg(long, hide = true)]
+    pub enable_force_include_usage: bool,
+    /// Structured JSON output is a single line, with a space after each comma and colon.
+    #[arg(long, hide = true)]
+    pub disable_any_whitespace: bool,
     /// Stops requests from reusing the KV of other requests. It cannot be combined with `--kv-disk`.
     #[arg(long, hide = true, conflicts_with = "kv_disk")]
     pub no_enable_prefix_caching: bool,
@@ -188,16 +197,14 @@ fn check(requested: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Resu
         KvDtypeArg::F16 => DType::F16,
         _ => DType::Bf16,
     };
-    let remedy = if on_gpu && requested != DType::F32 {
-        format!("use --kv-dtype {requested}")
-    } else {
-        format!("load {requested} files")
-    };
+    let remedy = if on_gpu { format!("use --kv-dtype {requested}") } else { format!("load {requested} files") };
     match requested {
         _ if requested == loaded => Ok(None),
-        DType::F32 => {
-            bail!("--dtype: the model's weights are {loaded} and are not converted; omit --dtype, or {remedy}")
+        DType::F32 if on_gpu => {
+            bail!("--dtype float32: a GPU runs the model in {loaded}; omit --dtype, or use the CPU")
         }
+        // The CPU upcasts weights as it reads them.
+        DType::F32 => Ok(None),
         // Scripts name a 16-bit type out of habit, or for GPUs that lack bf16.
         _ => Ok(Some(format!(
             "--dtype {requested} has no effect: the model runs in {loaded}; for {requested}, {remedy}"

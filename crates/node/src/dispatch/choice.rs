@@ -42,9 +42,8 @@ impl Choice {
         for (index, (work, max_tokens)) in choices.into_iter().enumerate() {
             blocks = if index.is_multiple_of(n) { Arc::default() } else { blocks };
             let task = DispatchedWork { work: work.into(), max_tokens, model: model.clone(), blocks: blocks.clone() };
-            if index.is_multiple_of(n) && task.work.prompt.len() > MAX_INLINE_TOKENS && state.holders(&task).len() > 1 {
-                let task = task.clone();
-                blocking(move || Ok(task.prompt().tokens)).await?;
+            if index.is_multiple_of(n) {
+                name_long_prompt(state, &task).await?;
             }
             let (tenant, bytes) = (task.work.flow.tenant, task.work.bytes());
             // The embeddings of one request are submitted in several parts.
@@ -65,6 +64,33 @@ impl Choice {
         }
         Ok((submitted, pin))
     }
+
+    /// Ends this choice, and continues with the output of `work`, which the same weights compute. A full queue admits it.
+    pub async fn replace(&mut self, mut work: TokenizedRequest, max_tokens: usize) -> Result<(), NodeError> {
+        work.sampling.seed.get_or_insert_with(|| self.state.next_seed());
+        let task = DispatchedWork { work: work.into(), max_tokens, model: self.model.clone(), blocks: Arc::default() };
+        name_long_prompt(&self.state, &task).await?;
+        let job = DispatchJob {
+            tenant: task.work.flow.tenant,
+            bytes: task.work.bytes(),
+            request: task,
+            max_tokens,
+            pin: self.source,
+            pins_early: false,
+            is_further_choice: true,
+        };
+        self.set_ending(FinishReason::Stop);
+        *self = Self::new(&self.state, job, self.buffer.limit);
+        Ok(())
+    }
+}
+
+async fn name_long_prompt(state: &Node, task: &DispatchedWork) -> Result<(), NodeError> {
+    if task.work.prompt.len() > MAX_INLINE_TOKENS && state.holders(task).len() > 1 {
+        let task = task.clone();
+        blocking(move || Ok(task.prompt().tokens)).await?;
+    }
+    Ok(())
 }
 
 pub enum Delivery {

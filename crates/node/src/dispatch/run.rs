@@ -174,7 +174,8 @@ impl Run<'_> {
         let salt = work.salts.of(state.api_keys.separation);
         let mut sampling = work.sampling.clone();
         if let Some((constraint, reservation)) = sampling.constraint.as_mut().zip(reservation) {
-            let compiled = Recipe::Text(constraint.clone()).constraint(instance.description.text.clone(), salt).await;
+            let recipe = Arc::new(Recipe::Text(constraint.clone()));
+            let compiled = recipe.constraint(instance.description.text.clone(), salt).await;
             *constraint = match compiled.map_err(|_| self.overloaded())? {
                 Err(problem) if problem == Bound::CompileTime.into() => return Err(self.overloaded()),
                 compiled => compiled.or(Err(OfferRefusal::OtherModel))?,

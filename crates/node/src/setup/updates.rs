@@ -27,6 +27,9 @@ pub fn policy(args: &ServeOptions, config: &ModelConfig) -> RequestPolicy {
         max_choices: args.engine.max_waiting.max(MIN_CHOICES),
         max_output_tokens: args.max_output_tokens(),
         is_for_training: options.enable_training_api,
+        names_tokens_by_id: args.vllm.return_tokens_as_token_ids,
+        forces_usage: args.vllm.enable_force_include_usage,
+        fixes_json_whitespace: args.vllm.disable_any_whitespace,
         routing: RoutingShape::of(config).filter(|_| options.enable_return_routed_experts),
     }
 }

@@ -13,16 +13,16 @@ use serde_json::Value;
 use crate::arrival::ResponseOrigin;
 use crate::envelope::ReplyEnvelope;
 use crate::formatter::{ChoiceOutput, CollectedOutput, Events, ResponseFormatter, TokenUsage};
-use crate::generation::{Finish, OutputToken};
+use crate::generation::{Finish, LastText, OutputToken};
+use crate::logprobs::{LogprobList, LogprobWriter};
 use crate::reply::{LazyArray, ReplySink};
-use crate::request::{GenerationOptions, logprob_json, top_logprobs};
-use crate::token_details::{Both, Generated, Nulls, Optional, TokenDetails};
-use crate::token_names::TokenNames;
+use crate::request::GenerationOptions;
+use crate::token_details::{Both, Generated, Nulls, TokenDetails};
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
 /// The fields that vLLM's replies have even if they are null.
-const REPLY_FIELDS: [&str; 6] =
-    ["service_tier", "system_fingerprint", "prompt_text", "kv_transfer_params", "ec_transfer_params", "metrics"];
+const REPLY_FIELDS: [&str; 5] =
+    ["system_fingerprint", "prompt_text", "kv_transfer_params", "ec_transfer_params", "metrics"];
 const MESSAGE_FIELDS: [&str; 3] = ["annotations", "audio", "function_call"];
 
 #[derive(Serialize)]
@@ -91,8 +91,7 @@ struct Message<N> {
     reasoning_content: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tool_calls: Vec<ToolCall>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reasoning: Optional<String>,
+    reasoning: Option<String>,
     #[serde(flatten)]
     nulls: N,
 }
@@ -103,23 +102,11 @@ struct Logprobs<C> {
     refusal: (),
 }
 
-#[derive(Serialize)]
-struct Logprob<T> {
-    /// It may be lossy, because `bytes` is exact.
-    token: String,
-    logprob: f64,
-    bytes: Vec<u8>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    top_logprobs: Option<T>,
-}
-
 pub(super) struct ChatFormatter {
     envelope: ReplyEnvelope,
     text: Arc<dyn TextModel>,
-    /// The number of top logprobs.
-    logprobs: Option<u32>,
+    logprobs: Option<LogprobWriter>,
     details: TokenDetails,
-    names: TokenNames,
     /// Return the reasoning.
     include_reasoning: bool,
     parser_config: ParserConfig,
@@ -139,16 +126,14 @@ impl ChatFormatter {
         model: &Model,
         options: &GenerationOptions,
         parser_config: &ParserConfig,
-        names: TokenNames,
         include_reasoning: bool,
     ) -> Self {
         let streamed = 0..if options.stream { options.n } else { 0 };
         Self {
             envelope: ReplyEnvelope::new("chatcmpl", origin, model, options),
             text: model.text.clone(),
-            logprobs: options.sampling.logprobs,
+            logprobs: LogprobWriter::new(model, options),
             details: TokenDetails::new(options.details, options.n),
-            names,
             include_reasoning,
             choices: streamed.map(|_| ChoiceState { parser: OutputParser::new(parser_config), calls: 0 }).collect(),
             parser_config: parser_config.clone(),
@@ -164,7 +149,7 @@ impl ChatFormatter {
         end: Option<&Finish>,
         events: &mut Events,
     ) {
-        let (generated, is_first) = (self.details.take_generated(index, Nulls(false)), delta.role.is_some());
+        let (generated, is_first) = (self.details.take_generated(index, Nulls::ABSENT), delta.role.is_some());
         let choice = ChunkChoice {
             index,
             delta,
@@ -173,7 +158,7 @@ impl ChatFormatter {
             generated,
             stop_reason: end.map(Finish::stop_reason),
         };
-        let prompt = is_first.then(|| self.details.of_prompt(index, None, &*self.text, Nulls(false)));
+        let prompt = is_first.then(|| self.details.of_prompt(index, None, &*self.text, Nulls::ABSENT));
         events.data(&self.envelope.chunk(CHUNK_OBJECT, choice, prompt));
     }
 
@@ -214,36 +199,22 @@ impl ChatFormatter {
     }
 
     fn logprobs<'a>(&'a self, tokens: &'a [OutputToken]) -> Option<impl Serialize + 'a> {
-        let count = self.logprobs?;
-        let token = move |OutputToken { id, logprobs, .. }: &'a OutputToken| {
-            let top = move || top_logprobs(*id, logprobs, count, false).map(|it| self.logprob(it, None::<()>));
-            self.logprob((*id, logprobs.sampled), Some(LazyArray(top)))
-        };
-        Some(Logprobs { content: LazyArray(move || tokens.iter().map(token)), refusal: () })
-    }
-
-    fn logprob<T>(&self, (id, logprob): (u32, f32), top_logprobs: Option<T>) -> Logprob<T> {
-        let bytes = self.text.token_bytes(id);
-        let token = match self.names {
-            TokenNames::Ids => self.names.name(&*self.text, id),
-            TokenNames::Text => String::from_utf8_lossy(&bytes).into_owned(),
-        };
-        Logprob { token, logprob: logprob_json(logprob), bytes, top_logprobs }
+        Some(Logprobs { content: LogprobList { writer: Some(self.logprobs.as_ref()?), tokens }, refusal: () })
     }
 
     fn whole<'a>(&'a self, index: usize, choice: &'a ChoiceOutput, generated: &'a Generated) -> impl Serialize + 'a {
         let ParsedOutput { text, reasoning, calls } =
             ParsedOutput::parse(&self.parser_config, &choice.text, choice.end.for_parser());
-        let (nulls, has_called) = (self.details.nulls(), !calls.is_empty());
+        let has_called = !calls.is_empty();
         let reasoning = Some(reasoning).filter(|text| self.include_reasoning && !text.is_empty());
         let message = Message {
             role: "assistant",
             content: Some(text).filter(|text| !has_called || !text.is_empty()),
             refusal: (),
-            reasoning: (nulls.0 || reasoning.is_some()).then(|| reasoning.clone()),
+            reasoning: reasoning.clone(),
             reasoning_content: reasoning,
             tool_calls: calls.into_iter().map(|(name, arguments)| self.call(name, arguments)).collect(),
-            nulls: nulls.of(&MESSAGE_FIELDS),
+            nulls: Nulls::PRESENT.of(&MESSAGE_FIELDS),
         };
         WholeChoice {
             index,
@@ -300,12 +271,13 @@ impl ResponseFormatter for ChatFormatter {
         self.chunk(choice, delta, Some(tokens), None, events);
     }
 
-    fn on_finish(&mut self, choice: usize, end: &Finish, events: &mut Events) {
-        let parts = self.choices[choice].parser.finish(end.for_parser());
-        if let Some(rest) = self.delta(choice, parts) {
-            self.chunk(choice, rest, None, None, events);
-        }
-        self.chunk(choice, Delta::default(), None, Some(end), events);
+    fn on_finish(&mut self, choice: usize, last: &LastText, end: &Finish, events: &mut Events) {
+        let parser = &mut self.choices[choice].parser;
+        let mut parts = parser.push(&last.text);
+        parts.extend(parser.finish(end.for_parser()));
+        let delta = self.delta(choice, parts).unwrap_or_default();
+        let tokens = Some(&last.tokens[..]).filter(|tokens| !tokens.is_empty());
+        self.chunk(choice, delta, tokens, Some(end), events);
     }
 
     fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
@@ -317,7 +289,7 @@ impl ResponseFormatter for ChatFormatter {
         CollectedOutput { choices, usage, version }: &CollectedOutput,
         sink: &mut ReplySink,
     ) -> io::Result<()> {
-        let nulls = self.details.nulls();
+        let nulls = Nulls::PRESENT;
         let generated = Vec::from_iter((0..choices.len()).map(|index| self.details.take_generated(index, nulls)));
         let whole = LazyArray(|| (0..choices.len()).map(|index| self.whole(index, &choices[index], &generated[index])));
         let prompt_logprobs = choices.first().and_then(|choice| choice.prompt_logprobs.as_deref());

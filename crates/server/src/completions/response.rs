@@ -14,7 +14,7 @@ use super::TokenizedPrompt;
 use crate::arrival::ResponseOrigin;
 use crate::envelope::ReplyEnvelope;
 use crate::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage};
-use crate::generation::{Finish, OutputToken};
+use crate::generation::{Finish, LastText, OutputToken};
 use crate::reply::{LazyArray, Object, ReplySink};
 use crate::request::{GenerationOptions, logprob_json, top_logprobs};
 use crate::token_details::{Generated, Nulls, TokenDetails};
@@ -22,8 +22,7 @@ use crate::token_names::TokenNames;
 
 const OBJECT: &str = "text_completion";
 /// The fields that vLLM's replies have even if they are null.
-const REPLY_FIELDS: [&str; 5] =
-    ["service_tier", "system_fingerprint", "kv_transfer_params", "ec_transfer_params", "metrics"];
+const REPLY_FIELDS: [&str; 4] = ["system_fingerprint", "kv_transfer_params", "ec_transfer_params", "metrics"];
 
 #[derive(Serialize)]
 struct Choice<'a, L, P> {
@@ -87,7 +86,6 @@ impl CompletionFormatter {
         model: &Model,
         options: &GenerationOptions,
         echoed: Vec<TokenizedPrompt>,
-        names: TokenNames,
     ) -> Self {
         let counted = |prompt: TokenizedPrompt| {
             let characters = prompt.text.chars().count();
@@ -100,13 +98,13 @@ impl CompletionFormatter {
             n: options.n,
             logprobs: options.sampling.logprobs,
             details: TokenDetails::new(options.details, options.n),
-            names,
+            names: options.token_names,
         }
     }
 
     fn chunk(&mut self, index: usize, content: Content, events: &mut Events) {
-        let generated = self.details.take_generated(index, Nulls(false));
-        events.data(&self.envelope.chunk(OBJECT, self.choice(index, content, &generated, Nulls(false)), ()));
+        let generated = self.details.take_generated(index, Nulls::ABSENT);
+        events.data(&self.envelope.chunk(OBJECT, self.choice(index, content, &generated, Nulls::ABSENT), ()));
     }
 
     fn choice<'a>(
@@ -189,8 +187,9 @@ impl ResponseFormatter for CompletionFormatter {
         self.chunk(index, Content { text, tokens: Some(tokens), ..Content::default() }, events);
     }
 
-    fn on_finish(&mut self, index: usize, end: &Finish, events: &mut Events) {
-        self.chunk(index, Content { end: Some(end), ..Content::default() }, events);
+    fn on_finish(&mut self, index: usize, last: &LastText, end: &Finish, events: &mut Events) {
+        let tokens = Some(&last.tokens[..]).filter(|tokens| !tokens.is_empty());
+        self.chunk(index, Content { text: &last.text, tokens, end: Some(end), ..Content::default() }, events);
     }
 
     fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
@@ -202,7 +201,7 @@ impl ResponseFormatter for CompletionFormatter {
         CollectedOutput { choices, usage, version }: &CollectedOutput,
         sink: &mut ReplySink,
     ) -> io::Result<()> {
-        let nulls = self.details.nulls();
+        let nulls = Nulls::PRESENT;
         let generated = Vec::from_iter((0..choices.len()).map(|index| self.details.take_generated(index, nulls)));
         let whole = |index: usize| {
             let choice = &choices[index];

@@ -1,6 +1,8 @@
 //! Normalizes chat messages, whatever the template: content is a string, reasoning is `reasoning_content`, and the
 //! arguments of tool calls are objects.
 
+use std::borrow::Cow;
+
 use serde_json::{Map, Value, json};
 
 use super::content::{self, Media};
@@ -14,25 +16,39 @@ pub(super) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning"
 /// Claude Code starts its system prompt with this line. It changes between requests and means nothing to the model.
 const BILLING_LINE: &str = "x-anthropic-billing-header:";
 
+/// A message in the form that chat templates take, which is that of chat completions.
+pub(crate) struct GivenMessage<'a> {
+    /// The request field that it comes from.
+    pub field: String,
+    pub value: Cow<'a, Value>,
+}
+
+impl GivenMessage<'_> {
+    pub fn new(field: &str, value: Value) -> Self {
+        Self { field: field.to_owned(), value: Cow::Owned(value) }
+    }
+}
+
 /// With `is_continued`, the last message is the beginning of the answer.
 pub(super) fn normalize(
-    messages: &[Value],
+    messages: &[GivenMessage<'_>],
     is_continued: bool,
     images: &mut Attachments,
 ) -> Result<Vec<Value>, ApiError> {
     let finished = &messages[..messages.len() - usize::from(is_continued)];
-    let last_of = |role: &str| finished.iter().rposition(|message| message["role"] == role);
+    let last_of = |role: &str| finished.iter().rposition(|message| message.value["role"] == role);
     // No image would do for a model that reads only text, so its user gets past one by sending another message.
     let (answered, newest, takes_images) = (last_of("assistant"), last_of("user"), images.takes_images);
-    let one = |(index, message): (usize, &Value)| {
-        let is_current = Some(index) > answered && message["role"] == "user" && (takes_images || Some(index) == newest);
-        self::message(index, message, if is_current { Media::Refuse } else { Media::Replace }, images)
+    let one = |(index, given): (usize, &GivenMessage<'_>)| {
+        let is_of_user = given.value["role"] == "user";
+        let is_current = Some(index) > answered && is_of_user && (takes_images || Some(index) == newest);
+        message(&given.field, &given.value, if is_current { Media::Refuse } else { Media::Replace }, images)
     };
     messages.iter().enumerate().map(one).collect()
 }
 
-fn message(index: usize, value: &Value, media: Media, images: &mut Attachments) -> Result<Value, ApiError> {
-    let field = |name: &str| format!("messages[{index}]{name}");
+fn message(field: &str, value: &Value, media: Media, images: &mut Attachments) -> Result<Value, ApiError> {
+    let field = |name: &str| format!("{field}{name}");
     let Value::Object(given) = value else { return Err(type_error(&field(""), "an object", value)) };
     let role = value["role"].as_str().ok_or_else(|| type_error(&field(".role"), "a string", &value["role"]))?;
     let mut reasoning = REASONING_FIELDS.iter().find_map(|name| value[name].as_str()).unwrap_or_default().to_owned();
@@ -74,8 +90,8 @@ fn message(index: usize, value: &Value, media: Media, images: &mut Attachments) 
 }
 
 /// At least as many values as [`arguments`] reads from the strings of these messages.
-pub(super) fn nested_values(messages: &[Value]) -> usize {
-    let calls = messages.iter().filter_map(|message| message["tool_calls"].as_array()).flatten();
+pub(super) fn nested_values(messages: &[GivenMessage<'_>]) -> usize {
+    let calls = messages.iter().filter_map(|message| message.value["tool_calls"].as_array()).flatten();
     let texts = calls.filter_map(|call| call["function"]["arguments"].as_str());
     // JSON that has been encoded twice hides its punctuation.
     texts

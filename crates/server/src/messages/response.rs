@@ -13,7 +13,7 @@ use crate::blocks::{BlockChange, BlockKind, ContentBlock, ContentBlocks};
 use crate::chat::call_id;
 use crate::error::ApiError;
 use crate::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage, item_id};
-use crate::generation::{Finish, OutputToken};
+use crate::generation::{Finish, LastText, OutputToken};
 use crate::reply::ReplySink;
 
 #[derive(Serialize)]
@@ -149,7 +149,8 @@ impl ResponseFormatter for MessagesFormatter {
         self.parts(parts, false, events);
     }
 
-    fn on_finish(&mut self, _: usize, end: &Finish, events: &mut Events) {
+    fn on_finish(&mut self, choice: usize, last: &LastText, end: &Finish, events: &mut Events) {
+        self.on_text(choice, &last.text, &last.tokens, events);
         let parts = self.parser.finish(end.for_parser());
         self.parts(parts, true, events);
         self.end = end.clone();

@@ -10,12 +10,11 @@ use serde_json::Value;
 use super::check_count;
 use super::tokens::{InputSource, Tokenizing};
 use crate::completions::read_inputs;
-use crate::conversation::Conversation;
 use crate::conversation::images::Attachments;
+use crate::conversation::{ChatInput, Conversation};
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::offload::for_client;
-use crate::tools::ToolExtensions;
 
 /// The most bytes of the other fields of a request, times its conversations, each of which gets a copy.
 const MAX_REPEATED_BYTES: usize = 64 << 20;
@@ -76,8 +75,10 @@ fn read_conversations(
     let read = |messages: &Value| {
         let mut chat = common.as_object().cloned().unwrap_or_default();
         chat.insert("messages".into(), messages.clone());
-        let (chat, tools) = (fields.translated(chat), ToolExtensions::default());
-        Conversation::translated(&chat, &*model.text, model.policy, &tools, Attachments::new(false))
+        let chat = fields.translated(chat);
+        let input =
+            ChatInput { images: Attachments::new(false), ..ChatInput::read(&chat, &*model.text, model.policy)? };
+        Conversation::new(input, &chat, &*model.text)
     };
     all.iter().map(read).collect()
 }

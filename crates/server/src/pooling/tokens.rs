@@ -119,7 +119,7 @@ impl Tokenizing {
 
     /// Reads the fields for the template of pairs.
     pub fn read_template(&mut self, fields: &Fields) -> Result<(), ApiError> {
-        self.variables = variables(fields)?;
+        self.variables = variables(fields, Default::default())?;
         if let Some(instruction) = fields.string("instruction")? {
             self.variables.entry("instruction").or_insert_with(|| instruction.into());
         }

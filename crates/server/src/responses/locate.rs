@@ -12,7 +12,6 @@ use distkv_node::keys::Caller;
 use distkv_node::model::Model;
 use distkv_node::peer;
 use futures_util::{StreamExt, stream};
-use serde_json::Value;
 
 use super::store::{StoreCall, StoreReply, StoredJson, StoredResponse};
 use crate::error::ApiError;
@@ -128,15 +127,15 @@ pub(super) struct PendingEntry {
 }
 
 impl PendingEntry {
-    pub fn complete(self, response: &Value) -> impl Future<Output = ()> + use<> {
+    /// `output` has the items of the `response`, each with its ID.
+    pub fn complete(
+        self,
+        id: String,
+        output: Vec<(String, StoredJson)>,
+        response: StoredJson,
+    ) -> impl Future<Output = ()> + use<> {
         let Self { stores, nodes, previous, input } = self;
-        let id = |object: &Value| object["id"].as_str().unwrap_or_default().to_owned();
-        let items = response["output"].as_array().into_iter().flatten();
-        let output = items.map(|item| (id(item), StoredJson::of(item))).collect();
-        let call = StoreCall::Insert(
-            id(response),
-            StoredResponse { previous, input, output, response: StoredJson::of(response) },
-        );
+        let call = StoreCall::Insert(id, StoredResponse { previous, input, output, response });
         async move {
             let mut losses = 0;
             for node in nodes {

@@ -1,175 +1,100 @@
-//! Translates a Responses API request to a chat request.
+//! A request to the Responses API.
 
-use serde_json::{Map, Value, json};
+use distkv_node::keys::Caller;
+use distkv_node::model::Model;
+use serde_json::Value;
 
-use super::tools::{SEARCH, ToolReader, Toolbox, flat_name};
-use crate::chat::{ChatRequest, FieldNames};
-use crate::conversation::content::{self, Media};
-use crate::conversation::images::Attachments;
+use super::input::ItemReader;
+use super::tools::{ToolReader, Toolbox, chosen_name};
+use crate::chat::ChatRequest;
+use crate::constraint::{self, StructuredOutput};
+use crate::conversation::{ChatInput, Conversation, ReasoningRequest};
 use crate::error::ApiError;
 use crate::fields::{Fields, type_error};
-use distkv_text::parser::Tool;
+use crate::request::{GenerationOptions, OwnFields};
+use crate::tools::{ToolChoice, Tools};
+use crate::unsupported;
 
-const TRANSLATED: [&str; 9] = [
-    "input",
-    "instructions",
-    "max_output_tokens",
-    "text",
-    "reasoning",
-    "tools",
-    "tool_choice",
-    "top_logprobs",
-    "truncation",
-];
-/// Chat fields, and their names in this API.
-const RENAMED: [(&str, &str); 4] = [
-    ("max_tokens", "max_output_tokens"),
-    ("response_format.json_schema", "text.format"),
-    ("response_format", "text.format"),
-    ("reasoning_effort", "reasoning.effort"),
-];
+const OWN_FIELDS: OwnFields = OwnFields { max_tokens: "max_output_tokens", stop: "stop" };
 
-/// `history` holds the items of the previous responses; `input` holds this request's items.
-pub(super) fn translate(
-    fields: &Fields,
-    history: &[Value],
-    input: &[Value],
-    images: Attachments,
-) -> Result<(ChatRequest, Toolbox), ApiError> {
-    let passthrough = fields.iter().filter(|(name, _)| !TRANSLATED.contains(&name.as_str()));
-    let mut chat: Map<String, Value> = passthrough.map(|(name, value)| (name.clone(), value.clone())).collect();
-    let mut names: FieldNames = RENAMED.map(|(chat, own)| (chat.to_owned(), own.to_owned())).into();
-    let tools = ToolReader::new(fields.array("tools")?.map(Vec::as_slice).unwrap_or_default())?;
-    let mut reader = ItemReader { messages: Vec::new(), tools };
-    if let Some(text) = fields.string("instructions")? {
-        reader.messages.push(json!({"role": "system", "content": text}));
-        names.push(("messages[0]".into(), "instructions".into()));
-    }
-    // As in vLLM, the model continues a last message of its own that is unfinished.
-    let is_unfinished = |item: &Value| item["status"] == "in_progress" || item["status"] == "incomplete";
-    if input.last().is_some_and(|item| item["role"] == "assistant" && is_unfinished(item)) {
-        chat.entry("continue_final_message").or_insert(true.into());
-    }
-    let history = history.iter().map(|item| ("previous_response_id".to_owned(), item, false));
-    let input = input.iter().enumerate().map(|(i, item)| (format!("input[{i}]"), item, i + 1 == input.len()));
-    for (field, item, is_last) in history.chain(input) {
-        let before = reader.messages.len();
-        reader.push(&field, item, is_last)?;
-        names.extend((before..reader.messages.len()).map(|at| (format!("messages[{at}]"), field.clone())));
-    }
-    let ItemReader { messages, tools } = reader;
-    names.extend(tools.names.into_iter().chain([("messages".to_owned(), "input".to_owned())]));
-    chat.insert("messages".into(), messages.into());
-    chat.insert("tools".into(), tools.functions.into());
-    if let Some(tokens) = fields.get("max_output_tokens") {
-        chat.insert("max_tokens".into(), tokens.clone());
-    }
-    if let Some(format) = fields.object("text")?.and_then(|text| text.get("format")).filter(|f| !f.is_null()) {
-        let mut inner = format.as_object().cloned().unwrap_or_default();
-        let schema = inner.remove("type").is_some_and(|kind| kind == "json_schema");
-        let format = if schema { json!({"type": "json_schema", "json_schema": inner}) } else { format.clone() };
-        chat.insert("response_format".into(), format);
-    }
-    if let Some(effort) = fields.object("reasoning")?.and_then(|reasoning| reasoning.get("effort")) {
-        chat.insert("reasoning_effort".into(), effort.clone());
-    }
-    if let Some(choice) = fields.get("tool_choice") {
-        let is_named = choice["type"] == "function" || choice["type"] == "custom";
-        let named = || json!({"type": "function", "name": flat_name(choice)});
-        chat.insert(
-            "tool_choice".into(),
-            if is_named && choice["name"].is_string() { named() } else { choice.clone() },
-        );
-    }
-    Ok((
-        ChatRequest {
-            fields: fields.translated(chat),
-            names,
-            tools: tools.extensions,
-            images,
-            clamps_max_tokens: true,
-        },
-        tools.toolbox,
-    ))
+/// The fields that this API does not share with the others, apart from those for stored responses.
+pub(super) struct ResponsesRequest<'a> {
+    /// The system prompt. A later response does not inherit it.
+    instructions: Option<&'a str>,
+    tools: &'a [Value],
+    tool_choice: ToolChoice,
+    parallel_tool_calls: bool,
+    /// `text.format`, unless that is plain text.
+    format: Option<StructuredOutput>,
+    /// `reasoning.effort`.
+    effort: Option<&'a str>,
+    /// The number of top logprobs, if the response is to have logprobs.
+    logprobs: Option<u32>,
+    /// For the fields of sampling and of chat templates.
+    common: &'a Fields,
 }
 
-/// Converts input items to chat messages.
-struct ItemReader {
-    messages: Vec<Value>,
-    tools: ToolReader,
-}
-
-impl ItemReader {
-    fn push(&mut self, field: &str, item: &Value, is_last: bool) -> Result<(), ApiError> {
-        if !item.is_object() {
-            return Err(type_error(field, "an object", item));
-        }
-        let has_call_id = item["call_id"].is_string();
-        match item["type"].as_str().unwrap_or("message") {
-            "message" if item["role"] == "assistant" => {
-                let text = content::text(&format!("{field}.content"), &item["content"], Media::Replace)?;
-                self.assistant(&["content"])["content"] = text.into();
-            }
-            "message" => self.messages.push(json!({"role": item["role"], "content": item["content"]})),
-            "reasoning" => {
-                let has_content = item["content"].as_array().is_some_and(|parts| !parts.is_empty());
-                let parts = &item[if has_content { "content" } else { "summary" }];
-                let text = content::text(field, parts, Media::Replace)?;
-                if !text.is_empty() {
-                    self.assistant(&["reasoning_content", "content", "tool_calls"])["reasoning_content"] = text.into();
-                }
-            }
-            "function_call" => self.call(item, flat_name(item), item["arguments"].clone()),
-            "custom_tool_call" => self.call(item, flat_name(item), json!({Tool::INPUT: item["input"]})),
-            "function_call_output" | "custom_tool_call_output" => self.result(item, &item["output"]),
-            "tool_search_call" => self.call(item, SEARCH.into(), item["arguments"].clone()),
-            "tool_search_output" => {
-                let definitions = self.tools.load(&format!("{field}.tools"), &item["tools"])?;
-                self.result(item, &definitions.into());
-            }
-            "additional_tools" => {
-                let definitions = self.tools.load(&format!("{field}.tools"), &item["tools"])?;
-                self.messages.push(json!({"role": "system", "content": definitions}));
-            }
-            // The remaining types come from built-in and hosted tools, in conversations that began elsewhere.
-            kind if has_call_id && kind.ends_with("_call") => {
-                let arguments = item.get("action").or(item.get("operation")).cloned().unwrap_or_default();
-                self.call(item, kind.trim_end_matches("_call").into(), arguments);
-            }
-            kind if kind.ends_with("_call_output") => self.result(item, &item["output"]),
-            kind if is_last => return Err(ApiError::unsupported(field, &format!("item type {kind:?} is unknown"))),
-            _ => self.messages.push(json!({"role": "system", "content": content::as_json(item)})),
-        }
-        Ok(())
+impl<'a> ResponsesRequest<'a> {
+    pub(super) fn read(fields: &'a Fields) -> Result<Self, ApiError> {
+        unsupported::reject(fields, unsupported::SINGLE_CHOICE)?;
+        unsupported::reject(fields, unsupported::RESPONSES)?;
+        let includes = fields.array("include")?.into_iter().flatten();
+        let includes_logprobs = includes.into_iter().any(|part| part == "message.output_text.logprobs");
+        let top_logprobs = fields.count("top_logprobs")?.map_or(0, |count| u32::try_from(count).unwrap_or(u32::MAX));
+        Ok(Self {
+            instructions: fields.string("instructions")?,
+            tools: fields.array("tools")?.map(Vec::as_slice).unwrap_or_default(),
+            tool_choice: ToolChoice::read(fields, chosen_name)?,
+            parallel_tool_calls: fields.bool("parallel_tool_calls")?.unwrap_or(true),
+            format: fields.nested("text", "format")?.map(text_format).transpose()?.flatten(),
+            effort: fields.nested_string("reasoning", "effort")?,
+            logprobs: (includes_logprobs || top_logprobs > 0).then_some(top_logprobs),
+            common: fields,
+        })
     }
 
-    /// The reasoning, text and tool calls of one turn are separate items but a single message. Returns that message, or
-    /// a new one if it already has any of `fields`.
-    fn assistant(&mut self, fields: &[&str]) -> &mut Value {
-        let continues = |last: &Value| last["role"] == "assistant" && fields.iter().all(|field| last[field].is_null());
-        if !self.messages.last().is_some_and(continues) {
-            self.messages.push(json!({"role": "assistant"}));
-        }
-        let last = self.messages.len() - 1;
-        &mut self.messages[last]
-    }
+    /// `history` holds the items of the previous responses, and `input` those of this request.
+    pub(super) fn into_chat(
+        self,
+        history: &[Value],
+        input: &[Value],
+        caller: Caller,
+        model: &Model,
+    ) -> Result<(ChatRequest, Toolbox), ApiError> {
+        let mut options = GenerationOptions::read_with(self.common, OWN_FIELDS, caller, model)?;
+        options.max_tokens = options.max_tokens.clamped();
+        options.constrain(self.format)?;
+        options.set_logprobs(self.logprobs)?;
 
-    fn call(&mut self, item: &Value, name: Value, arguments: Value) {
-        let call =
-            json!({"id": item["call_id"], "type": "function", "function": {"name": name, "arguments": arguments}});
-        match &mut self.assistant(&[])["tool_calls"] {
-            Value::Array(calls) => calls.push(call),
-            none => *none = json!([call]),
+        let mut reader = ItemReader::new(self.instructions, ToolReader::new(self.tools)?);
+        for item in history {
+            reader.push("previous_response_id", item, false)?;
         }
-    }
-
-    fn result(&mut self, item: &Value, output: &Value) {
-        let content = match output {
-            Value::Array(parts) if parts.iter().all(|part| part["type"].is_string()) => output.clone(),
-            Value::Object(part) if part.contains_key("type") => json!([output]),
-            Value::String(_) | Value::Null => output.clone(),
-            other => content::as_json(other).into(),
+        for (index, item) in input.iter().enumerate() {
+            reader.push(&format!("input[{index}]"), item, index + 1 == input.len())?;
+        }
+        let ItemReader { messages, tools: ToolReader { offer, toolbox, .. } } = reader;
+        // As in vLLM, the model continues a last message of its own that is unfinished.
+        let is_unfinished = |item: &Value| item["status"] == "in_progress" || item["status"] == "incomplete";
+        let input = ChatInput {
+            tools: Tools::new(offer, &self.tool_choice, self.parallel_tool_calls, model.policy.is_for_training)?,
+            is_continued: input.last().is_some_and(|item| item["role"] == "assistant" && is_unfinished(item)),
+            reasoning: ReasoningRequest { effort: self.effort, is_enabled: None },
+            ..ChatInput::new("input", messages, &*model.text)
         };
-        self.messages.push(json!({"role": "tool", "tool_call_id": item["call_id"], "content": content}));
+        let conversation = Conversation::new(input, self.common, &*model.text)?;
+        Ok((ChatRequest { options, conversation }, toolbox))
+    }
+}
+
+fn text_format(format: &Value) -> Result<Option<StructuredOutput>, ApiError> {
+    const FIELD: &str = "text.format";
+    match (format, &format["schema"]) {
+        (_, schema @ Value::Object(_)) if format["type"] == "json_schema" => {
+            Ok(Some(StructuredOutput::json(FIELD, schema.clone()).with_schema_in(".schema")))
+        }
+        (_, other) if format["type"] == "json_schema" => Err(type_error("text.format.schema", "a JSON schema", other)),
+        (Value::Object(format), _) => constraint::response_format(FIELD, format),
+        (other, _) => Err(type_error(FIELD, "an object", other)),
     }
 }

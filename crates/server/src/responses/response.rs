@@ -1,288 +1,155 @@
-//! Writes the output as the items and events of the Responses API.
+//! Writes the output as a response of the Responses API, or as its events.
 
 use std::io;
 
 use distkv_model::sampler::TokenLogprobs;
 use distkv_node::model::Model;
-use distkv_text::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
+use distkv_node::node::unix_time;
+use distkv_text::parser::{OutputParser, ParserConfig, Part};
 use futures_util::future::BoxFuture;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::echo::RequestEcho;
+use super::items::{Items, OutputItem};
 use super::locate::PendingEntry;
-use super::tools::{Declared, ToolKind, Toolbox, custom_input};
+use super::store::StoredJson;
+use super::text_tokens::TextTokens;
+use super::tools::Toolbox;
 use crate::arrival::ResponseOrigin;
-use crate::blocks::{BlockChange, BlockKind, ContentBlock, ContentBlocks};
-use crate::chat::call_id;
+use crate::blocks::ContentBlocks;
+use crate::envelope::service_tier;
 use crate::error::ApiError;
-use crate::fields::Fields;
 use crate::formatter::{CollectedOutput, Events, ResponseFormatter, TokenUsage};
-use crate::generation::{Finish, OutputToken};
+use crate::generation::{Finish, LastText, OutputToken};
+use crate::logprobs::LogprobWriter;
 use crate::reply::ReplySink;
+use crate::request::GenerationOptions;
 
-/// The request fields that the response echoes.
-pub(super) struct RequestEcho {
-    fields: Map<String, Value>,
-    /// The size of the request, of which the formatter keeps these fields and the input.
-    bytes: usize,
+#[derive(Serialize)]
+struct ResponseBody<'a> {
+    id: &'a str,
+    object: &'static str,
+    created_at: u64,
+    completed_at: Option<u64>,
+    status: &'static str,
+    error: Option<Value>,
+    incomplete_details: Option<Value>,
+    model: &'a str,
+    service_tier: &'static str,
+    output: Vec<OutputItem<'a>>,
+    usage: Option<Value>,
+    #[serde(flatten)]
+    echo: &'a RequestEcho,
 }
 
-pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> RequestEcho {
-    let defaults = [
-        ("instructions", Value::Null),
-        ("max_output_tokens", Value::Null),
-        ("metadata", json!({})),
-        ("parallel_tool_calls", true.into()),
-        ("previous_response_id", Value::Null),
-        ("reasoning", json!({"effort": null, "summary": null})),
-        ("temperature", 1.0.into()),
-        ("text", json!({"format": {"type": "text"}})),
-        ("tool_choice", "auto".into()),
-        ("tools", json!([])),
-        ("top_p", 1.0.into()),
-        ("truncation", "disabled".into()),
-    ];
-    let echoed =
-        defaults.into_iter().map(|(name, value)| (name.to_owned(), fields.get(name).cloned().unwrap_or(value)));
-    RequestEcho { fields: echoed.chain([("store".to_owned(), is_stored.into())]).collect(), bytes: fields.body_bytes() }
+#[derive(Serialize)]
+struct ResponseEvent<'a> {
+    response: ResponseBody<'a>,
 }
 
 pub(super) struct ResponsesFormatter {
     id: String,
-    created: u64,
+    created_at: u64,
+    completed_at: Option<u64>,
     model: String,
+    service_tier: &'static str,
     echo: RequestEcho,
     parser: OutputParser,
+    /// `None` if the request asks for no logprobs.
+    text_tokens: Option<TextTokens>,
     blocks: ContentBlocks,
     items: Items,
     /// `None` if the response is not to be stored.
     entry: Option<PendingEntry>,
     storing: Option<BoxFuture<'static, ()>>,
-    /// A response that is not streamed, once it is complete.
-    concluded: Value,
-}
-
-/// Turns the changes of output blocks into events.
-struct Items {
-    origin: ResponseOrigin,
-    toolbox: Toolbox,
-    call_format: Option<ToolCallFormat>,
-    /// One for each block.
-    all: Vec<Item>,
-    /// Number of events sent, which is the next `sequence_number`.
-    sent: u64,
-    /// The output was cut off by the token limit.
-    truncated: bool,
-}
-
-/// What an output item has in addition to its block.
-struct Item {
-    id: String,
-    /// The call ID and the tool of a tool call.
-    call: Option<(String, Declared)>,
-    status: &'static str,
-}
-
-impl Item {
-    fn tool_kind(&self) -> Option<ToolKind> {
-        self.call.as_ref().map(|(_, tool)| tool.kind)
-    }
-
-    fn json(&self, block: &ContentBlock) -> Value {
-        let (id, status, text) = (&self.id, self.status, &block.content);
-        let content = |part: Value| if status == "in_progress" { json!([]) } else { json!([part]) };
-        let Some((call_id, tool)) = &self.call else {
-            return if block.kind == BlockKind::Reasoning {
-                let content = content(json!({"type": "reasoning_text", "text": text}));
-                json!({"type": "reasoning", "id": id, "summary": [], "content": content, "status": status})
-            } else {
-                let content = content(text_part(text));
-                json!({"type": "message", "id": id, "status": status, "role": "assistant", "content": content})
-            };
-        };
-        let mut item = match tool.kind {
-            ToolKind::Function => json!({"type": "function_call", "name": tool.name, "arguments": text}),
-            ToolKind::Custom => json!({"type": "custom_tool_call", "name": tool.name, "input": custom_input(text)}),
-            ToolKind::Search => {
-                let arguments = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
-                json!({"type": "tool_search_call", "execution": "client", "arguments": arguments})
-            }
-        };
-        (item["id"], item["call_id"], item["status"]) = (id.as_str().into(), call_id.as_str().into(), status.into());
-        if let Some(namespace) = &tool.namespace {
-            item["namespace"] = namespace.as_str().into();
-        }
-        item
-    }
-}
-
-fn text_part(text: &str) -> Value {
-    json!({"type": "output_text", "text": text, "annotations": [], "logprobs": []})
-}
-
-/// The event that most tokens cause.
-#[derive(Serialize)]
-struct Delta<'a> {
-    #[serde(rename = "type")]
-    kind: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    content_index: Option<usize>,
-    delta: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    logprobs: Option<[(); 0]>,
-    item_id: &'a str,
-    output_index: usize,
-    sequence_number: u64,
-}
-
-impl Items {
-    fn delta(&mut self, delta: &str, output_index: usize, block: &ContentBlock, events: &mut Events) {
-        let item = &self.all[output_index];
-        let (kind, is_text) = match (&block.kind, item.tool_kind()) {
-            (BlockKind::Text, _) => ("response.output_text.delta", true),
-            (BlockKind::Reasoning, _) => ("response.reasoning_text.delta", true),
-            (_, Some(ToolKind::Function)) => ("response.function_call_arguments.delta", false),
-            _ => return,
-        };
-        let (content_index, logprobs) = is_text.then_some((0, [])).unzip();
-        let (item_id, sequence_number) = (&*item.id, self.sent);
-        events.named(kind, &Delta { kind, content_index, delta, logprobs, item_id, output_index, sequence_number });
-        self.sent += 1;
-    }
-
-    fn frame(&mut self, kind: &str, mut event: Value, events: &mut Events) {
-        event["type"] = format!("response.{kind}").into();
-        event["sequence_number"] = self.sent.into();
-        self.sent += 1;
-        events.typed(&event);
-    }
-
-    fn start(&mut self, block: &ContentBlock) {
-        let tool = if let BlockKind::ToolCall(name) = &block.kind { Some(self.toolbox.resolve(name)) } else { None };
-        let prefix = match tool.as_ref().map(|tool| tool.kind) {
-            Some(ToolKind::Function) => "fc",
-            Some(ToolKind::Custom) => "ctc",
-            Some(ToolKind::Search) => "tsc",
-            None if block.kind == BlockKind::Reasoning => "rs",
-            None => "msg",
-        };
-        let (item, call) = (self.origin.new_item_id(), rand::random());
-        let call = tool.map(|tool| (call_id(self.call_format, call), tool));
-        self.all.push(Item { id: format!("{prefix}_{item:032x}"), call, status: "in_progress" });
-    }
-
-    fn change(&mut self, change: &BlockChange, index: usize, block: &ContentBlock, events: &mut Events) {
-        match change {
-            BlockChange::Start => self.start(block),
-            BlockChange::Delta(more) => return self.delta(more, index, block, events),
-            BlockChange::Stop => self.all[index].status = if self.truncated { "incomplete" } else { "completed" },
-        }
-        let item = &self.all[index];
-        let whole = |kind| (kind, json!({"output_index": index, "item": item.json(block)}));
-        let inner = content_events(change, item, block).into_iter().map(|(kind, mut event)| {
-            (event["item_id"], event["output_index"]) = (item.id.as_str().into(), index.into());
-            (kind, event)
-        });
-        let added = (*change == BlockChange::Start).then(|| whole("output_item.added"));
-        let done = (*change == BlockChange::Stop).then(|| whole("output_item.done"));
-        let all: Vec<_> = added.into_iter().chain(inner).chain(done).collect();
-        all.into_iter().for_each(|(kind, event)| self.frame(kind, event, events));
-    }
-}
-
-/// The events at the start or the end of what is inside an item, each with its type.
-fn content_events(change: &BlockChange, item: &Item, block: &ContentBlock) -> Vec<(&'static str, Value)> {
-    let text = block.content.as_str();
-    let part = |kind| (kind, json!({"content_index": 0, "part": text_part(text)}));
-    let with = |kind, field: &str, text: &str| (kind, json!({"content_index": 0, field: text, "logprobs": []}));
-    match (&block.kind, item.tool_kind(), change) {
-        (BlockKind::Text, _, BlockChange::Start) => vec![part("content_part.added")],
-        (BlockKind::Text, _, BlockChange::Stop) => {
-            vec![with("output_text.done", "text", text), part("content_part.done")]
-        }
-        (BlockKind::Reasoning, _, BlockChange::Stop) => vec![with("reasoning_text.done", "text", text)],
-        (_, Some(ToolKind::Function), BlockChange::Stop) => {
-            let name = item.call.as_ref().map(|(_, tool)| &tool.name);
-            vec![("function_call_arguments.done", json!({"name": name, "arguments": text}))]
-        }
-        // The input can be extracted only from complete arguments.
-        (_, Some(ToolKind::Custom), BlockChange::Stop) => {
-            let input = custom_input(text);
-            vec![
-                ("custom_tool_call_input.delta", json!({"delta": input})),
-                ("custom_tool_call_input.done", json!({"input": input})),
-            ]
-        }
-        _ => Vec::new(),
-    }
 }
 
 impl ResponsesFormatter {
     pub(super) fn new(
         origin: ResponseOrigin,
         model: &Model,
+        options: &GenerationOptions,
         parser_config: &ParserConfig,
         toolbox: Toolbox,
         echo: RequestEcho,
         entry: Option<PendingEntry>,
     ) -> Self {
-        let call_format = parser_config.call_format;
+        let logprobs = LogprobWriter::new(model, options);
         Self {
             id: format!("resp_{:032x}", origin.id),
-            created: origin.created,
+            created_at: origin.created,
+            completed_at: None,
             model: model.name.clone(),
+            service_tier: service_tier(model),
             echo,
             parser: OutputParser::new(parser_config),
+            text_tokens: logprobs.as_ref().map(|writer| TextTokens::new(writer.text.clone())),
             blocks: ContentBlocks::default(),
-            items: Items { origin, toolbox, call_format, all: Vec::new(), sent: 0, truncated: false },
+            items: Items::new(origin, toolbox, parser_config.call_format, logprobs),
             entry,
             storing: None,
-            concluded: Value::Null,
         }
     }
 
-    fn body(&self, status: &str, usage: Option<&TokenUsage>) -> Value {
-        let output: Value = self.items.all.iter().zip(&self.blocks.all).map(|(item, block)| item.json(block)).collect();
-        let mut body = json!({
-            "id": self.id, "object": "response", "created_at": self.created, "status": status, "error": null,
-            "incomplete_details": self.items.truncated.then(|| json!({"reason": "max_output_tokens"})),
-            "model": self.model, "output": output,
-            "usage": usage.map(|usage| json!({
-                "input_tokens": usage.prompt_tokens,
-                "input_tokens_details": {"cached_tokens": usage.cached_tokens, "cache_write_tokens": 0},
-                "output_tokens": usage.completion_tokens,
-                "output_tokens_details": {"reasoning_tokens": usage.reasoning_tokens},
-                "total_tokens": usage.prompt_tokens + usage.completion_tokens,
-            })),
+    fn in_progress(&self) -> ResponseBody<'_> {
+        ResponseBody {
+            id: &self.id,
+            object: "response",
+            created_at: self.created_at,
+            completed_at: self.completed_at,
+            status: "in_progress",
+            error: None,
+            incomplete_details: self.items.truncated.then(|| json!({"reason": "max_output_tokens"})),
+            model: &self.model,
+            service_tier: self.service_tier,
+            output: self.items.output(&self.blocks.all),
+            usage: None,
+            echo: &self.echo,
+        }
+    }
+
+    fn finished(&self, usage: &TokenUsage) -> ResponseBody<'_> {
+        let usage = json!({
+            "input_tokens": usage.prompt_tokens,
+            "input_tokens_details": {"cached_tokens": usage.cached_tokens, "cache_write_tokens": 0},
+            "output_tokens": usage.completion_tokens,
+            "output_tokens_details": {"reasoning_tokens": usage.reasoning_tokens},
+            "total_tokens": usage.prompt_tokens + usage.completion_tokens,
         });
-        if let Value::Object(body) = &mut body {
-            body.extend(self.echo.fields.clone());
-        }
-        body
+        let status = if self.items.truncated { "incomplete" } else { "completed" };
+        ResponseBody { status, usage: Some(usage), ..self.in_progress() }
     }
 
-    /// The finished response. It is stored before the client can learn that it has finished.
-    fn complete(&mut self, usage: &TokenUsage) -> (&'static str, Value) {
-        let status = if self.items.truncated { "incomplete" } else { "completed" };
-        let response = self.body(status, Some(usage));
-        self.storing = self.entry.take().map(|entry| Box::pin(entry.complete(&response)) as _);
-        (status, response)
+    /// The response is stored before the client can learn that it has finished.
+    fn complete(&mut self, usage: &TokenUsage) {
+        self.completed_at = (!self.items.truncated).then(unix_time);
+        let Some(entry) = self.entry.take() else { return };
+        let response = self.finished(usage);
+        let output = response.output.iter().map(|item| (item.id.to_owned(), StoredJson::of(item))).collect();
+        let storing = entry.complete(self.id.clone(), output, StoredJson::of(&response));
+        self.storing = Some(Box::pin(storing));
     }
 
     fn push(&mut self, parts: Vec<Part>, events: &mut Events) {
+        if let Some(tokens) = &mut self.text_tokens {
+            self.items.text_tokens = tokens.take_for(&parts);
+        }
         self.blocks.push(parts, |change, index, block| self.items.change(&change, index, block, events));
+    }
+
+    fn send(&mut self, kind: &'static str, response: impl FnOnce(&Self) -> ResponseBody<'_>, events: &mut Events) {
+        let mut numbers = std::mem::take(&mut self.items.numbers);
+        numbers.send(kind, ResponseEvent { response: response(self) }, events);
+        self.items.numbers = numbers;
     }
 
     /// Writes the events that begin the stream, unless they have been sent.
     fn open(&mut self, events: &mut Events) {
-        if self.items.sent == 0 {
-            self.report("created", events);
-            self.report("in_progress", events);
+        if self.items.numbers.sent == 0 {
+            self.send("response.created", Self::in_progress, events);
+            self.send("response.in_progress", Self::in_progress, events);
         }
-    }
-
-    fn report(&mut self, kind: &str, events: &mut Events) {
-        self.items.frame(kind, Value::from_iter([("response", self.body("in_progress", None))]), events);
     }
 }
 
@@ -295,12 +162,23 @@ impl ResponseFormatter for ResponsesFormatter {
         self.open(events);
     }
 
-    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken], events: &mut Events) {
-        let parts = self.parser.push(text);
-        self.push(parts, events);
+    /// With logprobs, the parser gets one token at a time, which shows the tokens that it returns as text.
+    fn on_text(&mut self, _: usize, mut text: &str, tokens: &[OutputToken], events: &mut Events) {
+        for index in 0..tokens.len().max(1) {
+            let piece = match &mut self.text_tokens {
+                Some(text_tokens) => {
+                    tokens.get(index).into_iter().for_each(|token| text_tokens.add(token));
+                    text_tokens.take_piece(&mut text, tokens.get(index + 1))
+                }
+                None => std::mem::take(&mut text),
+            };
+            let parts = self.parser.push(piece);
+            self.push(parts, events);
+        }
     }
 
-    fn on_finish(&mut self, _: usize, end: &Finish, events: &mut Events) {
+    fn on_finish(&mut self, choice: usize, last: &LastText, end: &Finish, events: &mut Events) {
+        self.on_text(choice, &last.text, &last.tokens, events);
         let parts = self.parser.finish(end.for_parser());
         self.push(parts, events);
         self.items.truncated = end.reason != "stop";
@@ -308,26 +186,29 @@ impl ResponseFormatter for ResponsesFormatter {
     }
 
     fn on_done(&mut self, usage: &TokenUsage, events: &mut Events) {
-        let (status, response) = self.complete(usage);
-        self.items.frame(status, Value::from_iter([("response", response)]), events);
+        self.complete(usage);
+        let kind = if self.items.truncated { "response.incomplete" } else { "response.completed" };
+        self.send(kind, |this| this.finished(usage), events);
     }
 
     fn on_error(&mut self, error: &ApiError, events: &mut Events) {
         self.open(events);
-        let mut response = self.body("failed", None);
-        response["error"] =
-            json!({"code": if error.status == 500 { "server_error" } else { error.code }, "message": error.message});
-        self.items.frame("failed", Value::from_iter([("response", response)]), events);
+        let code = if error.status == 500 { "server_error" } else { error.code };
+        let error = Some(json!({"code": code, "message": error.message}));
+        self.send("response.failed", |this| ResponseBody { status: "failed", error, ..this.in_progress() }, events);
     }
 
     /// Codex gives up on a stream without events, and an SSE comment does not count as one.
     fn on_idle(&mut self, events: &mut Events) {
-        if self.items.sent == 0 { self.open(events) } else { self.report("in_progress", events) }
+        match self.items.numbers.sent {
+            0 => self.open(events),
+            _ => self.send("response.in_progress", Self::in_progress, events),
+        }
     }
 
     fn conclude(&mut self, output: &CollectedOutput) {
         output.replay(self);
-        self.concluded = self.complete(&output.usage).1;
+        self.complete(&output.usage);
     }
 
     fn storing(&mut self) -> Option<BoxFuture<'static, ()>> {
@@ -335,6 +216,6 @@ impl ResponseFormatter for ResponsesFormatter {
     }
 
     fn write(&mut self, output: &CollectedOutput, sink: &mut ReplySink) -> io::Result<()> {
-        sink.object(&self.concluded, output.version.as_deref())
+        sink.object(&self.finished(&output.usage), output.version.as_deref())
     }
 }

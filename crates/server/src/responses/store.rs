@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::Value;
 
 /// What an entry and each of its items take in the maps, roughly.
 const OVERHEAD_BYTES: usize = 256;
@@ -21,8 +20,8 @@ const ITEM_USE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct StoredJson(Arc<str>);
 
 impl StoredJson {
-    pub(super) fn of(value: &Value) -> Self {
-        Self(value.to_string().into())
+    pub(super) fn of(value: &impl Serialize) -> Self {
+        Self(serde_json::to_string(value).expect("all keys are strings").into())
     }
 }
 

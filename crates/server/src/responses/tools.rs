@@ -5,15 +5,28 @@ use std::collections::BTreeMap;
 use distkv_text::structured_output::MAX_GRAMMAR;
 use serde_json::{Map, Value, json};
 
-use crate::chat::FieldNames;
+use super::built_in::BuiltIn;
 use crate::error::ApiError;
 use crate::fields::type_error;
-use crate::tools::ToolExtensions;
+use crate::tools::{self, HostedTool, OfferedTool, ToolOffer};
 use distkv_text::lark::quoted::TextGrammar;
 use distkv_text::parser::Tool;
 
 /// The function that stands for a tool of type `tool_search`.
 pub(super) const SEARCH: &str = "tool_search";
+/// The beginnings of the types of the tools that a provider runs.
+const HOSTED: [&str; 10] = [
+    "web_search",
+    "x_search",
+    "file_search",
+    "code_interpreter",
+    "image_generation",
+    "mcp",
+    "tool_search",
+    "shell",
+    "programmatic_tool_calling",
+    "clock",
+];
 /// The name is repeated in each of its tools. OpenAI allows 64 bytes.
 const MAX_NAMESPACE_BYTES: usize = 256;
 
@@ -24,6 +37,7 @@ pub(super) enum ToolKind {
     Custom,
     /// The client's search for deferred tools.
     Search,
+    BuiltIn(BuiltIn),
 }
 
 /// A tool as the client knows it.
@@ -56,6 +70,14 @@ pub(super) fn flat_name(named: &Value) -> Value {
     }
 }
 
+/// The name of the tool that an object in `tool_choice` refers to. Only functions and custom tools have one of their own.
+pub(super) fn chosen_name(chosen: &Value) -> Option<String> {
+    match chosen["type"].as_str()? {
+        "function" | "custom" => Some(flatten(chosen["namespace"].as_str(), chosen["name"].as_str()?)),
+        kind => Some(kind.to_owned()),
+    }
+}
+
 fn flatten(namespace: Option<&str>, name: &str) -> String {
     namespace.map_or_else(|| name.to_owned(), |namespace| format!("{}__{name}", namespace.trim_end_matches('_')))
 }
@@ -70,11 +92,8 @@ pub(super) fn custom_input(arguments: &str) -> String {
 #[derive(Default)]
 pub(super) struct ToolReader {
     pub toolbox: Toolbox,
-    /// The `tools` of the chat request.
-    pub functions: Vec<Value>,
-    pub extensions: ToolExtensions,
-    pub names: FieldNames,
-    /// The total size of the grammars in `extensions`.
+    pub offer: ToolOffer,
+    /// The total size of the grammars of custom tools.
     grammar_bytes: usize,
 }
 
@@ -106,10 +125,7 @@ impl ToolReader {
         let mut introduction = namespace.and_then(|namespace| namespace["description"].as_str());
         for (index, tool) in tools.iter().enumerate() {
             let field = format!("{field}[{index}]");
-            let name = || {
-                let name = tool["name"].as_str().filter(|name| !name.is_empty());
-                name.ok_or_else(|| type_error(&format!("{field}.name"), "a non-empty string", &tool["name"]))
-            };
+            let name = || tools::name(&field, tool);
             let (kind, name) = match tool["type"].as_str() {
                 Some("function") => (ToolKind::Function, name()?),
                 Some("custom") => (ToolKind::Custom, name()?),
@@ -131,8 +147,13 @@ impl ToolReader {
                 _ if namespace.is_some() => {
                     return Err(type_error(&format!("{field}.type"), "function or custom", &tool["type"]));
                 }
-                // Agents also list hosted tools such as web search. These are not offered to the model.
-                _ => continue,
+                _ if let Some(built_in) = BuiltIn::of(tool) => (ToolKind::BuiltIn(built_in), built_in.name()),
+                Some(kind) if HOSTED.iter().any(|start| kind.starts_with(start)) => {
+                    self.offer.hosted.push(HostedTool { field, name: kind.to_owned() });
+                    continue;
+                }
+                Some(kind) => return Err(tools::unknown_type(&field, kind)),
+                None => return Err(type_error(&format!("{field}.type"), "a string", &tool["type"])),
             };
             let namespace = namespace.and_then(|namespace| namespace["name"].as_str());
             let declared = Declared { kind, name: name.to_owned(), namespace: namespace.map(str::to_owned) };
@@ -156,12 +177,15 @@ impl ToolReader {
         let name = flatten(declared.namespace.as_deref(), &declared.name);
         let grammar = if declared.kind == ToolKind::Custom { grammar(&field, &tool["format"])? } else { None };
         let (grammar, grammar_text) = grammar.unzip();
-        let paragraphs = [introduction, tool["description"].as_str().map(str::to_owned), grammar_text];
+        let built_in = if let ToolKind::BuiltIn(built_in) = declared.kind { Some(built_in) } else { None };
+        let own_text = built_in.map(BuiltIn::description).or(tool["description"].as_str());
+        let paragraphs = [introduction, own_text.map(str::to_owned), grammar_text];
         let description: Vec<String> = paragraphs.into_iter().flatten().collect();
         let parameters = match declared.kind {
             ToolKind::Custom => {
                 json!({"type": "object", "properties": {Tool::INPUT: {"type": "string"}}, "required": [Tool::INPUT]})
             }
+            ToolKind::BuiltIn(built_in) => built_in.parameters(),
             _ => tool["parameters"].clone(),
         };
         let fields = [
@@ -187,10 +211,13 @@ impl ToolReader {
                 format!("the grammars of all tools expand to more than {MAX_GRAMMAR} bytes"),
             ));
         }
-        self.names.push((format!("tools[{}].function", self.functions.len()), field));
-        self.functions.push(json!({"type": "function", "function": function}));
-        self.extensions.grammars.extend(grammar.map(|grammar| (name.clone(), grammar)));
-        self.extensions.deferred.extend(is_deferred.then(|| name.clone()));
+        let definition = json!({"type": "function", "function": function});
+        let mut offered = OfferedTool::new(&name, definition, format!("{field}.parameters"))?;
+        offered.is_deferred = is_deferred;
+        offered.tool.input = grammar;
+        // The item of such a call has no place for arguments that do not fit.
+        offered.tool.strict |= built_in.is_some();
+        self.offer.tools.push(offered);
         self.toolbox.0.insert(name, declared);
         Ok(function)
     }
