@@ -41,6 +41,9 @@ fn a_hosted_tool_is_left_out_only_if_the_model_has_another() {
         assert!(refusal(&model, MESSAGES, body).contains("tools[0] because this server runs no tools"));
     }
 
+    let with_servers = json!({"messages": [user("a")], "max_tokens": 9, "mcp_servers": [{"type": "url"}]});
+    assert!(refusal(&model, MESSAGES, with_servers).contains("mcp_servers because"));
+
     let search = json!({"type": "web_search"});
     let read = json!({"type": "function", "name": "read"});
     model.post(RESPONSES, json!({"input": "a", "tools": [read, search]}));
@@ -98,8 +101,17 @@ fn calls_of_openais_built_in_tools_have_their_own_items() {
     assert_eq!(shell["action"]["commands"], json!(["pwd"]));
 
     let failed = json!({"type": "apply_patch_call_output", "call_id": patch["call_id"], "status": "failed"});
-    model.post(RESPONSES, json!({"previous_response_id": response["id"], "input": [failed], "tools": tools}));
-    assert!(["\"name\":\"apply_patch\"", "<tool>failed"].iter().all(|text| model.prompt().contains(text)));
+    let listing = json!({"type": "local_shell_call_output", "id": local["call_id"], "output": "README"});
+    let folder = json!({"type": "shell_call_output", "call_id": shell["call_id"], "output": [{"stdout": "/srv"}]});
+    model.post(
+        RESPONSES,
+        json!({"previous_response_id": response["id"], "input": [failed, listing, folder], "tools": tools}),
+    );
+    assert!(
+        ["\"name\":\"apply_patch\"", "<tool>failed", "<tool>README", "/srv"]
+            .iter()
+            .all(|text| model.prompt().contains(text))
+    );
 }
 
 #[test]
@@ -162,6 +174,7 @@ fn with_tools_and_a_format_the_model_calls_or_replies_as_it_intends() {
             ("{\"weight\": 1}", false, 2),
             ("", false, 2),
             (&long, false, 2),
+            (&format!("{}{CALL}", if thought.is_empty() { " ".repeat(64) } else { long.clone() }), false, 2),
             (&format!("Let me look. {CALL}"), true, 2),
             (CALL, true, 1),
         ] {
@@ -172,7 +185,9 @@ fn with_tools_and_a_format_the_model_calls_or_replies_as_it_intends() {
             assert_eq!((&message["content"], message["tool_calls"].is_array()), (&content, is_call), "{free}");
             assert_eq!(message["reasoning"].as_str(), (!thought.is_empty()).then_some("hm"));
             let output = if is_call { CALL } else { "{\"mass\": 56}" };
-            assert_eq!(response["usage"]["completion_tokens"], thought.len() + output.len(), "{free}");
+            let generated = response["usage"]["completion_tokens"].as_u64().unwrap() as usize;
+            let discarded = generated - thought.len() - output.len();
+            assert!(discarded <= free.len().min(64) && (discarded > 0) == (runs == 2 && !free.is_empty()), "{free}");
             let prompts = prompts.lock().unwrap().clone();
             assert_eq!(prompts[1..], vec![format!("{}{thought}", prompts[0]); runs - 1], "{free}");
         }
@@ -188,4 +203,17 @@ fn discarded_text_takes_nothing_from_max_tokens_and_reaches_no_stream() {
     let deltas = chunks.iter().map(|chunk| &chunk["choices"][0]["delta"]);
     assert_eq!(String::from_iter(deltas.clone().filter_map(|delta| delta["content"].as_str())), "{\"mass\": 56}");
     assert_eq!(deltas.filter(|delta| delta["role"].is_string()).count(), 1);
+}
+
+#[test]
+fn each_choice_has_the_logprobs_of_its_structured_output_alone() {
+    let (server, _) = model_that_writes("The mass is 56.".into());
+    let format = json!({"type": "json_object"});
+    let body =
+        json!({"messages": [user("q")], "tools": [function("a")], "response_format": format, "n": 2, "logprobs": true});
+    let response = server.post(CHAT, &body).json();
+    for index in 0..2 {
+        let tokens = response["choices"][index]["logprobs"]["content"].as_array().unwrap();
+        assert_eq!(String::from_iter(tokens.iter().map(|it| it["token"].as_str().unwrap())), "{\"mass\": 56}");
+    }
 }

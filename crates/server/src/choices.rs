@@ -59,14 +59,15 @@ impl<'a> Choices<'a> {
                 details.add_routing(index, &generation.routing, generation.prompt_tokens + generation.generated);
             }
         }
-        self.record.count(TokenCounts { output: generation.new_tokens.len(), ..TokenCounts::default() });
+        let output = generation.new_tokens.len() + std::mem::take(&mut generation.newly_discarded);
+        self.record.count(TokenCounts { output, ..TokenCounts::default() });
         generation.new_tokens.clear();
         if let Some((version, _)) = generation.versions.last() {
             self.version = Some(version.clone());
         }
         self.choice_usage = TokenUsage {
             prompt_tokens: generation.prompt_tokens,
-            completion_tokens: generation.generated,
+            completion_tokens: generation.generated + generation.discarded,
             cached_tokens: generation.cached_tokens,
             reasoning_tokens: generation.reasoning_tokens,
         };
@@ -75,7 +76,7 @@ impl<'a> Choices<'a> {
             self.usage.cached_tokens += generation.cached_tokens;
         }
         if matches!(event, ChoiceEvent::Finished(..) | ChoiceEvent::Failed(_)) {
-            self.usage.completion_tokens += generation.generated;
+            self.usage.completion_tokens += self.choice_usage.completion_tokens;
             self.usage.reasoning_tokens += generation.reasoning_tokens;
         } else {
             self.pending.push(next_event(index, generation));

@@ -147,9 +147,6 @@ pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError
             outputs.push(StructuredOutput::grammar(field, grammar));
         }
     }
-    if fields.nested("structured_outputs", "disable_any_whitespace")?.is_some_and(|it| it == true) {
-        outputs.iter_mut().for_each(StructuredOutput::fix_whitespace);
-    }
     at_most_one(outputs)
 }
 
@@ -211,10 +208,10 @@ fn structured_outputs(fields: &Fields, options: &Map<String, Value>) -> Result<O
                 let choices = value.as_array().ok_or_else(|| type_error(&field, "an array", value))?;
                 outputs.push(StructuredOutput::choice(&field, choices)?);
             }
-            // There is only one backend.
-            "disable_fallback" => {}
-            // An object that lists its properties gets no others in any case.
-            "disable_additional_properties" | "disable_any_whitespace" => {}
+            // There is only one backend, and an object that lists its properties gets no others in any case.
+            "disable_fallback" | "disable_additional_properties" => {}
+            // It applies to the JSON of other fields too.
+            "disable_any_whitespace" => {}
             _ => return Err(ApiError::unsupported(&field, "it is not json, json_object, regex, choice or grammar")),
         }
     }

@@ -146,6 +146,10 @@ pub(super) struct Generation<'a> {
     pub cached_tokens: usize,
     /// Tokens generated.
     pub generated: usize,
+    /// Further tokens that the model has written to show its [intent](super::intent).
+    pub discarded: usize,
+    /// The part of them that has not been counted yet.
+    pub newly_discarded: usize,
     /// Tokens generated since the caller last took them.
     pub new_tokens: Vec<u32>,
     /// Generated tokens before the answer, if there was reasoning.
@@ -190,6 +194,8 @@ impl<'a> Generation<'a> {
             prompt_record: None,
             cached_tokens: 0,
             generated: 0,
+            discarded: 0,
+            newly_discarded: 0,
             new_tokens: Vec::new(),
             reasoning_tokens: 0,
             versions: Vec::new(),
@@ -220,6 +226,8 @@ impl<'a> Generation<'a> {
             }
             IntentVerdict::Settled(outputs) => outputs,
             IntentVerdict::Restart(intent, outputs) => {
+                self.discarded = reader.discarded();
+                self.newly_discarded = self.discarded;
                 let (work, max_tokens) = reader.continuation(intent);
                 self.source.replace(work, max_tokens).await?;
                 outputs

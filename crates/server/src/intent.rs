@@ -60,9 +60,13 @@ pub(super) struct IntentReader<'a> {
     passed: Vec<u32>,
     /// The end of the preamble, if it shares a token with what follows.
     rest_of_preamble: String,
+    /// The logprobs of that token, for each of the tokens that stand in for its first part.
+    shared_detail: Option<Detail>,
     held: Vec<Output>,
     tokens_after_preamble: usize,
     has_text: bool,
+    /// Only whitespace has followed the preamble.
+    is_blank: bool,
 }
 
 impl<'a> IntentReader<'a> {
@@ -77,7 +81,9 @@ impl<'a> IntentReader<'a> {
             rest_of_preamble: String::new(),
             held: Vec::new(),
             tokens_after_preamble: 0,
+            shared_detail: None,
             has_text: false,
+            is_blank: true,
             setup,
         }
     }
@@ -105,10 +111,15 @@ impl<'a> IntentReader<'a> {
             self.preamble += &preamble;
             return Ok(IntentVerdict::Undecided(self.release()));
         }
-        self.rest_of_preamble += &preamble;
+        if let Some(Output::Token { detail, .. }) = self.held.last().filter(|_| !preamble.is_empty()) {
+            self.rest_of_preamble += &preamble;
+            self.shared_detail.clone_from(detail);
+        }
+        self.is_blank &= text.trim().is_empty();
         self.tokens_after_preamble += usize::from(!self.splitter.is_reasoning());
         let parts = self.parser.push(&text);
-        let is_long = self.has_text && self.tokens_after_preamble >= MAX_INTRODUCTION_TOKENS;
+        // Otherwise the parser is reading the head of a call.
+        let is_long = (self.has_text || self.is_blank) && self.tokens_after_preamble >= MAX_INTRODUCTION_TOKENS;
         self.decide(&parts, is_long)
     }
 
@@ -148,8 +159,13 @@ impl<'a> IntentReader<'a> {
     fn restart(&mut self, intent: Intent) -> anyhow::Result<IntentVerdict> {
         let rest = self.rest_of_preamble.trim_end();
         let tokens = if rest.is_empty() { Vec::new() } else { self.model.encode(rest, false)? };
-        self.held = tokens.into_iter().map(|id| Output::Token { id, detail: None }).collect();
+        self.held = tokens.into_iter().map(|id| Output::Token { id, detail: self.shared_detail.clone() }).collect();
         Ok(IntentVerdict::Restart(intent, self.release()))
+    }
+
+    /// The tokens that a restart discards.
+    pub fn discarded(&self) -> usize {
+        self.tokens_after_preamble
     }
 
     /// The work that replaces the choice's, and its `max_tokens`.

@@ -54,6 +54,7 @@ pub(super) struct GenerationOptions {
     pub stop_tokens: Vec<u32>,
     /// Not enforced until the caller runs `compile`.
     pub structured_output: Option<StructuredOutput>,
+    fixes_whitespace: bool,
     /// Set by `compile` if the model chooses between a tool call and the structured output.
     pub intent_grammars: Option<IntentGrammars>,
     pub stream: bool,
@@ -153,6 +154,8 @@ impl GenerationOptions {
             },
             stop_tokens,
             structured_output: constraint::read(fields)?,
+            fixes_whitespace: policy.fixes_json_whitespace
+                || fields.nested("structured_outputs", "disable_any_whitespace")?.is_some_and(|it| it == true),
             intent_grammars: None,
             stream,
             include_usage,
@@ -275,7 +278,7 @@ impl GenerationOptions {
             let message = format!("`{field}` and `allowed_token_ids` both constrain the output; set only one");
             return Err(ApiError::field("allowed_token_ids", message));
         }
-        if self.policy.fixes_json_whitespace {
+        if self.fixes_whitespace {
             output.iter_mut().for_each(StructuredOutput::fix_whitespace);
         }
         let compiler = RequestGrammars { model, salt: self.salt, schema_fields: &tools.schema_fields };

@@ -37,6 +37,9 @@ impl MessagesTools {
             all.indices.insert(offered.tool.name.clone(), Some(all.offer.tools.len()));
             all.offer.tools.push(offered);
         }
+        if fields.array("mcp_servers")?.is_some_and(|servers| !servers.is_empty()) {
+            all.offer.hosted.push(HostedTool { field: "mcp_servers".into(), name: "mcp_toolset".into() });
+        }
         Ok(all)
     }
 

@@ -64,7 +64,7 @@ impl<'a> ResponsesRequest<'a> {
         let mut options = GenerationOptions::read_with(self.common, OWN_FIELDS, caller, model)?;
         options.max_tokens = options.max_tokens.clamped();
         options.constrain(self.format)?;
-        options.set_logprobs(self.logprobs)?;
+        options.set_logprobs(self.logprobs).map_err(|error| ApiError::field("top_logprobs", error.message))?;
 
         let mut reader = ItemReader::new(self.instructions, ToolReader::new(self.tools)?);
         for item in history {

@@ -57,6 +57,17 @@ fn the_search_finds_the_best_of_all_layouts() {
 }
 
 #[test]
+fn a_group_that_the_simulator_finds_weak_is_relieved() {
+    let models = Vec::from_iter((1..=4).map(|seed| model("h100-8b", jobs(0.3, seed))));
+    let mut planner = Planner::new(&models, OBJECTIVES);
+    let layout = vec![Cell::Group(vec![0, 1]), Cell::Group(vec![2, 3])];
+    planner.corrections.extend(layout.iter().cloned().zip([Some(0.5), Some(1.0)]));
+    let rebalanced = planner.rebalanced(&layout);
+    assert!(planner.capacity_of(&rebalanced) > 1.2 * planner.capacity_of(&layout), "{rebalanced:?}");
+    assert_eq!(rebalanced.iter().flat_map(Cell::models).count(), 4);
+}
+
+#[test]
 fn a_load_that_varies_needs_more_gpus() {
     let steady = jobs(9.0, 1);
     let varying =

@@ -240,6 +240,7 @@ pub fn alternatives_via<'a>(root: &'a Value, part: &'a Value, mut on_way: impl F
         let branches = schema["anyOf"].as_array().or(schema["oneOf"].as_array()).or(single);
         match (target(root, schema), branches.filter(|_| schema.get("type").is_none())) {
             (Some(target), _) => pending.push(target),
+            (None, Some(branches)) if pending.len() + branches.len() > MAX_VISITS => break,
             (None, Some(branches)) => pending.extend(branches.iter().rev()),
             (None, None) => {
                 found.push(schema);
@@ -265,8 +266,17 @@ pub fn allows_type(schema: &Value, kind: &str) -> bool {
     }
 }
 
-/// Whether `value` has a type that a schema without alternatives allows, and is among its choices if it lists any.
+/// Whether a schema without alternatives allows `value`, as far as its type, choices, bounds and lengths say.
 pub fn allows(schema: &Value, value: &Value) -> bool {
+    fits(schema, value) && choices(schema).is_none_or(|choices| choices.contains(value))
+}
+
+/// The keywords that [`fits`] reads.
+pub const SIMPLE: [&str; 7] =
+    ["type", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "minLength", "maxLength"];
+
+/// Like [`allows`], whatever the schema's choices are.
+pub fn fits(schema: &Value, value: &Value) -> bool {
     let kinds: &[&str] = match value {
         Value::Null => &["null"],
         Value::Bool(_) => &["boolean"],
@@ -276,5 +286,21 @@ pub fn allows(schema: &Value, value: &Value) -> bool {
         Value::Array(_) => &["array"],
         Value::Object(_) => &["object"],
     };
-    kinds.iter().any(|kind| allows_type(schema, kind)) && choices(schema).is_none_or(|choices| choices.contains(value))
+    let holds = |keyword: &str, actual: Option<f64>, relation: fn(&f64, &f64) -> bool| {
+        actual.zip(schema[keyword].as_f64()).is_none_or(|(actual, bound)| relation(&actual, &bound))
+    };
+    let number = value.as_f64();
+    let length = value.as_str().map(|text| text.chars().count() as f64);
+    kinds.iter().any(|kind| allows_type(schema, kind))
+        && holds("minimum", number, f64::ge)
+        && holds("maximum", number, f64::le)
+        && holds("exclusiveMinimum", number, f64::gt)
+        && holds("exclusiveMaximum", number, f64::lt)
+        && holds("minLength", length, f64::ge)
+        && holds("maxLength", length, f64::le)
+}
+
+/// True if the values of a schema are those of its choices that [fit](fits) it.
+pub fn is_plain_choice(schema: &Value) -> bool {
+    assertions(schema).filter(|keyword| !SIMPLE.contains(keyword)).count() == 1 && choices(schema).is_some()
 }

@@ -159,10 +159,20 @@ fn gemmas_strings_may_have_other_quotes_or_lack_the_first() {
 
 #[test]
 fn gemmas_delimiter_inside_a_string_is_text() {
-    for value in ["the token @ ends it", "say @hi@", "@", "f(@x@, @y@)", "x = {k:@v@} and {@k@:@v@,@j@:1}", "[@x@]"] {
+    for value in [
+        "the token @ ends it",
+        "say @hi@",
+        "@",
+        "f(@x@, @y@)",
+        "x = {k:@v@} and {@k@:@v@,@j@:1}",
+        "[@x@]",
+        "split on @, then: go on",
+    ] {
         let value = value.replace('@', QUOTE);
         check(&config(F::Gemma), &call(F::Gemma, &value), "", "", &[of(&value)]);
     }
+    let unlisted = "<|tool_call>call:f{a:@x@,other:@y@,more:1}<tool_call|>".replace('@', QUOTE);
+    check(&config(F::Gemma), &unlisted, "", "", &[("f", json!({"a": "x", "other": "y", "more": 1}))]);
     let in_list = "<|tool_call>call:f{l:[@a @b@ c@,@d@]}<tool_call|>".replace('@', QUOTE);
     check(&config(F::Gemma), &in_list, "", "", &[("f", json!({"l": ["a @b@ c".replace('@', QUOTE), "d"]}))]);
 }

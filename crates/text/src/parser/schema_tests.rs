@@ -90,6 +90,8 @@ fn patterns_and_lengths_hold() {
         (json!({"type": "string", "pattern": "^[0-9]{4}$"}), json!(["2027"]), json!(["202", "20277", "abcd", ""])),
         (json!({"type": "string", "pattern": "b/c"}), json!(["ab/cd", "b/c"]), json!(["bc"])),
         (json!({"type": "string", "pattern": "a", "maxLength": 100_000}), json!(["a\nb"]), json!(["b"])),
+        (json!({"type": "string", "enum": ["a", "bbb", null], "maxLength": 1}), json!(["a"]), json!(["bbb", null])),
+        (json!({"type": "integer", "enum": [1, 9], "minimum": 5}), json!([9]), json!([1])),
         (short.clone(), json!(["", "óóó", "a\nb"]), json!(["abcd"])),
         (json!({"anyOf": [long, {"type": "null"}]}), json!(["long enough", null]), json!(["short"])),
         (json!({"type": ["string", "null"], "pattern": "^a+$"}), json!(["aa", null]), json!(["b"])),
@@ -178,4 +180,18 @@ fn a_refusal_has_the_path_of_its_keyword() {
         assert_eq!(path(&of_arguments).as_deref(), is_list.then_some(".anyOf"), "{format:?}");
         assert_eq!(path(&config(format, &narrowed)).as_deref(), format.tags().map(|_| ".properties.a"), "{format:?}");
     }
+}
+
+#[test]
+fn references_cannot_multiply_the_work_of_the_checks() {
+    let to_list = (0..20_000).map(|index| (format!("p{index}"), json!({"$ref": "#/$defs/list"})));
+    let list = json!({"enum": Vec::from_iter(0..100_000)});
+    let tool = strict(json!({"properties": Value::from_iter(to_list), "$defs": {"list": list}}));
+    assert_eq!(F::Tagged.unenforced(&tool).as_deref(), Some(".properties.p2"));
+
+    let cycle = json!({"$ref": "#/$defs/cycle"});
+    let unions = (0..300).map(|index| (format!("p{index}"), json!({"oneOf": vec![&cycle; 100]})));
+    let branches = Vec::from_iter([cycle.clone()].into_iter().chain(vec![true.into(); 100_000]));
+    let schema = json!({"properties": Value::from_iter(unions), "$defs": {"cycle": {"anyOf": branches}}});
+    assert_eq!(crate::lark::schema::rewritten(&schema), schema);
 }

@@ -75,7 +75,9 @@ impl<'a> GrammarBuilder<'a> {
                 Value::String(text) => self.text(text),
                 other => literal(&other.to_string()),
             };
-            return choices.iter().map(one).collect::<Vec<_>>().join(" | ");
+            let fitting = Vec::from_iter(choices.iter().filter(|choice| schema::fits(schema, choice)).map(one));
+            let is_complete = schema::is_plain_choice(schema) && !fitting.is_empty();
+            return if is_complete { fitting.join(" | ") } else { self.json(schema) };
         }
         if let Some(all) = schema["anyOf"].as_array().filter(|_| has_only(schema, &["anyOf", "type"])) {
             return all.iter().map(|one| self.value(one)).collect::<Vec<_>>().join(" | ");
@@ -119,6 +121,8 @@ impl<'a> GrammarBuilder<'a> {
         let count = |keyword: &str| schema[keyword].as_f64().map(|count| count as u32);
         let least = count("minItems").unwrap_or(0);
         let further = match count("maxItems") {
+            // The compiler refuses it.
+            Some(most) if most < least => return self.json(schema),
             Some(0) => return "\"[\" \"]\"".into(),
             Some(most) => format!("{{{},{}}}", least.saturating_sub(1), most - 1),
             None => format!("{{{},}}", least.saturating_sub(1)),

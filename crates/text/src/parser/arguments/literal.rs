@@ -248,8 +248,7 @@ impl LiteralReader {
             let closing = if text.starts_with('<') { QUOTE } else { quote };
             let is_end = |rest| match closing {
                 QUOTE if is_key => Ok(()),
-                // Once a string has had the delimiter, what looks like an unknown argument is more likely its text.
-                QUOTE => match follows_value(rest, &self.open, end, tool.filter(|_| has_delimiter)) {
+                QUOTE => match follows_value(rest, &self.open, end, tool, has_delimiter) {
                     Err(Head::Incomplete) if end != End::Open => Ok(()),
                     verdict => verdict,
                 },
@@ -328,14 +327,20 @@ impl LiteralReader {
     }
 }
 
-/// Succeeds if `text` continues Gemma's arguments after a value within the containers that are `open`. With a `tool`, a
-/// further argument must be one that it takes.
-fn follows_value(text: &str, open: &[Container], end: End, tool: Option<&Tool>) -> Result<(), Head> {
+/// Succeeds if `text` continues Gemma's arguments after a value within the containers that are `open`. An argument
+/// that the `tool` does not take counts only if it has a proper value, and the string before it has had no delimiter.
+fn follows_value(
+    text: &str,
+    open: &[Container],
+    end: End,
+    tool: Option<&Tool>,
+    has_delimiter: bool,
+) -> Result<(), Head> {
     let Some((inner, outer)) = open.split_last() else { return ends_call(text, end) };
     let text = text.trim_start();
     let item = text.strip_prefix(',').map(str::trim_start);
     if let Some(rest) = item.unwrap_or(text).strip_prefix(inner.closing) {
-        return follows_value(rest, outer, end, tool);
+        return follows_value(rest, outer, end, tool, has_delimiter);
     }
     match item {
         None => after(text, ToolCallFormat::Gemma.closing()).map(drop),
@@ -345,9 +350,22 @@ fn follows_value(text: &str, open: &[Container], end: End, tool: Option<&Tool>) 
             let (key, rest) = item.split_at(item.find([':', '=', ',', '{', '}', '\n']).ok_or(Head::Incomplete)?);
             let key = key.trim().trim_start_matches(QUOTE).trim_end_matches(QUOTE).trim_matches(['"', '\'']);
             let is_known = !outer.is_empty() || tool.is_none_or(|tool| tool.may_take(key));
-            if rest.starts_with([':', '=']) && is_known && !key.contains(QUOTE) { Ok(()) } else { Err(Head::Invalid) }
+            match rest.strip_prefix([':', '=']).filter(|_| !key.contains(QUOTE)) {
+                Some(_) if is_known => Ok(()),
+                Some(value) if !has_delimiter => begins_literal(value.trim_start()),
+                _ => Err(Head::Invalid),
+            }
         }
     }
+}
+
+/// Succeeds if `text` begins with one of Gemma's values other than a string without delimiters.
+fn begins_literal(text: &str) -> Result<(), Head> {
+    if text.starts_with(['[', '{', '"', '\'']) || text.starts_with(QUOTE) {
+        return Ok(());
+    }
+    let word = &text[..text.find([',', '}', ')']).ok_or(Head::Incomplete)?];
+    constant(word.trim()).map(drop).ok_or(Head::Invalid)
 }
 
 /// Succeeds if `text` can follow one of Gemma's calls. Otherwise the bracket before it may have been part of a string.

@@ -14,7 +14,8 @@ pub(super) fn properties(object: &Value) -> Vec<(&str, &Value, bool)> {
     let listed = object["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
     let unlisted = required.iter().copied().filter(|name| object["properties"].get(name).is_none());
     let is_required: HashSet<&str> = required.iter().copied().collect();
-    let property = |name| (name, &object["properties"][name], is_required.contains(name));
+    let further = Some(&object["additionalProperties"]).filter(|it| it.is_object()).unwrap_or(&Value::Null);
+    let property = |name| (name, object["properties"].get(name).unwrap_or(further), is_required.contains(name));
     listed.chain(unlisted).map(property).filter(|(_, schema, _)| **schema != false).collect()
 }
 
@@ -87,6 +88,8 @@ struct TaggedValues<'a> {
     words: Vec<&'a str>,
     /// The schemas of the values that are JSON.
     others: Vec<Value>,
+    /// A listed string has further conditions, such as a pattern.
+    has_narrowed_words: bool,
 }
 
 impl<'a> TaggedValues<'a> {
@@ -101,8 +104,15 @@ impl<'a> TaggedValues<'a> {
 
     fn add(&mut self, schema: &'a Value) {
         if let Some(choices) = schema::choices(schema) {
-            self.words.extend(choices.iter().filter_map(Value::as_str));
-            self.others.extend(choices.iter().filter(|it| !it.is_string()).map(|choice| json!({"const": choice})));
+            let fitting = choices.iter().filter(|choice| schema::fits(schema, choice));
+            let (words, others): (Vec<_>, Vec<_>) = fitting.partition(|choice| choice.is_string());
+            self.has_narrowed_words |= !words.is_empty() && !schema::is_plain_choice(schema);
+            self.words.extend(words.into_iter().filter_map(Value::as_str));
+            if !others.is_empty() {
+                let mut other = schema.clone();
+                other["enum"] = json!(others);
+                self.others.push(other);
+            }
             return;
         }
         let is_text = match &schema["type"] {
@@ -178,7 +188,11 @@ pub(in super::super) fn unenforced_in_list(root: &Value) -> Option<String> {
     const RELATIONS: [&str; 7] =
         ["const", "enum", "minProperties", "maxProperties", "dependencies", "dependentRequired", "dependentSchemas"];
     let arguments = arguments_of(root);
-    let is_unenforced = |keyword: &&str| schema::APPLICATORS.contains(keyword) || RELATIONS.contains(keyword);
+    let is_unenforced = |keyword: &&str| match *keyword {
+        "propertyNames" => schema::assertions(&arguments[keyword]).any(|inner| inner != "type"),
+        "patternProperties" => true,
+        keyword => schema::APPLICATORS.contains(&keyword) || RELATIONS.contains(&keyword),
+    };
     let passed_over = |keyword: &&str| !std::ptr::eq(root, arguments) && ["properties", "required"].contains(keyword);
     let keyword = schema::assertions(arguments).find(is_unenforced).or(schema::assertions(root).find(passed_over));
     keyword.map(|keyword| format!(".{keyword}"))
@@ -186,19 +200,40 @@ pub(in super::super) fn unenforced_in_list(root: &Value) -> Option<String> {
 
 /// The path of an argument whose strings [`tagged`] cannot hold to their schema.
 pub(in super::super) fn unenforced_between_tags(root: &Value) -> Option<String> {
-    let is_unenforced = |value: &Value| {
+    // References can make every argument as large as the whole schema.
+    let mut parts = 0;
+    let mut is_unenforced = |value: &Value| {
         let mut has_siblings = false;
         let mut is_exclusive = false;
-        let values = TaggedValues::of(schema::alternatives_via(root, value, |on_way| {
+        let alternatives = schema::alternatives_via(root, value, |on_way| {
             has_siblings |= schema::assertions(on_way).filter(|keyword| *keyword != "type").count() > 1;
             is_exclusive |= on_way.get("oneOf").is_some();
-        }));
+            parts += 1;
+        });
+        for alternative in &alternatives {
+            parts += size(alternative);
+            if parts > MAX_GRAMMAR {
+                return true;
+            }
+        }
+        let values = TaggedValues::of(alternatives);
         let may_overlap = !values.texts.is_empty() && values.texts.len() + values.words.len() > 1;
-        let is_complex = values.texts.iter().any(|text| strings::unenforced(text).is_some());
+        let is_complex =
+            values.has_narrowed_words || values.texts.iter().any(|text| strings::unenforced(text).is_some());
         values.has_strings() && (has_siblings || is_complex || is_exclusive && may_overlap)
     };
     let (name, ..) = properties(arguments_of(root)).into_iter().find(|(_, value, _)| is_unenforced(value))?;
     Some(format!(".properties.{name}"))
+}
+
+/// The values in `value`. A long string counts as several.
+fn size(value: &Value) -> usize {
+    1 + match value {
+        Value::String(text) => text.len() / 64,
+        Value::Array(items) => items.iter().map(size).sum(),
+        Value::Object(members) => members.iter().map(|(name, member)| name.len() / 64 + size(member)).sum(),
+        _ => 0,
+    }
 }
 
 /// Rules in which `name` matches `a=1, b=2`.

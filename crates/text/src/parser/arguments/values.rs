@@ -16,7 +16,7 @@ impl Tool {
 }
 
 pub(super) struct Parameter {
-    /// The alternatives of its schema, with only their types and choices.
+    /// The alternatives of its schema, with only their types, choices and bounds.
     schemas: Vec<Value>,
     /// The model has said that it is a string, and the schema allows that.
     is_string: bool,
@@ -26,7 +26,9 @@ impl Parameter {
     pub fn of(tool: Option<&Tool>, key: &str, is_string: bool) -> Self {
         let root = tool.map_or(&Value::Null, |tool| &tool.parameters);
         let reduced = |schema: &Value| {
-            let kept = ["type", "enum", "const"].into_iter().filter_map(|key| Some((key, schema.get(key)?.clone())));
+            let kept = ["type", "enum", "const", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"]
+                .into_iter()
+                .filter_map(|key| Some((key, schema.get(key)?.clone())));
             Value::from_iter(kept)
         };
         let schemas = Vec::from_iter(
@@ -102,6 +104,8 @@ mod tests {
             (nullable, "\"a\"", json!("\"a\"")),
             (json!({"type": ["string", "integer"]}), "12", json!(12)),
             (json!({"type": ["string", "integer"]}), "1.10", json!("1.10")),
+            (json!({"anyOf": [{"type": "number", "minimum": 5}, {"type": "string"}]}), "1", json!("1")),
+            (json!({"type": "number", "minimum": 5}), "1", json!(1)),
             (json!({"enum": ["1", 2]}), "1", json!("1")),
             (json!({"enum": ["1", 2]}), "2", json!(2)),
             (json!({"enum": ["km"]}), "\"km\"", json!("km")),
